@@ -19,26 +19,27 @@ from pathlib import Path
 from sqlalchemy.exc import SQLAlchemyError
 
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull
+from murmur.protocol.joining import without_credentials
 from murmur.protocol.system import toml
 from murmur.protocol.system.files import sync_tree, whole_file
 from murmur.protocol.system.folders import is_empty
 
-from .blobs import Blobs, FolderBlobs, open_blobs
+from .blobs import Blobs, FolderBlobs, hash_file, open_blobs
 from .blobs.disk import FULL, Disk, format_bytes
 from .blobs.folder import blob_file
-from .data_folder import LOCK, UNRECORDED_RESTORE, lock_data_folder
-from .settings import FILE, TABLE, Settings
+from .data_folder import LAST_SETTINGS, LOCK, UNRECORDED_RESTORE, lock_data_folder
+from .pairing import check_pair, has_models, inspect_blobs, inspect_database, knows_most, recorded_files
+from .settings import FILE, STORAGE_SETTINGS, TABLE, Settings, read_config_file, without_password
 from .store import Store
 from .store.sql.copying import copy_from_file, copy_to_file
-from .store.sql.engine import open_engine, wait_for_server
-from .store.sql.migrate import current, revisions
+from .store.sql.engine import open_engine
+from .store.sql.migrate import revisions
+from .store.storage import RecordedFiles
 
 MAX_SNAPSHOTS = 5  # a backup starts again if the coordinator deletes blobs while they are copied
 DATABASE = "murmur.db"
 SMALL_FOLDERS = ("tls", "sinks")  # folders with a few small files: the CA, and the position of each tracker
 MAX_LISTED_VERSIONS = 5  # in an error message
-LAST_SETTINGS = "last-settings.toml"
-STORAGE_SETTINGS = ("database", "blobs")  # a restored coordinator must not use those of the original
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -81,10 +82,13 @@ def backup(settings: Settings, to: Path, *, incomplete: bool = False) -> int:
         The number of blobs in the backup.
 
     Raises:
-        OperatorError: The folder exists, the disk is full, or the data is missing or damaged.
+        OperatorError: The folder exists, the disk is full, the data is missing or damaged, or the database and the
+            model store don't belong together.
     """
-    if not settings.database and not (settings.data / DATABASE).exists():
-        raise OperatorError(f"no coordinator's data in {settings.data}")
+    check_pair(settings)
+    database = inspect_database(settings.database_url)
+    if not database.exists:
+        raise OperatorError(f"no coordinator's data in {without_password(settings.database) or settings.data}")
     if to.exists():
         raise OperatorError(f"{to} already exists: choose a new folder")
 
@@ -99,6 +103,8 @@ def backup(settings: Settings, to: Path, *, incomplete: bool = False) -> int:
         # until nothing is missing, or the same blobs are missing twice.
         blobs = open_blobs(settings.blobs_location, settings.data / "cache")
         copies = FolderBlobs(staging / "blobs")
+        if database.id:
+            copies.set_id(database.id)
         referenced = set[str]()
         missing = set[str]()
         version_of_blob = dict[str, str]()
@@ -133,8 +139,8 @@ def restore(source: Path, settings: Settings, *, incomplete: bool = False) -> Re
         What an admin must check.
 
     Raises:
-        OperatorError: The data folder is not empty, the disk is full, or the backup is damaged or incomplete. The data
-            folder is then unchanged.
+        OperatorError: The data folder or the database is not empty, the model store is another database's, the disk is
+            full, or the backup is damaged or incomplete. The data folder is then unchanged.
     """
     if not (source / DATABASE).exists():
         raise OperatorError(f"{source} is not a backup: it has no {DATABASE}")
@@ -142,11 +148,13 @@ def restore(source: Path, settings: Settings, *, incomplete: bool = False) -> Re
     with lock_data_folder(settings.data):
         if not is_empty(settings.data, besides=[LOCK]):
             raise OperatorError(f"{settings.data} is not empty: restore to a new folder")
+        if settings.database and inspect_database(settings.database_url).exists:
+            raise OperatorError("the database in MURMUR_DATABASE is not empty: create a new one")
 
         with _staging_folder(settings.data / "partial") as staging:
             _copy_small_folders(source, staging)
             if (source / FILE).exists():
-                shutil.copy(source / FILE, staging)
+                _restore_settings(source / FILE, staging / FILE)
             for name in (DATABASE, f"{DATABASE}-wal"):  # both exist after a coordinator was killed
                 if (source / name).exists():
                     shutil.copyfile(source / name, staging / name)
@@ -154,14 +162,22 @@ def restore(source: Path, settings: Settings, *, incomplete: bool = False) -> Re
             # The first check finds missing files before any is copied; the second finds damaged ones.
             referenced, version_of_blob = _referenced_blobs(staging / DATABASE)
             files = {sha256: blob_file(source / "blobs", sha256) for sha256 in referenced}
+            staged_url = f"sqlite:///{staging / DATABASE}"
+            backup_id = inspect_database(staged_url).id
+            _check_target_store(settings, backup_id, recorded_files(staged_url))
             blobs = open_blobs(settings.blobs or staging / "blobs", staging / "cache")
             _check_complete(lambda sha256: files[sha256].is_file() or blobs.has(sha256), version_of_blob, incomplete)
             _copy_blobs(files.__getitem__, blobs, referenced)
             _check_complete(blobs.has, version_of_blob, incomplete)
+            if backup_id:
+                blobs.set_id(backup_id)
 
             report = _record_restore(staging / DATABASE)
             if settings.database:
                 _move_rows(settings.database_url, staging / DATABASE)
+                # The folder now counts as used, so a start without MURMUR_DATABASE creates no database in it.
+                with whole_file(staging / LAST_SETTINGS, mode=0o600) as file:
+                    file.write((source / FILE).read_bytes() if (source / FILE).exists() else _settings_file(settings))
 
             sync_tree(staging)
             database_last = sorted(staging.iterdir(), key=lambda path: path.name == DATABASE)
@@ -169,6 +185,38 @@ def restore(source: Path, settings: Settings, *, incomplete: bool = False) -> Re
                 path.rename(settings.data / path.name)
             Disk().sync_folder(settings.data)
     return report
+
+
+def _restore_settings(source: Path, to: Path) -> None:
+    """Copy a backup's murmur.toml. It replaces the current settings file, so it gets its storage and secrets."""
+    own_values = {name: value for name, value in read_config_file().items() if _stays_out_of_backups(name)}
+    content = source.read_bytes()
+    if own_values:
+        backup_values = toml.parse(toml.decode(content)).get(TABLE, {})
+        content = toml.document({TABLE: backup_values | own_values}).encode()
+    with whole_file(to, mode=0o600) as file:
+        file.write(content)
+
+
+def _check_target_store(settings: Settings, backup_id: str, recorded: RecordedFiles) -> None:
+    """Raise OperatorError unless the model store to restore to is unused, or is that of the backup's coordinator."""
+    with inspect_blobs(settings) as blobs:
+        store_id = blobs.id()
+        files = frozenset(blobs.stored())
+
+    has_backups_models = bool(recorded.newest_models) and has_models(recorded, files)
+    if store_id and backup_id:
+        may_restore = store_id == backup_id
+    elif store_id:  # the backup is from before the ids
+        may_restore = has_backups_models
+    else:
+        may_restore = has_backups_models or knows_most(recorded, files)
+
+    if not may_restore:
+        raise OperatorError(
+            f"the model store {without_credentials(settings.blobs_location)} belongs to another database than the "
+            "backup's: set MURMUR_BLOBS to an empty folder or prefix"
+        )
 
 
 def _record_restore(database: Path) -> RestoreReport:
@@ -200,21 +248,23 @@ def _record_restore(database: Path) -> RestoreReport:
 def _settings_file(settings: Settings) -> bytes:
     """Return a murmur.toml without the storage and the secret settings; a comment in it names those."""
     values = settings.model_dump(mode="json", exclude_defaults=True, exclude={"data"})
-    # Secret settings are those that are declared with repr=False.
-    left_out = [name for name in values if name in STORAGE_SETTINGS or not Settings.model_fields[name].repr]
+    left_out = [name for name in values if _stays_out_of_backups(name)]
     included = {name: values[name] for name in values if name not in left_out}
 
     comment = f"# Not in a backup, so set them again: {', '.join(left_out)}\n" if left_out else ""
     return (comment + toml.document({TABLE: included})).encode()
 
 
+def _stays_out_of_backups(setting: str) -> bool:
+    """Return whether a setting names the storage, which a restored coordinator must not share, or is secret."""
+    is_secret = not Settings.model_fields[setting].repr
+    return setting in STORAGE_SETTINGS or is_secret
+
+
 def _move_rows(url: str, file: Path) -> None:
     """Copy the rows of a SQLite file to the database at `url`, which must be empty, and delete the file."""
     engine = open_engine(url)
     try:
-        wait_for_server(engine)
-        if current(engine):
-            raise OperatorError("the database in MURMUR_DATABASE is not empty: create a new one")
         copy_from_file(file, engine)
     finally:
         engine.dispose()
@@ -269,7 +319,7 @@ def _snapshot_database(url: str, to: Path) -> tuple[set[str], dict[str, str]]:
     except (sqlite3.DatabaseError, SQLAlchemyError) as error:
         if _is_disk_full(error):
             raise  # `_staging_folder` explains it
-        name = engine.url.database if engine.dialect.name == "sqlite" else engine.url.render_as_string()
+        name = engine.url.database if engine.dialect.name == "sqlite" else without_password(url)
         raise OperatorError(f"{name} cannot be copied: {str(error).splitlines()[0]}") from None
     finally:
         engine.dispose()
@@ -315,9 +365,8 @@ def _copy_blobs(path_of: Callable[[str], Path], to: Blobs, hashes: Collection[st
             except (FileNotFoundError, NotFound):
                 continue
 
-            actual_sha256 = to.adopt(path)  # a damaged file is stored under another hash
-            if actual_sha256 != sha256 and actual_sha256 not in hashes:
-                to.delete(actual_sha256)
+            if hash_file(path) == sha256:
+                to.adopt(path)
 
 
 def _check_complete(has_blob: Callable[[str], bool], version_of_blob: Mapping[str, str], incomplete: bool) -> None:

@@ -18,6 +18,8 @@ from .settings import Settings
 log = logging.getLogger(__name__)
 
 LOCK = "lock"
+OPERATOR_FILE = "operator.json"
+LAST_SETTINGS = "last-settings.toml"
 UNRECORDED_RESTORE = "unrecorded-restore"  # exists from the restore of an older backup until the next start
 
 
@@ -43,6 +45,11 @@ def lock_data_folder(folder: Path) -> Generator[None]:
         yield
     finally:
         os.close(descriptor)
+
+
+def has_served(folder: Path) -> bool:
+    """Return whether a coordinator has been started in a data folder, or restored to it."""
+    return (folder / OPERATOR_FILE).exists() or (folder / LAST_SETTINGS).exists()
 
 
 def secret_keys(settings: Settings) -> list[bytes]:

@@ -27,7 +27,9 @@ from .api.http import Parts
 from .app import Studies, create_app
 from .backup import record_settings
 from .certificates import CertificateKeeper
-from .data_folder import lock_data_folder
+from .command_line import command_line
+from .data_folder import OPERATOR_FILE, lock_data_folder
+from .pairing import check_pair
 from .settings import Settings
 from .store.access.credentials import MACHINE_TOKEN
 from .upgrade import back_up_before_migration
@@ -69,11 +71,13 @@ def serve(settings: Settings, *, started: Callable[[Address], None], studies: St
         studies: Creates the object that works on studies for pages and routes.
 
     Raises:
-        OperatorError: The port or the data folder is in use, or the settings are unsafe.
+        OperatorError: The port or the data folder is in use, the settings are unsafe, or the database and the model
+            store don't belong together.
     """
     settings = settings.checked()
     require_shared_memory("which the aggregation worker needs")
     with lock_data_folder(settings.data):
+        check_pair(settings)  # before a CA is created or the database is copied
         _serve(settings, started, studies)
 
 
@@ -149,7 +153,8 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
 
 def _warn_of_unreadable_second_factors(parts: Parts) -> None:
     if names := parts.store.second_factors.unreadable():
-        remedy = "restore tls/ or secret_key, or use `murmur coordinator sign-in --reset NAME`"
+        reset_command = command_line(parts.settings, "sign-in", "--reset", "NAME")
+        remedy = f"restore tls/ or secret_key, or use `{reset_command}`"
         log.warning(f"second factors were stored with another key: {remedy}", extra={"accounts": ", ".join(names)})
 
 
@@ -192,7 +197,7 @@ def _grant_operator_access(parts: Parts, settings: Settings, url: str, ca_file: 
     if not parts.store.accounts.has_admin():
         parts.people.add(ADMIN, "admin")  # its name and its role; it has no password
 
-    path = settings.data / "operator.json"
+    path = settings.data / OPERATOR_FILE
     token = parts.people.api_token(None, lifetime_s=OPERATOR_TOKEN_S, label=MACHINE_TOKEN).token  # None: the operator
     with suppress(FileNotFoundError, json.JSONDecodeError):  # earlier releases could leave it empty after a crash
         previous_token = json.loads(path.read_text()).get("token", "")

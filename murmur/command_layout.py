@@ -27,7 +27,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "Set up and run": "init serve health certificate",
         "Sites": "invite invitations clients approve suspend reinstate revoke",
         "People": "login user token sign-in",
-        "Maintenance": "backup restore migrate openapi",
+        "Maintenance": "backup restore pair migrate openapi",
     },
     "model": {
         "Look at versions": "list show card evaluate ask",

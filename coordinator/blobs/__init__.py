@@ -10,13 +10,13 @@ from pathlib import Path
 from murmur.protocol.errors import OperatorError
 
 from .cache import LIMIT_BYTES
-from .contract import Blobs, Swept, hash_file
+from .contract import Blobs, Mark, Swept, hash_file
 from .folder import FolderBlobs
 
-__all__ = ["Blobs", "FolderBlobs", "Swept", "hash_file", "open_blobs"]
+__all__ = ["Blobs", "FolderBlobs", "Mark", "Swept", "hash_file", "open_blobs"]
 
 
-def open_blobs(location: str | Path, cache: Path, cache_bytes: int = LIMIT_BYTES) -> Blobs:
+def open_blobs(location: str | Path, cache: Path, cache_bytes: int = LIMIT_BYTES, *, create: bool = True) -> Blobs:
     """Open the blobs in a folder or in an S3 bucket.
 
     Args:
@@ -24,13 +24,14 @@ def open_blobs(location: str | Path, cache: Path, cache_bytes: int = LIMIT_BYTES
             environment variables.
         cache: The folder for local copies of a bucket's blobs.
         cache_bytes: The limit for these copies, except that files used in the last minutes are never deleted.
+        create: Whether to create a missing folder of blobs. Otherwise it reads as an empty one.
 
     Raises:
         OperatorError: The location is of another kind, or the library for S3 is missing.
     """
     scheme, separator, _ = str(location).partition("://")
     if not separator:
-        return FolderBlobs(Path(location))
+        return FolderBlobs(Path(location), create=create)
     if scheme != "s3":
         raise OperatorError(f"--blobs must be a folder or s3://bucket/prefix, not {scheme}://…")
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 from typing import Protocol
 
@@ -15,6 +16,18 @@ from murmur.protocol.errors import BadUpdate, InternalError, NotFound
 
 _UPLOAD_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,219}")
 READ_BYTES = 1 << 20
+ID_FILE = "storage-id"
+
+# Gets the SHA-256 of all stored blobs, and returns those that may be deleted.
+ChooseGarbage = Callable[[set[str]], set[str]]
+
+
+class Mark(StrEnum):
+    """What the store notes about a blob, as an empty file in the folder of this name."""
+
+    UPDATE = "updates"  # it is a site's update, which its content does not show
+    DISCARDED = "discarded"  # it is a round's result that will never be committed
+    UNRECORDED = "unrecorded"  # the database has had no record of it since the mark was made
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -42,6 +55,14 @@ class Blobs(Protocol):
     @property
     def location(self) -> str:
         """The argument of `open_blobs` for opening the same blobs in any process."""
+        ...
+
+    def id(self) -> str:
+        """Return the id that the store shares with its database, read again each time; empty if it has none."""
+        ...
+
+    def set_id(self, id: str, *, replace: bool = False) -> None:
+        """Store an id durably. Without `replace`, an existing one stays, also if another process is just writing it."""
         ...
 
     def has(self, sha256: str) -> bool: ...
@@ -101,7 +122,19 @@ class Blobs(Protocol):
         """Convert a file written to a path of `new` to a blob, and return its SHA-256."""
         ...
 
-    def delete(self, sha256: str) -> None: ...
+    def delete(self, sha256: str) -> None:
+        """Delete a blob, if it exists, and its mark as an update."""
+        ...
+
+    def mark(self, mark: Mark, sha256: str) -> None:
+        """Mark a blob, which need not exist yet. A power loss may lose the mark."""
+        ...
+
+    def unmark(self, mark: Mark, hashes: Collection[str]) -> None: ...
+
+    def marked(self, mark: Mark) -> dict[str, float]:
+        """Return the SHA-256 of the blobs with this mark, each with the mark's time in seconds since the epoch."""
+        ...
 
     def stored(self) -> set[str]:
         """Return the SHA-256 of every blob."""
@@ -115,18 +148,15 @@ class Blobs(Protocol):
         """Raise StorageFull unless `size` more bytes fit, with a reserve for the database."""
         ...
 
-    def sweep(
-        self, named: Callable[[], set[str]] | set[str], live_parts: set[str], *, grace_s: float, now: float
-    ) -> Swept:
-        """Delete unreferenced blobs and abandoned uploads that are older than `grace_s`.
+    def sweep(self, choose_garbage: ChooseGarbage, live_parts: set[str], *, grace_s: float, now: float) -> Swept:
+        """Delete the chosen blobs and abandoned uploads that are older than `grace_s`.
 
         No blob is lost if it is referenced within `grace_s` after the call of `finish`, `adopt` or `keep`: either the
-        row was committed before `named` was called, or the call was less than `grace_s` ago, so the blob is young.
+        row was committed before the garbage was chosen, or the call was less than `grace_s` ago, so the blob is young.
         Renewing a blob and deleting it exclude each other, and the age is checked again in between.
 
         Args:
-            named: The SHA-256 of every referenced blob, or a function that returns them. The function is called after
-                the blobs have been listed, so that it sees every row committed before.
+            choose_garbage: Is called after the blobs have been listed, so that it sees every row committed before.
             live_parts: The names of uploads that may continue.
             grace_s: The age below which nothing is deleted. A blob's age counts from when it was created, or last used
                 by `finish`, `adopt` or `keep`.

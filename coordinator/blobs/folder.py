@@ -2,6 +2,8 @@
 
 sha256/ab/<hash>      a blob; never changed, only deleted
 parts/<upload>        a current upload; its size is its progress
+updates/<hash>        an empty mark of a blob; each `Mark` has such a folder
+storage-id            the id that the folder shares with its database
 lock                  shared while a blob is named or renewed, exclusive while one is garbage-collected
 """
 
@@ -9,16 +11,17 @@ from __future__ import annotations
 
 import os
 import uuid
-from collections.abc import Callable, Generator, Iterable
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Generator, Iterable
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadUpdate, NotFound, TooLarge, WrongOffset
+from murmur.protocol.system.files import whole_file
 
-from .contract import Swept, checked_digest, checked_part, hash_file, hash_mismatch
+from .contract import ID_FILE, ChooseGarbage, Mark, Swept, checked_digest, checked_part, hash_file, hash_mismatch
 from .digests import Digests
 from .disk import Disk, reporting_denial
 
@@ -33,8 +36,8 @@ def blob_file(root: Path, sha256: str) -> Path:
 class FolderBlobs:
     """The implementation of `Blobs` for a folder, which is created if necessary."""
 
-    def __init__(self, root: Path, disk: Disk | None = None) -> None:
-        """Create the folders and the lock file if they are missing, and make them durable."""
+    def __init__(self, root: Path, disk: Disk | None = None, *, create: bool = True) -> None:
+        """Open the folder. Without `create`, nothing is written, and a missing folder reads as an empty one."""
         self.root = root
         self.failpoint: Callable[[str], None] = lambda name: None  # tests crash the process at named steps
         self._disk = disk or Disk()
@@ -42,7 +45,12 @@ class FolderBlobs:
         self._blobs_folder = root / "sha256"
         self._uploads_folder = root / "parts"
         self._lock_path = root / "lock"
+        if create:
+            self._create_folders()
 
+    def _create_folders(self) -> None:
+        """Create the folders and the lock file if they are missing, and make them durable."""
+        root = self.root
         root.parent.mkdir(parents=True, exist_ok=True)
         with self._disk.reporting_errors(size=0, folder=root.parent):
             for folder in (root, self._blobs_folder, self._uploads_folder):
@@ -57,6 +65,20 @@ class FolderBlobs:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _open_cached, (self.root.absolute(),)
+
+    @reporting_denial()
+    def id(self) -> str:
+        try:
+            return (self.root / ID_FILE).read_text(errors="replace").strip()
+        except FileNotFoundError:
+            return ""
+
+    def set_id(self, id: str, *, replace: bool = False) -> None:
+        with self._disk.reporting_errors(size=0, folder=self.root), self._collection_lock():
+            if replace or not self.id():
+                with whole_file(self.root / ID_FILE) as file:
+                    file.write(f"{id}\n".encode())
+            self._disk.sync_folder(self.root)
 
     @reporting_denial()
     def has(self, sha256: str) -> bool:
@@ -192,6 +214,26 @@ class FolderBlobs:
 
     def delete(self, sha256: str) -> None:
         self._disk.unlink(self._blob_path(sha256))
+        self.unmark(Mark.UPDATE, [sha256])
+
+    def mark(self, mark: Mark, sha256: str) -> None:
+        path = self._mark_path(mark, sha256)
+        with self._disk.reporting_errors(size=0, folder=self.root):
+            self._disk.mkdir(path.parent)
+            os.close(self._disk.open(path, os.O_WRONLY | os.O_CREAT))
+
+    def unmark(self, mark: Mark, hashes: Collection[str]) -> None:
+        for sha256 in hashes:
+            self._disk.unlink(self._mark_path(mark, sha256))
+
+    @reporting_denial()
+    def marked(self, mark: Mark) -> dict[str, float]:
+        marked_at: dict[str, float] = {}
+        for path in (self.root / mark).glob("*"):
+            if DIGEST.fullmatch(path.name):
+                with suppress(FileNotFoundError):  # another process has removed it
+                    marked_at[path.name] = path.stat().st_mtime
+        return marked_at
 
     def stored(self) -> set[str]:
         return {path.name for path in self._blobs_folder.glob("??/*") if DIGEST.fullmatch(path.name)}
@@ -203,21 +245,18 @@ class FolderBlobs:
     def require(self, size: int) -> None:
         self._disk.require(self.root, size)
 
-    def sweep(
-        self, named: Callable[[], set[str]] | set[str], live_parts: set[str], *, grace_s: float, now: float
-    ) -> Swept:
-        """Delete unreferenced blobs and abandoned uploads that were last used more than `grace_s` before `now`.
+    def sweep(self, choose_garbage: ChooseGarbage, live_parts: set[str], *, grace_s: float, now: float) -> Swept:
+        """Delete the chosen blobs and abandoned uploads that were last used more than `grace_s` before `now`.
 
-        `named` gives the hashes of the referenced blobs, and `live_parts` the names of the uploads that may continue.
+        `live_parts` has the names of the uploads that may continue.
         """
         cutoff = now - grace_s
-        blob_paths = map(self._blob_path, self.stored())
-        old_blobs = {path.name for path, _ in _last_used_before(blob_paths, cutoff)}
-        referenced = named() if callable(named) else named  # after the listing, so that no new reference is missed
+        garbage_paths = map(self._blob_path, choose_garbage(self.stored()))
+        old_garbage = {path.name for path, _ in _last_used_before(garbage_paths, cutoff)}
 
         deleted_blobs = 0
         freed_bytes = 0
-        for sha256 in sorted(old_blobs - referenced):
+        for sha256 in sorted(old_garbage):
             self.failpoint("before sweep")
             with self._collection_lock():
                 # Check the age again, because the blob may have been renewed meanwhile.
@@ -323,6 +362,9 @@ class FolderBlobs:
 
     def _blob_path(self, sha256: str) -> Path:
         return blob_file(self.root, sha256)
+
+    def _mark_path(self, mark: Mark, sha256: str) -> Path:
+        return self.root / mark / checked_digest(sha256)
 
     def _upload_path(self, part: str) -> Path:
         return self._uploads_folder / checked_part(part)

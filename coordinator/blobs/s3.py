@@ -3,6 +3,8 @@
 <prefix>/sha256/ab/<hash>           a blob; an object exists completely or not at all
 <prefix>/parts/<upload>/<offset>    a piece of a current upload; the offset has 20 digits
 <prefix>/sweeping/<hash>/<sweep>    mark of a garbage collection that is about to delete the blob
+<prefix>/updates/<hash>             an empty mark of a blob; each `Mark` has such a folder
+<prefix>/storage-id                 the id that the store shares with its database
 
 After a crash, incomplete multipart uploads remain hidden in the bucket: add a lifecycle rule that aborts them after
 some days.
@@ -16,8 +18,8 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Collection, Generator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -33,7 +35,17 @@ from murmur.protocol.reasons import Why
 from murmur.protocol.system import environment
 
 from .cache import LIMIT_BYTES, Cache
-from .contract import READ_BYTES, Swept, checked_digest, checked_part, hash_file, hash_mismatch
+from .contract import (
+    ID_FILE,
+    READ_BYTES,
+    ChooseGarbage,
+    Mark,
+    Swept,
+    checked_digest,
+    checked_part,
+    hash_file,
+    hash_mismatch,
+)
 from .disk import Disk
 
 if TYPE_CHECKING:
@@ -108,6 +120,19 @@ class S3Blobs:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return S3Blobs, (self._url, self._cache_folder.absolute(), self._cache_bytes)
+
+    def id(self) -> str:
+        try:
+            with _translated_errors():
+                content = obstore.get(self._store, ID_FILE).bytes()
+        except FileNotFoundError:
+            return ""
+        return bytes(content).decode(errors="replace").strip()
+
+    def set_id(self, id: str, *, replace: bool = False) -> None:
+        mode = "overwrite" if replace else "create"
+        with suppress(AlreadyExistsError), _translated_errors():
+            obstore.put(self._store, ID_FILE, f"{id}\n".encode(), mode=mode, use_multipart=False)
 
     def has(self, sha256: str) -> bool:
         return self._made_at(sha256) is not None
@@ -213,6 +238,18 @@ class S3Blobs:
     def delete(self, sha256: str) -> None:
         self._remove([_blob_key(sha256)])
         self._cache.drop(sha256)
+        self.unmark(Mark.UPDATE, [sha256])
+
+    def mark(self, mark: Mark, sha256: str) -> None:
+        with _translated_errors():
+            obstore.put(self._store, _mark_key(mark, sha256), b"")
+
+    def unmark(self, mark: Mark, hashes: Collection[str]) -> None:
+        self._remove([_mark_key(mark, sha256) for sha256 in hashes])
+
+    def marked(self, mark: Mark) -> dict[str, float]:
+        made_at_by_name = {key.removeprefix(f"{mark}/"): made_at for key, _, made_at in self._list(mark)}
+        return {name: made_at for name, made_at in made_at_by_name.items() if DIGEST.fullmatch(name)}
 
     def stored(self) -> set[str]:
         return {sha256 for sha256, _, _ in self._list_blobs()}
@@ -223,13 +260,11 @@ class S3Blobs:
     def require(self, size: int) -> None:
         """A bucket's capacity is unknown; if it is full, writing fails."""
 
-    def sweep(
-        self, named: Callable[[], set[str]] | set[str], live_parts: set[str], *, grace_s: float, now: float
-    ) -> Swept:
-        """Delete unreferenced blobs and abandoned uploads that were stored more than `grace_s` before `now`.
+    def sweep(self, choose_garbage: ChooseGarbage, live_parts: set[str], *, grace_s: float, now: float) -> Swept:
+        """Delete the chosen blobs and abandoned uploads that were stored more than `grace_s` before `now`.
 
-        `named` gives the hashes of the referenced blobs, and `live_parts` the names of the uploads that may continue.
-        The grace period is at least 2 hours, because blobs are renewed at most once per hour.
+        `live_parts` has the names of the uploads that may continue. The grace period is at least 2 hours, because
+        blobs are renewed at most once per hour.
 
         Buckets have no locks. A collection first writes a mark that it will delete a blob, then checks the blob's age,
         then deletes it. To use an existing blob, `keep` stores it again, then looks for such a mark, then checks that
@@ -239,13 +274,13 @@ class S3Blobs:
         grace_s = max(grace_s, 2 * YOUNG_S)
         cutoff = now - grace_s
         blobs = list(self._list_blobs())
-        referenced = named() if callable(named) else named  # after the listing, so that no new reference is missed
+        garbage = choose_garbage({sha256 for sha256, _, _ in blobs})
 
         deleted_blobs = 0
         freed_bytes = 0
         for sha256, size, made_at in blobs:
-            is_garbage = sha256 not in referenced and made_at < cutoff
-            if is_garbage and self._delete_unless_renewed(sha256, cutoff):
+            is_old_garbage = sha256 in garbage and made_at < cutoff
+            if is_old_garbage and self._delete_unless_renewed(sha256, cutoff):
                 deleted_blobs += 1
                 freed_bytes += size
 
@@ -385,6 +420,10 @@ class S3Blobs:
 
 def _blob_key(sha256: str) -> str:
     return f"sha256/{checked_digest(sha256)[:2]}/{sha256}"
+
+
+def _mark_key(mark: Mark, sha256: str) -> str:
+    return f"{mark}/{checked_digest(sha256)}"
 
 
 def _piece_key(part: str, offset: int) -> str:

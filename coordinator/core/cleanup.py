@@ -14,13 +14,13 @@ from murmur.protocol.reasons import Why
 from ..blobs import Blobs
 from ..blobs.access import check_access
 from ..store import Store
+from .garbage import Garbage
 from .simulation_locks import folders_without_process
 
 log = logging.getLogger(__name__)
 
 SWEEP_S = 3600.0  # between two garbage collections
 FIRST_SWEEP_S = 60.0  # after the start, to serve waiting agents first
-GRACE_S = 86_400.0  # how long an unreferenced blob stays: a model may be uploaded one day and its run started the next
 TALLY_S = 0.2  # time for adding ended runs to the totals, per check: after an upgrade, all earlier runs are waiting
 STATE_S = 300.0  # how long a replaced server state stays: a backup that has begun still needs it
 EXPIRE_S = 20.0  # between two checks for such states
@@ -34,6 +34,7 @@ class Janitor:
     def __init__(self, store: Store, blobs: Blobs, simulations: Path | None) -> None:
         self._store = store
         self._blobs = blobs
+        self.garbage = Garbage(store, blobs)
         self._simulations = simulations
         self._open_runs = set[str]()
         # For each run that was resumed after a denial: when, and how long the next resumption must wait.
@@ -63,21 +64,25 @@ class Janitor:
 
         if now - self._expired_at >= EXPIRE_S:
             self._expired_at = now
-            for sha256 in self._store.deletion.expire_states(STATE_S):
-                self._blobs.delete(sha256)
+            self.garbage.delete(self._store.deletion.expire_states(STATE_S))
 
         if now - self._swept_at >= SWEEP_S:
             self._swept_at = now
-            self._collect_garbage()
+            self._store.deletion.apply_rules()
+            self.garbage.collect()
 
-    def forget_steps(self, open_runs: set[str]) -> None:
-        """Delete the intermediate versions of analyses that ended since the last call; a sweep finds any others."""
+    def clean_up_ended_runs(self, open_runs: set[str]) -> None:
+        """Delete the updates of runs that ended since the last call, and the intermediate versions of such analyses.
+
+        A garbage collection finds any others.
+        """
         ended_runs = self._open_runs - open_runs
         self._open_runs = open_runs  # first, so that a failed deletion does not stall every tick
         for run in ended_runs:
             if steps := self._store.deletion.deleted_intermediate_blobs(run):
-                for blob in steps - self._store.rounds.referenced_blobs():
-                    self._blobs.delete(blob)
+                self.garbage.delete(steps - self._store.rounds.referenced_blobs())
+        if ended_runs:
+            self.garbage.delete_leftover_updates()
 
     def pause(self, run: str, error: StorageFull | StorageDenied) -> None:
         """Pause a run because the storage is full or denies access; it resumes automatically afterwards."""
@@ -134,11 +139,3 @@ class Janitor:
             has_ended = self._store.simulations.mark_abandoned(folder.name)  # also marks a running one as interrupted
             if has_ended:
                 shutil.rmtree(folder, ignore_errors=True)
-
-    def _collect_garbage(self) -> None:
-        """Apply the retention rules, then delete unreferenced blobs and abandoned uploads."""
-        self._store.deletion.apply_rules()
-        live_uploads = self._store.assignments.parts_in_progress()
-        swept = self._blobs.sweep(self._store.rounds.referenced_blobs, live_uploads, grace_s=GRACE_S, now=time.time())
-        if swept.blobs or swept.parts:
-            log.info("unused files deleted", extra={"blobs": swept.blobs, "parts": swept.parts, "bytes": swept.bytes})

@@ -34,6 +34,7 @@ from .site_memories import SiteMemories
 from .sites import Sites
 from .sql.database import Database
 from .sql.migrate import migrate
+from .storage import Storage
 from .studies import Studies
 from .tallies import Tallies
 
@@ -77,6 +78,7 @@ class Store:
         self.tallies = Tallies(self.db)
         self.heartbeats = HeartbeatStore(self.db)
         self.deletion = Deletion(self.db)
+        self.storage = Storage(self.db)
         self.simulations = Simulations(self.db)
         self.evaluations = Evaluations(self.db)
         self.studies = Studies(self.db)

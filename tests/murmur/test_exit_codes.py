@@ -38,6 +38,7 @@ OF_A_FOLDER = {
     "sign-in",
     "backup",
     "restore",
+    "pair",
     "doctor",
     "simulate",
     "sweep",

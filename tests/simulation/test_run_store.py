@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -11,7 +13,9 @@ from stored_runs import Headed, cut_in, recipe, stored_as
 
 import tasks
 from murmur.aggregation.strategies import fedavgm, flower, scaffold
-from murmur.protocol.errors import Conflict, NotFound, OperatorError
+from murmur.coordinator.blobs import FolderBlobs
+from murmur.coordinator.store.simulations import Simulations
+from murmur.protocol.errors import Conflict, NotFound, OperatorError, StorageDenied, Unavailable
 from murmur.simulation import Round, simulate
 from murmur.simulation.run_store import RunStore
 
@@ -103,6 +107,45 @@ def test_an_interrupted_run_shows_its_cause_and_an_impossible_one_fails(
     stored.close()
     with pytest.raises(Conflict, match="is failed and cannot be resumed"):
         simulate(tasks.lines(), store=tmp_path, resume=stored.id)
+
+
+def test_a_folder_whose_database_is_elsewhere_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setenv("MURMUR_DATABASE", f"sqlite:///{tmp_path}/elsewhere.db")
+        RunStore(tmp_path / "data").close()
+    with pytest.raises(OperatorError, match="don't belong together: the database is new"):
+        RunStore(tmp_path / "data")
+    assert not (tmp_path / "data" / "murmur.db").exists()
+
+
+@pytest.mark.parametrize("fault", ["database error", "denied", "not mounted"])
+def test_a_passing_fault_at_a_resume_keeps_the_clients_state(
+    fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = cut_in(2, tmp_path, monkeypatch, tasks.lines(Headed), recipe())
+    state_files = sorted((tmp_path / "simulations" / run).glob("*/*"))
+    assert state_files
+
+    with closing(RunStore(tmp_path)) as stored, monkeypatch.context() as patch:
+        if fault == "database error":
+            patch.setattr(Simulations, "resume", Mock(side_effect=Unavailable("the database is unavailable")))
+        elif fault == "denied":
+            patch.setattr(FolderBlobs, "path", Mock(side_effect=StorageDenied("no permission")))
+        else:
+            (tmp_path / "blobs").rename(tmp_path / "volume")
+        with pytest.raises((Unavailable, StorageDenied, NotFound)):
+            simulate(tasks.lines(Headed), store=stored, resume=run)
+    if fault == "not mounted":
+        (tmp_path / "volume").rename(tmp_path / "blobs")
+
+    assert any(path.exists() for path in state_files)
+    assert len(simulate(tasks.lines(Headed), store=tmp_path, resume=run).rounds) == 4
+
+
+def test_a_simulation_deletes_nothing_from_a_replaced_store(tmp_path: Path) -> None:
+    blobs = FolderBlobs(tmp_path / "blobs")
+    simulate(tasks.lines(), recipe(), store=tmp_path, on_round=lambda _: blobs.set_id("another", replace=True))
+    assert len(blobs.stored()) == 5
 
 
 def test_settings_that_cannot_work_leave_no_run_and_no_folder(tmp_path: Path) -> None:

@@ -59,9 +59,11 @@ def wait_for_server(engine: Engine) -> None:
             return
         except OperationalError as error:
             reason = str(error.orig).splitlines()[0]
-            if "authentication failed" in reason or time.monotonic() >= deadline:
+            is_refused = "authentication failed" in reason or "no password supplied" in reason
+            if is_refused or time.monotonic() >= deadline:
                 raise OperatorError(
-                    f"cannot connect to the database: {reason}. Start it, or correct MURMUR_DATABASE and its password"
+                    f"cannot connect to the database: {reason}. Start it, or correct MURMUR_DATABASE and its password "
+                    "(MURMUR_DATABASE_PASSWORD)"
                 ) from None
             time.sleep(1)
 

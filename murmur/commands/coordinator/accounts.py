@@ -9,6 +9,8 @@ from pathlib import Path
 from urllib.parse import quote
 
 from murmur.client import find_access
+from murmur.coordinator.command_line import command_line
+from murmur.coordinator.pairing import check_database
 from murmur.coordinator.service.sign_in import LINK_S, People
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import Store
@@ -69,7 +71,9 @@ def upgrade_database(data: Path | None) -> tuple[str, str]:
 def _prepare_to_open(data: Path | None) -> Settings:
     """Return an existing coordinator's settings, after backing up its database if a migration is due."""
     settings = Settings.read(data=data)
+    check_database(settings)
     if not settings.database and not (settings.data / "murmur.db").exists():
-        raise OperatorError(f"there is no coordinator in {settings.data}: `murmur coordinator serve` creates one")
+        serve_command = command_line(settings, "serve")
+        raise OperatorError(f"there is no coordinator in {settings.data}: `{serve_command}` creates one")
     back_up_before_migration(settings)  # opening the database migrates it
     return settings

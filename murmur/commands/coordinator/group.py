@@ -30,13 +30,12 @@ def init_coordinator(
     folder: Annotated[Path, typer.Argument(help="folder for murmur.toml and the data")] = Path(),
 ) -> None:
     """Write murmur.toml with every setting and create the data folder. Starts and overwrites nothing."""
-    from murmur.commands.coordinator.init import create_coordinator_folder
+    from murmur.commands.coordinator.init import create_coordinator_folder, start_command
 
     with exit_on_error():
         path, data = create_coordinator_folder(folder)
     out.print(f"[bold]{plain(path)}[/] has every setting; remove the # from those that you change", soft_wrap=True)
-    location = "" if folder == Path() else f" in {plain(folder)}"
-    out.print(f"start it with `murmur coordinator serve`{location}; its data is in {plain(data)}", soft_wrap=True)
+    out.print(f"start it with `{plain(start_command(folder))}`; its data is in {plain(data)}", soft_wrap=True)
 
 
 @coordinator.command()
@@ -178,7 +177,7 @@ def invite(
         out.print(plain(enroll_command(invitation.join, name, *arguments)), soft_wrap=True)
         if invitation.only_here:
             err.print(f"[dim]Run this command on this machine. It works once, until {expiry}.[/]")
-            err.print("[dim]Other machines need `coordinator serve --host 0.0.0.0 --public-host NAME`.[/]")
+            err.print("[dim]For other machines, restart the coordinator with --host 0.0.0.0 --public-host NAME.[/]")
         else:
             err.print(f"[dim]Send this command to {name}. It works once, until {expiry}.[/]")
 
@@ -238,7 +237,9 @@ def list_clients(data: Data = None, json_: Json = False) -> None:
 
     if pending := [site.id for site in sites if site.state == "pending"]:
         out.print(f"Waiting for approval: {', '.join(pending)}")
-        out.print("Compare each fingerprint with its site, then: murmur coordinator approve NAME")
+        data_option = ("--data", data) if data else ()
+        approve_command = shell_command("murmur", "coordinator", "approve", "NAME", *data_option)
+        out.print(f"Compare each fingerprint with its site, then: {approve_command}", soft_wrap=True)
 
     waits = [wait for site in sites for wait in site.waits]  # the reasons why sites are not working
     for line in wait_lines(waits):
@@ -452,14 +453,16 @@ def back_up(
     to: Annotated[Path, typer.Argument(help="folder to create")], data: Data = None, incomplete: Incomplete = False
 ) -> None:
     """Back up a coordinator while it runs: database, models, settings and CA."""
+    from murmur.commands.coordinator.recovery import restore_command
     from murmur.coordinator.backup import backup
     from murmur.coordinator.settings import Settings
 
     with exit_on_error():
-        file_count = backup(Settings.read(data=data), to, incomplete=incomplete)
+        settings = Settings.read(data=data)
+        file_count = backup(settings, to, incomplete=incomplete)
     summary = f"backed up the database, the settings, the keys and the files ({file_count}) to {plain(to)}"
-    restore_command = shell_command("murmur", "coordinator", "restore", to)
-    out.print(f"{summary}; restore with `{restore_command} --data …`", soft_wrap=True)
+    next_command = restore_command(settings, to, incomplete=incomplete)
+    out.print(f"{summary}; restore with `{plain(next_command)}`", soft_wrap=True)
 
 
 @coordinator.command("restore")
@@ -468,20 +471,25 @@ def restore_backup(
 ) -> None:
     """Check a backup and create a data folder from it, for `murmur coordinator serve --data`."""
     from murmur.commands.coordinator.checklist import show_checklist
+    from murmur.commands.coordinator.recovery import show_how_to_start
     from murmur.coordinator.backup import restore
     from murmur.coordinator.settings import Settings
 
     with exit_on_error():
         settings = Settings.read(data=data)
         report = restore(source, settings, incomplete=incomplete)
-    show_checklist(report, settings.data)
+        show_checklist(report, settings.data)
+        show_how_to_start(settings)
 
-    serve_command = shell_command("murmur", "coordinator", "serve", "--data", settings.data)
-    settings_file = settings.data / "murmur.toml"
-    if settings_file.exists():
-        serve_command = f"MURMUR_CONFIG={shell_command(settings_file)} {serve_command}"
-        out.print(f"check the settings in {plain(settings_file)}, which lacks passwords and keys", soft_wrap=True)
-    out.print(f"restored: continue with `{serve_command}`", soft_wrap=True)
+
+@coordinator.command("pair")
+def pair_storage(data: Data = None) -> None:
+    """Use a database with a model store that is not its own, after one of them was lost without a backup."""
+    from murmur.commands.coordinator.recovery import pair_and_report
+    from murmur.coordinator.settings import Settings
+
+    with exit_on_error():
+        pair_and_report(Settings.read(data=data))
 
 
 @coordinator.command("migrate")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -42,6 +43,20 @@ def create_coordinator_folder(folder: Path) -> tuple[Path, Path]:
     except OSError as error:
         raise OperatorError(f"cannot write {error.filename}: {error.strerror}") from None
     return path, data
+
+
+def start_command(folder: Path) -> str:
+    """Return the command that starts the coordinator of a new folder, also if variables name another one."""
+    from murmur.coordinator.settings import FILE, Settings
+
+    command = "murmur coordinator serve"
+    if os.environ.get("MURMUR_CONFIG"):
+        command = f"MURMUR_CONFIG={FILE} {command}"
+    if os.environ.get("MURMUR_DATA"):
+        command += f" --data {Settings.model_fields['data'].default}"
+    if folder != Path():
+        command = f"cd {shlex.quote(str(folder))} && {command}"
+    return command
 
 
 def template(settings: type[Settings]) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from murmur.coordinator.blobs import Blobs, Swept, hash_file, open_blobs
+from murmur.coordinator.blobs import Blobs, Mark, Swept, hash_file, open_blobs
 from murmur.protocol.errors import BadUpdate, InternalError, NotFound, OperatorError, TooLarge, WrongOffset
 
 from .. import s3_server
@@ -69,7 +69,10 @@ def upload(blobs: Blobs, data: bytes, part: str = "u") -> Path:
 
 
 def sweep(blobs: Blobs, named: Callable[[], set[str]] | set[str] = frozenset(), live: set[str] = frozenset()) -> Swept:
-    return blobs.sweep(named, live, grace_s=DAY_S, now=time.time())
+    def unnamed(stored: set[str]) -> set[str]:
+        return stored - (named() if callable(named) else named)
+
+    return blobs.sweep(unnamed, live, grace_s=DAY_S, now=time.time())
 
 
 def test_an_upload_in_pieces_becomes_a_blob_under_its_hash(blobs: Blobs):
@@ -236,6 +239,27 @@ def test_a_deleted_blob_is_gone(blobs: Blobs):
     for ask in (blobs.path, blobs.keep):
         with pytest.raises(NotFound):
             ask(HELLO)
+
+
+def test_the_first_id_stays_unless_it_is_replaced(blobs: Blobs, place: Place):
+    assert blobs.id() == ""
+    blobs.set_id("first")
+    place.open().set_id("second")
+    assert blobs.id() == "first"
+    place.open().set_id("third", replace=True)
+    assert blobs.id() == "third"
+
+
+def test_a_mark_has_its_time_and_an_updates_mark_goes_with_it(blobs: Blobs, place: Place):
+    upload(blobs, b"hello")
+    blobs.mark(Mark.UPDATE, HELLO)
+    place.age(2 * DAY_S)
+    blobs.mark(Mark.UNRECORDED, WORLD)
+    assert blobs.marked(Mark.UPDATE)[HELLO] < time.time() - DAY_S < blobs.marked(Mark.UNRECORDED)[WORLD]
+    assert blobs.stored() == {HELLO}
+    blobs.delete(HELLO)
+    blobs.unmark(Mark.UNRECORDED, [WORLD])
+    assert blobs.marked(Mark.UPDATE) == blobs.marked(Mark.UNRECORDED) == {}
 
 
 def test_another_process_opens_the_same_blobs(blobs: Blobs, place: Place):

@@ -96,7 +96,7 @@ def test_a_blob_that_is_about_to_be_collected_is_not_used(bucket: Bucket, blobs:
                 adopt(other, DATA)
 
     blobs.failpoint = found_again
-    assert blobs.sweep(set(), set(), grace_s=DAY_S, now=time.time()).blobs == 1
+    assert blobs.sweep(lambda stored: stored, set(), grace_s=DAY_S, now=time.time()).blobs == 1
     assert waited and not bucket.objects
     assert adopt(other, DATA) == HASH and bucket.objects[KEY].data == DATA
 
@@ -112,7 +112,7 @@ def test_storing_a_blob_waits_while_it_is_being_collected(bucket: Bucket, blobs:
             assert go_on.wait(60)
 
     blobs.failpoint = pause
-    sweep = threading.Thread(target=lambda: blobs.sweep(set(), set(), grace_s=DAY_S, now=time.time()))
+    sweep = threading.Thread(target=lambda: blobs.sweep(lambda stored: stored, set(), grace_s=DAY_S, now=time.time()))
     sweep.start()
     assert at_delete.wait(60)
 
@@ -136,13 +136,13 @@ def test_marks_of_a_dead_collection_are_ignored_and_deleted(bucket: Bucket, blob
 
     blobs.failpoint = die
     with pytest.raises((Killed, OperatorError)):
-        blobs.sweep(set(), set(), grace_s=DAY_S, now=time.time())
+        blobs.sweep(lambda stored: stored, set(), grace_s=DAY_S, now=time.time())
     bucket.refuse, blobs.failpoint = 0, lambda name: None
     (word,) = (found for key, found in bucket.objects.items() if "sweeping" in key)
     word.at -= 1000  # older than a request that S3 would still accept
     assert adopt(blobs, DATA) == HASH
     word.at -= DAY_S
-    blobs.sweep({HASH}, set(), grace_s=DAY_S, now=time.time())
+    blobs.sweep(lambda stored: stored - {HASH}, set(), grace_s=DAY_S, now=time.time())
     assert list(bucket.objects) == [KEY]
 
 
@@ -203,7 +203,7 @@ def test_a_blob_that_was_deleted_elsewhere_leaves_the_cache(bucket: Bucket, blob
     adopt(blobs, DATA)
     S3Blobs("s3://bucket/p", tmp_path / "other").delete(HASH)
     os.utime(tmp_path / "cache" / HASH, (0, 0))
-    blobs.sweep(set(), set(), grace_s=DAY_S, now=time.time())
+    blobs.sweep(lambda stored: stored, set(), grace_s=DAY_S, now=time.time())
     assert not list((tmp_path / "cache").iterdir())
     with pytest.raises(NotFound):
         blobs.path(HASH)

@@ -127,7 +127,8 @@ def test_what_is_not_there_is_not_found(world: World, run: str):
 def test_what_an_alias_names_or_may_go_back_to_is_never_removed(world: World, run: str):
     world.store.registry.promote(run, 1, "production", by="ada")
     world.store.registry.promote(run, 2, "production", by="ada")
-    world.blobs.sweep(world.store.rounds.referenced_blobs, set(), grace_s=0, now=time.time() + 1e9)
+    referenced = world.store.rounds.referenced_blobs()
+    world.blobs.sweep(lambda stored: stored - referenced, set(), grace_s=0, now=time.time() + 1e9)
     for n in (1, 2):
         version = next(v for v in world.store.runs.versions(run) if v.n == n)
         assert world.blobs.path(version.sha256).is_file()

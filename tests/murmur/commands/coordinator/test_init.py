@@ -16,7 +16,7 @@ from ....command import murmur
 def test_the_file_that_init_writes_says_every_setting_and_changes_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     folder = tmp_path / "new" / "place"
     done = murmur("coordinator", "init", folder)
-    assert done.code == 0 and f"`murmur coordinator serve` in {folder}" in done.out
+    assert done.code == 0 and f"`cd {folder} && murmur coordinator serve`" in done.out
     path, data = folder / "murmur.toml", folder / "murmur-data"
     assert [stat.S_IMODE(p.stat().st_mode) for p in (path, data)] == [0o600, 0o700]
     monkeypatch.chdir(folder)

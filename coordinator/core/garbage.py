@@ -1,0 +1,122 @@
+"""Which files of the model store are deleted, and when. Nothing is deleted from another database's store.
+
+| A file that nothing needs | Is deleted |
+|---|---|
+| an update | at once |
+| a version that a person or a rule has deleted, or a discarded result | a day after its last use |
+| any other | 30 days after it was first found without a record |
+
+The store itself marks updates and the time of that finding, so both survive if the database is set back.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection
+
+from ..blobs import Blobs, Mark
+from ..store import Store
+from ..store.attempts import Outcome
+
+log = logging.getLogger(__name__)
+
+GRACE_S = 86_400.0  # after a blob's last use: a model may be uploaded one day and its run started the next
+UNRECORDED_DAYS = 30  # time for an admin to notice that the database is an older one
+
+
+def is_paired(store: Store, blobs: Blobs) -> bool:
+    """Return whether both still have the same id. A volume can vanish or be replaced at any time."""
+    return blobs.id() == store.storage.id()
+
+
+class Garbage:
+    """Deletes files from the model store."""
+
+    def __init__(self, store: Store, blobs: Blobs) -> None:
+        self._store = store
+        self._blobs = blobs
+        self._logged_unrecorded = set[str]()
+
+    def delete(self, hashes: Collection[str]) -> None:
+        """Delete blobs that the caller knows to be unneeded."""
+        if hashes and self._may_delete():
+            for sha256 in hashes:
+                self._blobs.delete(sha256)
+
+    def discard(self, outcome: Outcome) -> None:
+        """Let the files of a result that won't be committed go as deleted versions do. Another run may equal them."""
+        for sha256 in filter(None, (outcome.sha256, outcome.optimizer)):
+            self._blobs.mark(Mark.DISCARDED, sha256)
+
+    def delete_leftover_updates(self) -> None:
+        """Delete the updates that no open attempt needs: refused and late ones, and those of stops and crashes."""
+        leftovers = set(self._blobs.marked(Mark.UPDATE))
+        if leftovers:
+            leftovers -= self._store.storage.open_uploads()
+        if not leftovers or not self._may_delete():
+            return
+
+        referenced = self._store.rounds.referenced_blobs()  # an update can equal a model
+        self.delete(leftovers - referenced)
+        self._blobs.unmark(Mark.UPDATE, leftovers & referenced)
+
+    def collect(self) -> None:
+        """Delete all files whose time has come, and abandoned uploads."""
+        if not self._may_delete():
+            return
+
+        live_uploads = self._store.assignments.parts_in_progress()
+        swept = self._blobs.sweep(self._choose_garbage, live_uploads, grace_s=GRACE_S, now=time.time())
+        if swept.blobs or swept.parts:
+            log.info("unused files deleted", extra={"blobs": swept.blobs, "parts": swept.parts, "bytes": swept.bytes})
+        self.delete_leftover_updates()
+
+    def _choose_garbage(self, stored: set[str]) -> set[str]:
+        """Return the stored models that may be deleted, and mark the other files that nothing needs."""
+        unneeded = stored - self._store.rounds.referenced_blobs()
+        deleted_models = self._store.storage.deleted_models()
+        if not self._may_delete():  # again, because listing a large store takes a while
+            return set()
+
+        discarded = set(self._blobs.marked(Mark.DISCARDED))
+        self._blobs.unmark(Mark.DISCARDED, discarded - unneeded)
+        given_up = unneeded & (deleted_models | discarded)
+        unexplained = unneeded - given_up - set(self._blobs.marked(Mark.UPDATE))
+        return given_up | self._expire_unrecorded(unexplained)
+
+    def _expire_unrecorded(self, unexplained: set[str]) -> set[str]:
+        """Mark each of these files as an update or as having no record, and return those that had none for too long."""
+        found_at = self._blobs.marked(Mark.UNRECORDED)
+        # Backups and earlier releases have no marks, so only rows show that their files are updates.
+        updates = self._store.storage.updates_among(unexplained - set(found_at))
+        for sha256 in updates:
+            self._blobs.mark(Mark.UPDATE, sha256)
+
+        unrecorded = unexplained - updates
+        self._blobs.unmark(Mark.UNRECORDED, set(found_at) - unrecorded)
+        for sha256 in unrecorded - set(found_at):
+            self._blobs.mark(Mark.UNRECORDED, sha256)
+
+        cutoff = time.time() - UNRECORDED_DAYS * 86_400
+        expired = {sha256 for sha256 in unrecorded & set(found_at) if found_at[sha256] < cutoff}
+        self._log_unrecorded(unrecorded - expired)
+        return expired
+
+    def _log_unrecorded(self, kept: set[str]) -> None:
+        """Log the files that are kept without a record, unless this process has logged all of them."""
+        if kept - self._logged_unrecorded:
+            log.warning(
+                f"model files without a record in the database are kept for {UNRECORDED_DAYS} days, then deleted",
+                extra={"files": len(kept), "store": self._blobs.location},
+            )
+        self._logged_unrecorded = kept
+
+    def _may_delete(self) -> bool:
+        if is_paired(self._store, self._blobs):
+            return True
+        log.error(
+            "nothing is deleted, because the model store lacks the database's id: check their volumes",
+            extra={"store": self._blobs.location},
+        )
+        return False

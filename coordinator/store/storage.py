@@ -1,0 +1,120 @@
+"""What a database knows about its model store: their common id, and the files that its rows name."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from sqlalchemy import Connection, func, insert, inspect, select, update
+
+from . import tables
+from .attempts import same_attempt
+from .sql.database import Database
+from .tables import assignment, attempt, storage, upload, version
+
+BATCH_HASHES = 500  # in one query
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class DatabaseSide:
+    """What shows which model store a database belongs to.
+
+    Attributes:
+        exists: Whether it has tables.
+        id: Its id; empty if it has none yet.
+        paired: Whether a model store has received the id.
+    """
+
+    exists: bool = False
+    id: str = ""
+    paired: bool = False
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RecordedFiles:
+    """The files that a database names, by SHA-256.
+
+    Attributes:
+        all: Every model, server state and update, also the deleted ones.
+        newest_models: The newest version of each run, unless it was deleted.
+    """
+
+    all: frozenset[str] = frozenset()
+    newest_models: frozenset[str] = frozenset()
+
+
+class Storage:
+    """The id of the database, and what its rows say about single files."""
+
+    def __init__(self, db: Database) -> None:
+        self._db = db
+
+    def id(self) -> str:
+        """Return the database's id; an empty string if it has none."""
+        with self._db.read() as connection:
+            return connection.scalar(select(storage.c.id)) or ""
+
+    def ensure_id(self) -> DatabaseSide:
+        """Give the database a random id unless it has one, and return its state."""
+        with self._db.write() as transaction:
+            row = transaction.execute(select(storage)).first()
+            if row is not None:
+                return DatabaseSide(exists=True, id=row.id, paired=row.paired)
+
+            new_id = secrets.token_hex(16)
+            transaction.execute(insert(storage).values(n=1, id=new_id, paired=False))
+            return DatabaseSide(exists=True, id=new_id)
+
+    def mark_paired(self) -> None:
+        """Record that a model store has the id, so that no other store gets it."""
+        with self._db.write() as transaction:
+            transaction.execute(update(storage).values(paired=True))
+
+    def deleted_models(self) -> set[str]:
+        """Return the models and server states of deleted versions. Other versions may still have the same files."""
+        query = select(version.c.sha256, version.c.optimizer).where(version.c.deleted_at.is_not(None))
+        with self._db.read() as connection:
+            return {blob for row in connection.execute(query) for blob in row if blob}
+
+    def updates_among(self, blobs: Collection[str]) -> set[str]:
+        """Return those of the blobs that a site has announced or delivered as its update."""
+        hashes = sorted(blobs)
+        updates = set[str]()
+        with self._db.read() as connection:
+            for table in (tables.update, upload):
+                # In round 0, a site sends a first model.
+                query = select(table.c.sha256).join(assignment).where(assignment.c.round > 0)
+                for start in range(0, len(hashes), BATCH_HASHES):
+                    in_batch = table.c.sha256.in_(hashes[start : start + BATCH_HASHES])
+                    updates.update(connection.scalars(query.where(in_batch)))
+        return updates
+
+    def open_uploads(self) -> set[str]:
+        """Return the blobs that sites have announced in open attempts, whether they were accepted yet or not."""
+        query = select(upload.c.sha256).join_from(upload, assignment).join(attempt, same_attempt())
+        with self._db.read() as connection:
+            return set(connection.scalars(query.where(attempt.c.closed_at.is_(None))))
+
+
+def read_side(connection: Connection) -> DatabaseSide:
+    """Return the state of a database of any release, without migrating it."""
+    table_names = inspect(connection).get_table_names()
+    row = connection.execute(select(storage)).first() if storage.name in table_names else None
+    if row is None:
+        return DatabaseSide(exists=version.name in table_names)
+    return DatabaseSide(exists=True, id=row.id, paired=row.paired)
+
+
+def read_recorded_files(connection: Connection) -> RecordedFiles:
+    """Return the files that an existing database of any release names, without migrating it."""
+    recorded = set[str]()
+    for column in (version.c.sha256, version.c.optimizer, tables.update.c.sha256, upload.c.sha256):
+        recorded.update(connection.scalars(select(column).where(column.is_not(None))))
+
+    newest = select(version.c.run, func.max(version.c.n).label("n")).group_by(version.c.run).subquery()
+    newest_models = select(version.c.sha256).join(newest, (newest.c.run == version.c.run) & (newest.c.n == version.c.n))
+    column_names = {column["name"] for column in inspect(connection).get_columns(version.name)}
+    if version.c.deleted_at.name in column_names:  # early releases could not delete versions
+        newest_models = newest_models.where(version.c.deleted_at.is_(None))
+    return RecordedFiles(all=frozenset(recorded), newest_models=frozenset(connection.scalars(newest_models)))

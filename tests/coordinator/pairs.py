@@ -1,0 +1,48 @@
+"""Databases and model stores for tests of their pairing."""
+
+from contextlib import closing
+from pathlib import Path
+
+from sqlalchemy import text
+
+from murmur.coordinator.app import create_app
+from murmur.coordinator.blobs import open_blobs
+from murmur.coordinator.settings import Settings
+from murmur.coordinator.store import Store
+from murmur.protocol.recipe import parse_recipe
+
+
+def open_store(settings: Settings) -> closing[Store]:
+    return closing(Store(settings.database_url, clock=lambda: 0.0))
+
+
+def start(settings: Settings) -> None:
+    """Open the storage as a coordinator does at its start."""
+    create_app(settings).state.parts.store.close()
+
+
+def add_runs(settings: Settings, *models: bytes) -> None:
+    """Store a run for each model, without giving the database or the store an id."""
+    blobs = open_blobs(settings.blobs_location, settings.data / "cache")
+    with open_store(settings) as store:
+        for model in models:
+            with blobs.new() as path:
+                path.write_bytes(model)
+                sha256 = blobs.adopt(path)
+            recipe = parse_recipe({"name": "t", "task": "t"})
+            store.runs.start(model.decode(), recipe, sha256=sha256, size=len(model), by="ada")
+
+
+def old_federation(settings: Settings, *models: bytes) -> Settings:
+    """Create the storage of release 0.3.0, with a run for each model."""
+    add_runs(settings, *models)
+    with open_store(settings) as store, store.db.write() as transaction:
+        transaction.execute(text("DROP TABLE storage"))
+        transaction.execute(text("UPDATE alembic_version SET version_num = '0028'"))
+    return settings
+
+
+def contents(folder: Path) -> dict[Path, bytes | None]:
+    """Return all that a folder has, except locks."""
+    paths = (path for path in folder.rglob("*") if path.name != "lock")
+    return {path: path.read_bytes() if path.is_file() else None for path in paths}
