@@ -16,7 +16,7 @@ from types import FrameType
 
 import uvicorn
 
-from murmur.protocol.errors import OperatorError
+from murmur.protocol.errors import Conflict, OperatorError
 from murmur.protocol.joining import SYSTEM
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.system.folders import require_shared_memory
@@ -195,7 +195,8 @@ def _grant_operator_access(parts: Parts, settings: Settings, url: str, ca_file: 
     two URLs, the CA's file (empty without a CA) and a new API token. That token replaces the previous start's.
     """
     if not parts.store.accounts.has_admin():
-        parts.people.add(ADMIN, "admin")  # its name and its role; it has no password
+        with suppress(Conflict):  # another coordinator of this database was faster
+            parts.people.add(ADMIN, "admin")  # its name and its role; it has no password
 
     path = settings.data / OPERATOR_FILE
     token = parts.people.api_token(None, lifetime_s=OPERATOR_TOKEN_S, label=MACHINE_TOKEN).token  # None: the operator

@@ -25,6 +25,13 @@ def test_admin_is_made_only_if_there_is_no_admin(app: FastAPI):
     assert [u.name for u in parts.people.all()] == ["anna"]
 
 
+def test_a_start_continues_if_another_coordinator_has_just_made_the_admin(app: FastAPI):
+    parts: Parts = app.state.parts
+    parts.people.add("admin", "admin")
+    parts.store.accounts.has_admin = lambda: False
+    assert parts.people.holder("api", start(parts))
+
+
 def test_each_start_replaces_the_operators_token_and_keeps_what_it_made(app: FastAPI):
     parts: Parts = app.state.parts
     first = start(parts)
