@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 
 from sqlalchemy import Connection
 from sqlalchemy.engine import make_url
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import ArgumentError, DBAPIError
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.joining import without_credentials
@@ -190,7 +190,10 @@ def _refusal(settings: Settings, cause: str) -> OperatorError:
 @contextmanager
 def _connect_if_exists(url: str) -> Generator[Connection | None]:
     """Yield a consistent view of a database; None for a SQLite file that connecting would create."""
-    parsed_url = make_url(url)
+    try:
+        parsed_url = make_url(url)
+    except (ArgumentError, ValueError):  # the text is not repeated, because it may contain a password
+        raise OperatorError("the database is not a URL: use postgresql://USER@HOST/NAME or sqlite:///FILE") from None
     if parsed_url.get_backend_name() == "sqlite" and not Path(parsed_url.database or "").is_file():
         yield None
         return

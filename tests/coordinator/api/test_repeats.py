@@ -29,7 +29,7 @@ from ...fixtures.release import identity
 from ..schedules import memory_folder
 
 REFUSALS = {"too_late", "conflict", "wrong_offset", "replayed", "not_found"}
-UNTOLD = {"nonce", "bearer", "event", "credential"}  # credentials change; events are compared separately
+UNTOLD = {"nonce", "bearer", "event", "credential", "storage"}  # credentials change; events are compared separately
 # What a repeated poll or an old heartbeat may change.
 VOLATILE = {"fence", "phase", "phases", "step", "steps", "bytes", "gap_s", "info", "at", "instance", "polled"}
 BOTH = pytest.mark.parametrize("which", ["masked", pytest.param("plain", marks=pytest.mark.slow)])

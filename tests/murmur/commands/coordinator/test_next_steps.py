@@ -119,6 +119,8 @@ def test_an_incomplete_backup_is_restored_with_its_printed_command(original: Set
     shutil.rmtree("original/blobs/sha256")
     variables = {"MURMUR_DATABASE": original.database_url}
     done = murmur("coordinator", "backup", "a copy", "--incomplete", "--data", original.data, environment=variables)
+    unedited = murmur("coordinator", "restore", "a copy", environment={"MURMUR_DATABASE": "EMPTY_DATABASE_URL"})
+    assert "is not a URL: use postgresql://" in unedited.err
     command = printed_command(done).replace("EMPTY_DATABASE_URL", "sqlite:///new.db")
     paste(printed_command(paste(command, exported=variables)), exported=variables)
     assert started[0].database == "sqlite:///new.db" and runs_of(started[0]) == ["a"]
