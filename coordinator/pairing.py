@@ -21,8 +21,8 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.joining import without_credentials
 
+from .admin_commands import admin_command
 from .blobs import Blobs, Mark, open_blobs
-from .command_line import command_line
 from .core.garbage import UNRECORDED_DAYS
 from .data_folder import has_served
 from .settings import Settings, without_password
@@ -182,7 +182,7 @@ def _refusal(settings: Settings, cause: str) -> OperatorError:
         f"  model store: {without_credentials(settings.blobs_location)}\n"
         "Set MURMUR_DATABASE and MURMUR_BLOBS to those that this coordinator used before, and check that their volumes "
         "are mounted. Each federation needs its own model store. If one of the two is lost, restore a backup.\n"
-        f"To use these two together anyway, run `{command_line(settings, 'pair')}`. Models that the database has no "
+        f"To use these two together anyway, run `{admin_command(settings, 'pair')}`. Models that the database has no "
         f"record of are then deleted after {UNRECORDED_DAYS} days."
     )
 

@@ -23,11 +23,11 @@ from murmur.protocol.system.folders import require_shared_memory
 from murmur.protocol.system.host_names import valid_host_names
 
 from . import tls
+from .admin_commands import admin_command
 from .api.http import Parts
 from .app import Studies, create_app
 from .backup import record_settings
 from .certificates import CertificateKeeper
-from .command_line import command_line
 from .data_folder import OPERATOR_FILE, lock_data_folder
 from .pairing import check_pair
 from .settings import Settings
@@ -153,7 +153,7 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
 
 def _warn_of_unreadable_second_factors(parts: Parts) -> None:
     if names := parts.store.second_factors.unreadable():
-        reset_command = command_line(parts.settings, "sign-in", "--reset", "NAME")
+        reset_command = admin_command(parts.settings, "sign-in", "--reset", "NAME")
         remedy = f"restore tls/ or secret_key, or use `{reset_command}`"
         log.warning(f"second factors were stored with another key: {remedy}", extra={"accounts": ", ".join(names)})
 

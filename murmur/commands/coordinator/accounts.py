@@ -9,7 +9,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from murmur.client import find_access
-from murmur.coordinator.command_line import command_line
+from murmur.coordinator.admin_commands import admin_command
 from murmur.coordinator.pairing import check_database
 from murmur.coordinator.service.sign_in import LINK_S, People
 from murmur.coordinator.settings import Settings
@@ -73,7 +73,7 @@ def _prepare_to_open(data: Path | None) -> Settings:
     settings = Settings.read(data=data)
     check_database(settings)
     if not settings.database and not (settings.data / "murmur.db").exists():
-        serve_command = command_line(settings, "serve")
+        serve_command = admin_command(settings, "serve")
         raise OperatorError(f"there is no coordinator in {settings.data}: `{serve_command}` creates one")
     back_up_before_migration(settings)  # opening the database migrates it
     return settings

@@ -237,8 +237,7 @@ def list_clients(data: Data = None, json_: Json = False) -> None:
 
     if pending := [site.id for site in sites if site.state == "pending"]:
         out.print(f"Waiting for approval: {', '.join(pending)}")
-        data_option = ("--data", data) if data else ()
-        approve_command = shell_command("murmur", "coordinator", "approve", "NAME", *data_option)
+        approve_command = shell_command("murmur", "coordinator", "approve", "NAME", data=data)
         out.print(f"Compare each fingerprint with its site, then: {approve_command}", soft_wrap=True)
 
     waits = [wait for site in sites for wait in site.waits]  # the reasons why sites are not working

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from murmur.coordinator.command_line import command_line
+from murmur.coordinator.admin_commands import admin_command
 from murmur.coordinator.core.garbage import UNRECORDED_DAYS
 from murmur.coordinator.data_folder import lock_data_folder
 from murmur.coordinator.pairing import force_pair, why_no_pair
@@ -19,7 +19,7 @@ def restore_command(settings: Settings, backup: Path, *, incomplete: bool) -> st
     if settings.database:
         new_places["database"] = "EMPTY_DATABASE_URL"
     options = ["--incomplete"] if incomplete else []
-    return command_line(settings.model_copy(update=new_places), "restore", backup, *options)
+    return admin_command(settings.model_copy(update=new_places), "restore", backup, *options)
 
 
 def show_how_to_start(settings: Settings) -> None:
@@ -29,13 +29,13 @@ def show_how_to_start(settings: Settings) -> None:
     if config:
         out.print(f"check the settings in {plain(config)}: a backup lacks passwords and keys", soft_wrap=True)
 
-    command = command_line(settings, "serve", config=config)
+    command = admin_command(settings, "serve", config=config)
     if why_no_pair(settings):  # a backup from before the ids, in a store that has one or whose files differ much
         out.print(
             "the backup has no id, so `pair` must give it this model store; no other federation may use the store",
             soft_wrap=True,
         )
-        command = f"{command_line(settings, 'pair', config=config)} && {command}"
+        command = f"{admin_command(settings, 'pair', config=config)} && {command}"
     out.print(f"restored: continue with `{plain(command)}`", soft_wrap=True)
 
 

@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from murmur.protocol.system import environment
+from murmur.protocol.system.commands import command_line
 
 from .settings import STORAGE_SETTINGS, Settings, read_config_file, without_password
 
 
-def command_line(settings: Settings, *words: object, config: Path | None = None) -> str:
+def admin_command(settings: Settings, *words: object, config: Path | None = None) -> str:
     """Return `murmur coordinator WORDS` for a POSIX shell, with the variables and the --data of these settings.
 
     The variables are repeated because they may have been set for one command only. No password is included.
@@ -22,7 +23,7 @@ def command_line(settings: Settings, *words: object, config: Path | None = None)
         words: The subcommand and its arguments.
         config: A settings file to use instead of the current one. It must have the same storage settings.
     """
-    command = shlex.join(map(str, ("murmur", "coordinator", *words, "--data", settings.data)))
+    command = command_line("murmur", "coordinator", *words, data=settings.data)
     return " ".join((*_assignments(settings, config), command))
 
 
