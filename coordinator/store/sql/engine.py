@@ -62,8 +62,7 @@ def wait_for_server(engine: Engine) -> None:
             is_refused = "authentication failed" in reason or "no password supplied" in reason
             if is_refused or time.monotonic() >= deadline:
                 raise OperatorError(
-                    f"cannot connect to the database: {reason}. Start it, or correct MURMUR_DATABASE and its password "
-                    "(MURMUR_DATABASE_PASSWORD)"
+                    f"cannot connect to the database: {reason}. Start it, or correct MURMUR_DATABASE and its password"
                 ) from None
             time.sleep(1)
 
