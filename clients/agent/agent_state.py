@@ -35,6 +35,7 @@ from .peer_journal import PeerJournal
 from .studies import SiteStudies
 from .turns import Turns
 from .work_folders import WorkStore
+from .workdir import recover_workdir
 
 # Settings of the policy that only change with a restart, because trainers and stores keep their values.
 AT_START = ("resume", "min_people", "require_padding", "totals_agreed")
@@ -70,6 +71,7 @@ class AgentState:
     def __init__(self, settings: Settings, identity: Identity) -> None:
         """Open the site's stores in the client's folders. Raise OperatorError if the journal or ledger is damaged."""
         settings.workdir.mkdir(parents=True, exist_ok=True)
+        is_new_workdir = not (settings.workdir / "own").exists()
         self.settings = settings
         self.identity = identity
         self.journal = PeerJournal(settings.workdir, settings.policy.min_clients, settings.policy.totals_agreed)
@@ -80,6 +82,8 @@ class AgentState:
         self.ledger = SiteLedger(settings.directory / LEDGER)
         self.record = Record(settings.directory / RECORD)
         self.memory = Memory(self.record)
+        if is_new_workdir:
+            recover_workdir(settings.workdir, self.memory, self.journal, self.local_state)
         self.offers = SiteOffers(self.record)
         self.switch = Switch(settings.directory)
         self.studies = SiteStudies(settings)

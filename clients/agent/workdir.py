@@ -1,13 +1,21 @@
-"""A working folder belongs to one site. Two sites would overwrite each other's local states and journals."""
+"""A site's working folder, with its local states and its journal: it belongs to one site, and may go missing."""
 
 from __future__ import annotations
 
+import logging
 import os
+from pathlib import Path
 
+from murmur.protocol.catch_up import Entry
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.locks import try_lock
 
+from ..local_state import LocalState
 from ..settings import FILE, Settings
+from ..site.memory import Memory
+from .peer_journal import MAX_ENTRIES, PeerJournal
+
+log = logging.getLogger(__name__)
 
 OWNER_FILE = ".murmur-site"  # has the name of the site
 
@@ -38,3 +46,27 @@ def claim_workdir(settings: Settings) -> int:
     if not owner:
         os.write(descriptor, f"{settings.name}\n".encode())
     return descriptor
+
+
+def recover_workdir(workdir: Path, memory: Memory, journal: PeerJournal, local_state: LocalState) -> None:
+    """Fill a new working folder from the site's record, which is kept elsewhere. Its volume may not be mounted.
+
+    The journal gets the earlier sums, so that the site still refuses their differences. Local states count as lost.
+    """
+    entries: list[Entry] = []  # newest first
+    while len(entries) < MAX_ENTRIES and (page := memory.page(skip=len(entries))):
+        entries += page
+    if not entries:
+        return
+
+    log.warning(
+        "the working folder is empty, although this site has worked before: check that its volume is mounted. The site "
+        "continues without its local states, its studies' rows and the keys of other sites",
+        extra={"folder": str(workdir)},
+    )
+    for entry in reversed(entries):
+        if entry.members:
+            journal.recover_sum(memory.assignment(entry.id), entry.members)
+    for run in {entry.run for entry in entries}:
+        if trained_rounds := memory.trained_rounds(run):
+            local_state.expect(run, max(trained_rounds))

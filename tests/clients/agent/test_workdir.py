@@ -14,8 +14,9 @@ from murmur.clients.agent.agent import Agent
 from murmur.clients.agent.model_cache import MAX_CACHED_MODELS, ModelCache
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import parse_settings
+from murmur.protocol.catch_up import Stage
 from murmur.protocol.encoding import b64
-from murmur.protocol.errors import OperatorError
+from murmur.protocol.errors import OperatorError, PrivacyRefusal
 
 from ..conftest import FakeTrainer
 from ..scripted import A
@@ -102,3 +103,19 @@ def test_a_working_folder_may_be_on_a_file_system_without_locks(tmp_path: Path, 
     open_agent(tmp_path / "a", "a", workdir)._close()
     with pytest.raises(OperatorError, match="of the site a"):
         open_agent(tmp_path / "b", "b", workdir)
+
+
+def test_a_site_whose_working_folder_is_not_mounted_remembers_its_sums(tmp_path: Path, caplog):
+    agent = open_agent(tmp_path / "a", "a", tmp_path / "volume")
+    agent._site.memory.recover(A, Stage.SUMMED, "abcd")
+    agent._close()
+    open_agent(tmp_path / "a", "a", tmp_path / "volume")._close()
+    assert "is mounted" not in caplog.text
+
+    (tmp_path / "volume").rename(tmp_path / "unmounted")
+    agent = open_agent(tmp_path / "a", "a", tmp_path / "volume")
+    assert "check that its volume is mounted" in caplog.text
+    assert agent._site.local_state.lost_before(A.run, A.round + 1) == A.round
+    with pytest.raises(PrivacyRefusal, match="already summed with 4 clients"):
+        agent._site.journal.check_sum(A, "abc")
+    agent._close()
