@@ -171,6 +171,7 @@ def restore(source: Path, settings: Settings, *, incomplete: bool = False) -> Re
             _check_complete(blobs.has, version_of_blob, incomplete)
             if backup_id:
                 blobs.set_id(backup_id)
+                blobs.set_collected_at(0)  # this older database is meant to be used
 
             report = _record_restore(staging / DATABASE)
             if settings.database:
@@ -204,13 +205,12 @@ def _check_target_store(settings: Settings, backup_id: str, recorded: RecordedFi
         store_id = blobs.id()
         files = frozenset(blobs.stored())
 
-    has_backups_models = bool(recorded.newest_models) and has_models(recorded, files)
     if store_id and backup_id:
         may_restore = store_id == backup_id
     elif store_id:  # the backup is from before the ids
-        may_restore = has_backups_models
+        may_restore = bool(recorded.newest_models) and has_models(recorded, files)
     else:
-        may_restore = has_backups_models or knows_most(recorded, files)
+        may_restore = knows_most(recorded, files)
 
     if not may_restore:
         raise OperatorError(

@@ -108,6 +108,7 @@ def force_pair(settings: Settings) -> Differences:
         database = store.storage.ensure_id()
         # Files without a record in this database get their full time.
         blobs.unmark(Mark.UNRECORDED, blobs.marked(Mark.UNRECORDED))
+        blobs.set_collected_at(0)
         blobs.set_id(database.id, replace=True)
         store.storage.mark_paired()
 

@@ -17,6 +17,7 @@ from murmur.protocol.errors import BadUpdate, InternalError, NotFound
 _UPLOAD_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,219}")
 READ_BYTES = 1 << 20
 ID_FILE = "storage-id"
+COLLECTED_FILE = "collected-at"
 
 # Gets the SHA-256 of all stored blobs, and returns those that may be deleted.
 ChooseGarbage = Callable[[set[str]], set[str]]
@@ -26,7 +27,7 @@ class Mark(StrEnum):
     """What the store notes about a blob, as an empty file in the folder of this name."""
 
     UPDATE = "updates"  # it is a site's update, which its content does not show
-    DISCARDED = "discarded"  # it is a round's result that will never be committed
+    DISCARDED = "discarded"  # no run will use it, such as a round's result that will never be committed
     UNRECORDED = "unrecorded"  # the database has had no record of it since the mark was made
 
 
@@ -63,6 +64,14 @@ class Blobs(Protocol):
 
     def set_id(self, id: str, *, replace: bool = False) -> None:
         """Store an id durably. Without `replace`, an existing one stays, also if another process is just writing it."""
+        ...
+
+    def collected_at(self) -> int:
+        """Return the time that `set_collected_at` has stored; 0 if there is none."""
+        ...
+
+    def set_collected_at(self, seconds: int) -> None:
+        """Store the time of a garbage collection, which the database has too. An older database lacks it."""
         ...
 
     def has(self, sha256: str) -> bool: ...

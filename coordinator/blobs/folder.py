@@ -4,6 +4,7 @@ sha256/ab/<hash>      a blob; never changed, only deleted
 parts/<upload>        a current upload; its size is its progress
 updates/<hash>        an empty mark of a blob; each `Mark` has such a folder
 storage-id            the id that the folder shares with its database
+collected-at          the time of the last garbage collection
 lock                  shared while a blob is named or renewed, exclusive while one is garbage-collected
 """
 
@@ -21,7 +22,17 @@ from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadUpdate, NotFound, TooLarge, WrongOffset
 from murmur.protocol.system.files import whole_file
 
-from .contract import ID_FILE, ChooseGarbage, Mark, Swept, checked_digest, checked_part, hash_file, hash_mismatch
+from .contract import (
+    COLLECTED_FILE,
+    ID_FILE,
+    ChooseGarbage,
+    Mark,
+    Swept,
+    checked_digest,
+    checked_part,
+    hash_file,
+    hash_mismatch,
+)
 from .digests import Digests
 from .disk import Disk, reporting_denial
 
@@ -66,12 +77,8 @@ class FolderBlobs:
     def __reduce__(self) -> tuple[Any, ...]:
         return _open_cached, (self.root.absolute(),)
 
-    @reporting_denial()
     def id(self) -> str:
-        try:
-            return (self.root / ID_FILE).read_text(errors="replace").strip()
-        except FileNotFoundError:
-            return ""
+        return self._read_note(ID_FILE)
 
     def set_id(self, id: str, *, replace: bool = False) -> None:
         with self._disk.reporting_errors(size=0, folder=self.root), self._collection_lock():
@@ -79,6 +86,13 @@ class FolderBlobs:
                 with whole_file(self.root / ID_FILE) as file:
                     file.write(f"{id}\n".encode())
             self._disk.sync_folder(self.root)
+
+    def collected_at(self) -> int:
+        return int(self._read_note(COLLECTED_FILE) or 0)
+
+    def set_collected_at(self, seconds: int) -> None:
+        with self._disk.reporting_errors(size=0, folder=self.root), whole_file(self.root / COLLECTED_FILE) as file:
+            file.write(f"{seconds}\n".encode())
 
     @reporting_denial()
     def has(self, sha256: str) -> bool:
@@ -359,6 +373,13 @@ class FolderBlobs:
             except FileNotFoundError:
                 pass
             os.close(file)  # the upload was finished or discarded while waiting for the lock, so check again
+
+    @reporting_denial()
+    def _read_note(self, name: str) -> str:
+        try:
+            return (self.root / name).read_text(errors="replace").strip()
+        except FileNotFoundError:
+            return ""
 
     def _blob_path(self, sha256: str) -> Path:
         return blob_file(self.root, sha256)

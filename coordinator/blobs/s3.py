@@ -5,6 +5,7 @@
 <prefix>/sweeping/<hash>/<sweep>    mark of a garbage collection that is about to delete the blob
 <prefix>/updates/<hash>             an empty mark of a blob; each `Mark` has such a folder
 <prefix>/storage-id                 the id that the store shares with its database
+<prefix>/collected-at               the time of the last garbage collection
 
 After a crash, incomplete multipart uploads remain hidden in the bucket: add a lifecycle rule that aborts them after
 some days.
@@ -36,6 +37,7 @@ from murmur.protocol.system import environment
 
 from .cache import LIMIT_BYTES, Cache
 from .contract import (
+    COLLECTED_FILE,
     ID_FILE,
     READ_BYTES,
     ChooseGarbage,
@@ -122,17 +124,19 @@ class S3Blobs:
         return S3Blobs, (self._url, self._cache_folder.absolute(), self._cache_bytes)
 
     def id(self) -> str:
-        try:
-            with _translated_errors():
-                content = obstore.get(self._store, ID_FILE).bytes()
-        except FileNotFoundError:
-            return ""
-        return bytes(content).decode(errors="replace").strip()
+        return self._read_note(ID_FILE)
 
     def set_id(self, id: str, *, replace: bool = False) -> None:
         mode = "overwrite" if replace else "create"
         with suppress(AlreadyExistsError), _translated_errors():
             obstore.put(self._store, ID_FILE, f"{id}\n".encode(), mode=mode, use_multipart=False)
+
+    def collected_at(self) -> int:
+        return int(self._read_note(COLLECTED_FILE) or 0)
+
+    def set_collected_at(self, seconds: int) -> None:
+        with _translated_errors():
+            obstore.put(self._store, COLLECTED_FILE, f"{seconds}\n".encode())
 
     def has(self, sha256: str) -> bool:
         return self._made_at(sha256) is not None
@@ -236,9 +240,8 @@ class S3Blobs:
         return sha256
 
     def delete(self, sha256: str) -> None:
-        self._remove([_blob_key(sha256)])
+        self._remove([_blob_key(sha256), _mark_key(Mark.UPDATE, sha256)])
         self._cache.drop(sha256)
-        self.unmark(Mark.UPDATE, [sha256])
 
     def mark(self, mark: Mark, sha256: str) -> None:
         with _translated_errors():
@@ -411,6 +414,14 @@ class S3Blobs:
                 return obstore.head(self._store, _blob_key(sha256))["last_modified"].timestamp()
         except FileNotFoundError:
             return None
+
+    def _read_note(self, name: str) -> str:
+        try:
+            with _translated_errors():
+                content = obstore.get(self._store, name).bytes()
+        except FileNotFoundError:
+            return ""
+        return bytes(content).decode(errors="replace").strip()
 
     def _remove(self, keys: list[str]) -> None:
         if keys:

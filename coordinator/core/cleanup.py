@@ -37,6 +37,7 @@ class Janitor:
         self.garbage = Garbage(store, blobs)
         self._simulations = simulations
         self._open_runs = set[str]()
+        self._expired_states = set[str]()  # no row names them any more, so a failed deletion is repeated from here
         # For each run that was resumed after a denial: when, and how long the next resumption must wait.
         self._resumed_after_denial: dict[str, tuple[float, float]] = {}
 
@@ -64,11 +65,12 @@ class Janitor:
 
         if now - self._expired_at >= EXPIRE_S:
             self._expired_at = now
-            self.garbage.delete(self._store.deletion.expire_states(STATE_S))
+            self._expired_states.update(self._store.deletion.expire_states(STATE_S))
+            self.garbage.delete(self._expired_states)
+            self._expired_states.clear()
 
         if now - self._swept_at >= SWEEP_S:
             self._swept_at = now
-            self._store.deletion.apply_rules()
             self.garbage.collect()
 
     def clean_up_ended_runs(self, open_runs: set[str]) -> None:

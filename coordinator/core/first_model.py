@@ -20,7 +20,7 @@ from murmur.protocol.messages import Assignment
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import FLOATS, Layout, read_layout
 
-from ..blobs import Blobs
+from ..blobs import Blobs, Mark
 from ..store.attempts import Attempt
 from . import masked_round
 
@@ -77,12 +77,16 @@ def prepare(
     # Version 0 differs from the model if control variates must be added or removed, or compiled names changed.
     with blobs.new() as version_path:
         is_rewritten = first_version(path, layout, recipe.strategy, version_path)
-        if is_rewritten:
-            sha256 = blobs.adopt(version_path)
+        version = blobs.adopt(version_path) if is_rewritten else sha256
 
     if recipe.strategy.custom:
-        return begin(recipe, sha256)
-    return Start(recipe=recipe, sha256=sha256, bytes=blobs.path(sha256).stat().st_size)
+        start = begin(recipe, version)
+    else:
+        start = Start(recipe=recipe, sha256=version, bytes=blobs.path(version).stat().st_size)
+
+    for replaced in {sha256, version} - {start.sha256}:  # no row will name it, but it is no lost model
+        blobs.mark(Mark.DISCARDED, replaced)
+    return start
 
 
 def _check_trainable(recipe: Recipe, layout: Layout) -> None:

@@ -6,7 +6,9 @@
 | a version that a person or a rule has deleted, or a discarded result | a day after its last use |
 | any other | 30 days after it was first found without a record |
 
-The store itself marks updates and the time of that finding, so both survive if the database is set back.
+The store itself marks updates and the time of that finding, so both survive if the database is set back. It also
+notices that: it then has the time of a collection that the database lacks. For 30 days from that time, the database's
+retention rules and earlier deletions don't count, because the right database may still need those files.
 """
 
 from __future__ import annotations
@@ -14,6 +16,9 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection
+from contextlib import suppress
+
+from murmur.protocol.errors import StorageFull
 
 from ..blobs import Blobs, Mark
 from ..store import Store
@@ -62,9 +67,20 @@ class Garbage:
         self._blobs.unmark(Mark.UPDATE, leftovers & referenced)
 
     def collect(self) -> None:
-        """Delete all files whose time has come, and abandoned uploads."""
+        """Apply the retention rules, then delete all files whose time has come, and abandoned uploads."""
         if not self._may_delete():
             return
+
+        if self._lost_collection():
+            log.warning(
+                f"the database is older than the model store, so retention rules pause for up to {UNRECORDED_DAYS} "
+                "days. Return to the newer database, or keep this one with `murmur coordinator pair`"
+            )
+        else:
+            collected_at = self._store.storage.note_collection()
+            with suppress(StorageFull):  # the collection may be what makes space
+                self._blobs.set_collected_at(collected_at)
+            self._store.deletion.apply_rules()
 
         live_uploads = self._store.assignments.parts_in_progress()
         swept = self._blobs.sweep(self._choose_garbage, live_uploads, grace_s=GRACE_S, now=time.time())
@@ -72,10 +88,16 @@ class Garbage:
             log.info("unused files deleted", extra={"blobs": swept.blobs, "parts": swept.parts, "bytes": swept.bytes})
         self.delete_leftover_updates()
 
+    def _lost_collection(self) -> int:
+        """Return the time of a recent collection that only the store knows of; 0 unless the database was set back."""
+        collected_at = self._blobs.collected_at()
+        is_recent = self._store.db.clock() - collected_at < UNRECORDED_DAYS * 86_400
+        return collected_at if is_recent and collected_at > self._store.storage.collected_at() else 0
+
     def _choose_garbage(self, stored: set[str]) -> set[str]:
         """Return the stored models that may be deleted, and mark the other files that nothing needs."""
         unneeded = stored - self._store.rounds.referenced_blobs()
-        deleted_models = self._store.storage.deleted_models()
+        deleted_models = self._store.storage.deleted_models(since=self._lost_collection())
         if not self._may_delete():  # again, because listing a large store takes a while
             return set()
 

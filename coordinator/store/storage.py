@@ -71,9 +71,23 @@ class Storage:
         with self._db.write() as transaction:
             transaction.execute(update(storage).values(paired=True))
 
-    def deleted_models(self) -> set[str]:
-        """Return the models and server states of deleted versions. Other versions may still have the same files."""
-        query = select(version.c.sha256, version.c.optimizer).where(version.c.deleted_at.is_not(None))
+    def collected_at(self) -> int:
+        """Return the time of the last garbage collection that this database knows of; 0 if there is none."""
+        with self._db.read() as connection:
+            return connection.scalar(select(storage.c.collected_at)) or 0
+
+    def note_collection(self) -> int:
+        """Record that a garbage collection begins, and return its time. That always grows, whatever the clock does."""
+        with self._db.write() as transaction:
+            previous = transaction.scalar(select(storage.c.collected_at)) or 0
+            seconds = max(int(transaction.now), previous + 1)
+            transaction.execute(update(storage).values(collected_at=seconds))
+            return seconds
+
+    def deleted_models(self, *, since: float = 0.0) -> set[str]:
+        """Return the models and server states of versions deleted since a time. Others may have the same files."""
+        is_deleted = version.c.deleted_at >= since
+        query = select(version.c.sha256, version.c.optimizer).where(is_deleted)
         with self._db.read() as connection:
             return {blob for row in connection.execute(query) for blob in row if blob}
 

@@ -22,5 +22,6 @@ def upgrade() -> None:
         sa.Column("n", sa.Integer, primary_key=True, autoincrement=False, comment="1; no row: it has no id yet"),
         sa.Column("id", sa.String(32), nullable=False, comment="random; the model store has the same"),
         sa.Column("paired", sa.Boolean, nullable=False, comment="a model store has received the id"),
+        sa.Column("collected_at", sa.BigInteger, comment="the last garbage collection; the model store has the same"),
     )
     op.execute(ERASE_UPDATES_OF_CLOSED_ATTEMPTS)

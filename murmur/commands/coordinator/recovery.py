@@ -18,6 +18,8 @@ def restore_command(settings: Settings, backup: Path, *, incomplete: bool) -> st
     new_places: dict[str, object] = {"data": Path("NEW_FOLDER")}
     if settings.database:
         new_places["database"] = "EMPTY_DATABASE_URL"
+    if settings.blobs:  # a copy that shared the store would delete the files of the original
+        new_places["blobs"] = "EMPTY_MODEL_STORE"
     options = ["--incomplete"] if incomplete else []
     return admin_command(settings.model_copy(update=new_places), "restore", backup, *options)
 

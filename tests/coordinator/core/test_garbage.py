@@ -3,6 +3,7 @@
 import os
 import shutil
 from collections.abc import Iterator
+from itertools import chain, repeat
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -10,12 +11,16 @@ import pytest
 from sqlalchemy import select, text, update
 
 from murmur.coordinator.blobs import FolderBlobs, Mark
-from murmur.coordinator.core import cleanup
+from murmur.coordinator.core import cleanup, first_model
 from murmur.coordinator.core.garbage import Garbage
+from murmur.coordinator.pairing import force_pair
+from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import tables
 from murmur.coordinator.store.sql.copying import copy_to_file
 from murmur.coordinator.store.sql.migrate import migrate
 from murmur.protocol.errors import BadUpdate, Unavailable
+from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.views.registry import Retention
 
 from ..harness import Agent, World
 
@@ -95,6 +100,72 @@ def test_an_older_database_keeps_newer_models_but_not_their_updates(world: World
     pass_days(older, 2)
     assert collect(older) == models
     older.store.close()
+
+
+@pytest.mark.parametrize("ending", ["30 days", "pair"])
+def test_the_rules_of_an_older_database_pause(
+    world: World, agents: list[Agent], tmp_path: Path, ending: str, caplog: pytest.LogCaptureFixture
+):
+    run = start_round(world, agents, rounds=9)
+    for _ in range(4):
+        finish_round(world, agents)
+    world.store.runs.stop(run, by="ada")
+    world.store.deletion.set_rule(Retention(every=0, days=5), by="ada")
+    copy_to_file(world.store.db.engine, tmp_path / "older.db")
+    world.store.deletion.set_rule(Retention(every=0, days=500), by="ada")
+    models = collect(world)
+
+    older = World(tmp_path, f"sqlite:///{tmp_path}/older.db")
+    older.now += 10 * 86_400
+    pass_days(older, 10)
+    assert collect(older) == models
+    assert "retention rules pause" in caplog.text
+
+    if ending == "pair":
+        force_pair(Settings(data=tmp_path, database=older.url))
+    else:
+        older.now += 21 * 86_400
+    assert collect(older) < models
+    older.store.close()
+
+
+def test_an_older_database_keeps_a_deleted_model_that_was_used_again(world: World, tmp_path: Path):
+    run = world.start()
+    world.store.runs.stop(run, by="ada")
+    world.store.deletion.delete(run, by="ada")
+    copy_to_file(world.store.db.engine, tmp_path / "older.db")
+    world.now += 60
+    (model,) = collect(world)
+    world.store.runs.start("again", parse_recipe({"name": "t", "task": "t"}), sha256=model, size=1, by="ada")
+
+    older = World(tmp_path, f"sqlite:///{tmp_path}/older.db")
+    pass_days(older, 2)
+    assert collect(older) == {model}
+    older.store.close()
+
+
+def test_a_first_model_that_a_run_has_rewritten_goes_after_a_day(world: World, caplog: pytest.LogCaptureFixture):
+    uploaded = world.store.runs.versions(world.start())[0].sha256
+    world.store.runs.stop("run0", by="ada")
+    recipe = parse_recipe({"name": "t", "task": "t", "strategy": {"name": "scaffold"}})
+    start = first_model.prepare(recipe, uploaded, world.blobs, check_flower=Mock(), begin=Mock())
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(world.store.rounds, "referenced_blobs", lambda: {start.sha256})
+        pass_days(world, 1.1)
+        assert collect(world) == {start.sha256}
+    assert "without a record" not in caplog.text
+
+
+def test_replaced_states_go_after_a_passing_error_of_the_store(world: World, monkeypatch: pytest.MonkeyPatch):
+    state = add_file(world, b"state")
+    monkeypatch.setattr(cleanup, "EXPIRE_S", 0)
+    monkeypatch.setattr(world.store.deletion, "expire_states", Mock(side_effect=chain([{state}], repeat(set()))))
+    monkeypatch.setattr(world.blobs, "id", Mock(side_effect=[Unavailable("no answer"), world.blobs.id()]))
+    with pytest.raises(Unavailable):
+        world.tick()
+    world.tick()
+    assert not world.blobs.has(state)
 
 
 def test_a_deleted_run_does_not_wait_30_days(world: World):

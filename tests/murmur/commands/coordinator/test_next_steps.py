@@ -115,6 +115,21 @@ def test_a_backup_from_before_the_ids_is_restored_to_its_upgraded_store(started:
     assert runs_of(started[0]) == ["a"]
 
 
+def test_the_printed_restore_does_not_share_the_originals_store():
+    old = old_federation(Settings(data=Path("old"), blobs="volume"), b"a")
+    done = murmur("coordinator", "backup", "backup", "--data", old.data, environment={"MURMUR_BLOBS": "volume"})
+    assert printed_command(done).startswith("MURMUR_BLOBS=EMPTY_MODEL_STORE ")
+
+
+def test_a_backup_is_not_restored_to_another_federations_store_with_the_same_first_model():
+    old_federation(Settings(data=Path("theirs"), blobs="volume"), b"base", b"b", b"c")
+    ours = old_federation(Settings(data=Path("ours")), b"base")
+    start(ours)
+    murmur("coordinator", "backup", "backup", "--data", ours.data)
+    refused = murmur("coordinator", "restore", "backup", "--data", DATA, environment={"MURMUR_BLOBS": "volume"})
+    assert "belongs to another database" in refused.err and not Path("volume/storage-id").exists()
+
+
 def test_an_incomplete_backup_is_restored_with_its_printed_command(original: Settings, started: list[Settings]):
     shutil.rmtree("original/blobs/sha256")
     variables = {"MURMUR_DATABASE": original.database_url}
