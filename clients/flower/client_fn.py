@@ -13,6 +13,7 @@ from flwr.clientapp import ClientApp
 
 from murmur.protocol.errors import OperatorError
 
+from .mods import split_mods
 from .reply import WEIGHT
 
 Handler = Callable[[Message, Context], Message]
@@ -89,14 +90,6 @@ def _without_secure_aggregation(app: ClientApp) -> Handler:
     from flwr.client.mod import make_ffn
 
     internals: Any = app
-    handler = internals._call
-    mods = [*internals._mods]
+    handler, mods = split_mods(internals._call)
     other_mods = [mod for mod in mods if getattr(mod, "__name__", "") not in SECURE_AGGREGATION_MODS]
-    if len(other_mods) == len(mods):
-        return handler
-
-    # Each mod wraps the handler in a closure, whose variable `_ffn` is the next handler. Unwrap all, then wrap again.
-    for _ in mods:
-        cells = zip(handler.__code__.co_freevars, handler.__closure__, strict=True)
-        handler = next(cell.cell_contents for name, cell in cells if name == "_ffn")
     return make_ffn(handler, other_mods)

@@ -63,8 +63,10 @@ class ServerAppProbe:
         self._message: FirstMessage | None = None
         self._config: Mapping[str, Any] | None = None
 
-    def message(self) -> FirstMessage:
+    def message(self, *, again: bool = False) -> FirstMessage:
         """Return the ServerApp's first message, or an empty one if the app has no ServerApp.
+
+        The ServerApp runs only once, unless `again` is set.
 
         Raises:
             OperatorError: The ServerApp can't be loaded, fails, or sends nothing.
@@ -75,7 +77,7 @@ class ServerAppProbe:
         from .server_app import FirstMessage, first_message
         from .settings import ROUNDS, config_for_app
 
-        if self._message is None:
+        if self._message is None or again:
             candidates = (load_reference(name) for name in self.names if name)
             server = next((candidate for candidate in candidates if isinstance(candidate, ServerApp)), None)
             run_config = {**config_for_app(Train(), mu=0.0, app_config={}), ROUNDS: 1, **self._run_config}

@@ -32,6 +32,7 @@ from ..own_randomness import own_randomness, own_seed
 from ..progress_watch import Watch
 from ..session import Session
 from ..state import named_tensors, write_update
+from .opacus_hooks import replacing_opacus_hooks
 
 REPORT_EVERY_S = 1.0
 # The settings in a recipe's `train` that only the engine's loop implements.
@@ -209,7 +210,8 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
     purpose = _purpose(session, "train")
     if _has_checkpoint(session, context):  # the loop must not add the noise of its first steps again
         purpose += secrets.token_hex()
-    with torch.enable_grad(), _lending_model(session), own_randomness(session, job, purpose):
+    randomness = own_randomness(session, job, purpose)
+    with torch.enable_grad(), _lending_model(session), replacing_opacus_hooks(session.module), randomness:
         task.train(context)
 
     shapes_after = {name: tensor.shape for name, tensor in named_tensors(session.module).items()}

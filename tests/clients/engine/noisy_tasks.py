@@ -73,7 +73,31 @@ class WithOpacus(Drawing):
         with warnings.catch_warnings(action="ignore"):  # about its hooks
             model(context.data.tensors[0].to(context.device)).sum().backward()
         optimizer.step()
-        model.to_standard_module()
+
+
+class KeepsOpacus(Drawing):
+    """One step of DP-SGD without noise, with a private model that it makes once or in every round."""
+
+    def __init__(self, once):
+        super().__init__()
+        self.once = once
+        self.optimizer = None
+
+    def train(self, context):
+        from opacus import PrivacyEngine
+
+        with warnings.catch_warnings(action="ignore"):
+            if self.optimizer is None or not self.once:
+                self.private_model, self.optimizer, _ = PrivacyEngine().make_private(
+                    module=context.model,
+                    optimizer=torch.optim.SGD(context.model.parameters(), 1.0),
+                    data_loader=DataLoader(context.data, 16),
+                    noise_multiplier=0.0,
+                    max_grad_norm=100.0,
+                )
+            self.optimizer.zero_grad()
+            self.private_model(context.data.tensors[0].to(context.device)).mean().backward()
+        self.optimizer.step()
 
 
 class Plain(Drawing):

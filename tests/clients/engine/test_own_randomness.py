@@ -24,6 +24,7 @@ from murmur.aggregation.algorithm.installed import digest
 from murmur.clients.engine.loop import run_job
 from murmur.clients.engine.own_randomness import NOISE_IS_SEEDED, NOISE_IS_SIMULATED
 from murmur.clients.engine.randomness import SecureRandom, secretly_seeded
+from murmur.clients.engine.session import Session
 from murmur.clients.engine.state import initial_model
 from murmur.clients.job import Job
 from murmur.clients.trainer.trainer import Trainer
@@ -31,7 +32,7 @@ from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.recipe_training import Train
 
 sys.path.insert(0, str(Path(__file__).parent))
-from noisy_tasks import Drawing, Plain, WithOpacus
+from noisy_tasks import Drawing, KeepsOpacus, Plain, WithOpacus
 
 FILE = Path(__file__).with_name("noisy_tasks.py")
 SECRET = "1" * 64
@@ -85,6 +86,16 @@ def test_only_the_same_secret_gives_the_same_numbers(job, make_task, caplog):
     assert not {*numbers} & {*trained(make_task(), job, secret=OTHER_SECRET)}
     assert not warnings_of(caplog)
     assert not {*numbers} & {*trained(make_task(), job, secret="")}
+
+
+@pytest.mark.parametrize("once", [False, True])
+def test_opacus_trains_in_every_round(job, once):
+    """Each input is 1, so each weight's gradient is 1. The hooks of two rounds would double it."""
+    task = KeepsOpacus(once)
+    session = Session()
+    for number in (1, 2, 3):
+        run_job(task, replace(job, round=number), session=session)
+        assert update_of(job) == pytest.approx([-1.0] * 6)
 
 
 def test_a_users_algorithm_gets_secret_numbers(job):

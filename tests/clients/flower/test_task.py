@@ -16,11 +16,14 @@ from safetensors.torch import load_file, save_file
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 
-from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.clientapp.mod import LocalDpMod
 
 from murmur.clients.engine.loop import run_job
-from murmur.clients.engine.state import initial_model
+from murmur.clients.engine.state import initial_model, write_tensors
 from murmur.clients.flower.state import read_state, write_state
+from murmur.clients.flower.task import FlowerTask
 from murmur.clients.job import Cancelled, Job, JobProgress
 from murmur.clients.task import load_task
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
@@ -31,6 +34,18 @@ from murmur.protocol.recipe_training import Train
 
 APPS = Path(__file__).parents[1] / "flower_apps.py"
 APP = f"flower:{APPS}:app"
+RANDOM_SERVER = """
+import torch
+from flwr.app import ArrayRecord
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAvg
+
+app = ServerApp()
+
+@app.main()
+def main(grid, context):
+    FedAvg().start(grid, ArrayRecord({"weight": torch.rand(1)}), num_rounds=1)
+"""
 
 
 @pytest.fixture
@@ -321,3 +336,28 @@ def test_telemetry_is_off():
     from flwr.supercore import telemetry
 
     assert telemetry.FLWR_TELEMETRY_ENABLED == "0"
+
+
+def test_a_mod_for_privacy_accepts_a_reply_in_the_order_of_a_torch_model(job: Job):
+    app = ClientApp()
+
+    @app.train(mods=[LocalDpMod(clipping_norm=10.0, sensitivity=1e-9, epsilon=1.0, delta=1e-5)])
+    def train(message, context):
+        arrays = ArrayRecord({"weight": Array(np.ones((1, 1), "float32")), "bias": Array(np.full(1, 2, "float32"))})
+        return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+
+    write_tensors({"weight": torch.zeros(1, 1), "bias": torch.zeros(1)}, job.model)
+    run_job(FlowerTask(app), job)
+    assert {name: round(tensor.item(), 4) for name, tensor in load_file(job.update).items()} == {"weight": 1, "bias": 2}
+
+
+def test_the_seed_decides_the_first_model_of_a_server_app_that_has_run_before(tmp_path: Path):
+    (tmp_path / "random_server.py").write_text(RANDOM_SERVER)
+    task = load_task(APP, {"initial": f"{tmp_path}/random_server.py:app"})
+    task.recipe_defaults()
+
+    def first_model(seed: int) -> float:
+        initial_model(task, seed, tmp_path / "model")
+        return load_file(tmp_path / "model")["weight"].item()
+
+    assert first_model(1) == first_model(1) != first_model(2)
