@@ -12,6 +12,8 @@ from murmur.protocol.system.commands import command_line
 
 from .settings import STORAGE_SETTINGS, Settings, read_config_file, without_password
 
+PASSWORD = "MURMUR_DATABASE_PASSWORD"
+
 
 def admin_command(settings: Settings, *words: object, config: Path | None = None) -> str:
     """Return `murmur coordinator WORDS` for a POSIX shell, with the variables and the --data of these settings.
@@ -45,8 +47,12 @@ def _assignments(settings: Settings, config: Path | None) -> Iterator[str]:
         elif variable in os.environ or value != config_values.get(name, ""):
             yield f"{variable}={shlex.quote(printable_value)}"
 
-    if os.environ.get("MURMUR_DATABASE_PASSWORD_FILE"):
-        yield _repeat("MURMUR_DATABASE_PASSWORD_FILE")
+    stored_databases = (environment.variable("MURMUR_DATABASE"), config_values.get("database"))
+    database_was_a_flag = settings.database not in stored_databases
+    if os.environ.get(PASSWORD + environment.FILE):
+        yield _repeat(PASSWORD + environment.FILE)
+    elif database_was_a_flag and without_password(settings.database) != settings.database:
+        yield f'{PASSWORD}="${{{PASSWORD}:?export the password of the database in this variable}}"'
 
 
 def _repeat(variable: str) -> str:

@@ -182,9 +182,10 @@ def _refusal(settings: Settings, cause: str) -> OperatorError:
         f"  database:    {without_password(settings.database_url)}\n"
         f"  model store: {without_credentials(settings.blobs_location)}\n"
         "Set MURMUR_DATABASE and MURMUR_BLOBS to those that this coordinator used before, and check that their volumes "
-        "are mounted. Each federation needs its own model store. If one of the two is lost, restore a backup.\n"
-        f"To use these two together anyway, run `{admin_command(settings, 'pair')}`. Models that the database has no "
-        f"record of are then deleted after {UNRECORDED_DAYS} days."
+        "are mounted. A new federation needs an empty model store of its own. If one of the two is lost, restore a "
+        "backup.\n"
+        f"To use these two together anyway, run `{admin_command(settings, 'pair')}`. "
+        f"That locks out any other coordinator of this store, and its models are deleted after {UNRECORDED_DAYS} days."
     )
 
 

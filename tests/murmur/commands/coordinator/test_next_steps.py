@@ -15,6 +15,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from murmur.coordinator import serve
+from murmur.coordinator.admin_commands import admin_command
 from murmur.coordinator.blobs import FolderBlobs
 from murmur.coordinator.settings import Settings
 
@@ -104,6 +105,18 @@ def test_a_password_is_not_printed_and_an_exported_one_is_used(original: Setting
         refused = murmur("coordinator", "serve", "--data", original.data, "--blobs", "x", environment=variables)
     assert [settings.database for settings in started] == [variables["MURMUR_DATABASE"], "sqlite:///new.db"]
     assert refused.code == 1 and "s3cret" not in done.out + refused.err
+
+
+def test_a_command_asks_for_a_password_that_was_given_as_a_flag():
+    command = admin_command(Settings(database="postgresql://ada:s3cret@db/murmur"), "pair")
+    script = f'murmur() {{ echo "$MURMUR_DATABASE $MURMUR_DATABASE_PASSWORD"; }}; {command}'
+
+    def run(**variables: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(["/bin/sh", "-c", script], env=variables, capture_output=True, text=True)
+
+    assert "s3cret" not in command
+    assert "export the password of the database" in run().stderr
+    assert run(MURMUR_DATABASE_PASSWORD="s3cret").stdout == "postgresql://ada@db/murmur s3cret\n"
 
 
 def test_a_backup_from_before_the_ids_is_restored_to_its_upgraded_store(started: list[Settings]):
