@@ -26,6 +26,11 @@ def admin_command(settings: Settings, *words: object, config: Path | None = None
         config: A settings file to use instead of the current one. It must have the same storage settings.
     """
     command = command_line("murmur", "coordinator", *words, data=settings.data)
+    return with_variables(settings, command, config=config)
+
+
+def with_variables(settings: Settings, command: str, *, config: Path | None = None) -> str:
+    """Return any command of Murmur with the variables that name the database and the model store of these settings."""
     return " ".join((*_assignments(settings, config), command))
 
 

@@ -182,10 +182,12 @@ def _refusal(settings: Settings, cause: str) -> OperatorError:
         f"  database:    {without_password(settings.database_url)}\n"
         f"  model store: {without_credentials(settings.blobs_location)}\n"
         "Set MURMUR_DATABASE and MURMUR_BLOBS to those that this coordinator used before, and check that their volumes "
-        "are mounted. A new federation needs an empty model store of its own. If one of the two is lost, restore a "
-        "backup.\n"
-        f"To use these two together anyway, run `{admin_command(settings, 'pair')}`. "
-        f"That locks out any other coordinator of this store, and its models are deleted after {UNRECORDED_DAYS} days."
+        "are mounted.\n"
+        "- For a new federation or a simulation, use another data folder and an empty model store.\n"
+        "- To move to another database, make a backup with the old settings, and restore it with the new ones.\n"
+        "- If one of the two is lost, restore a backup.\n"
+        f"- Only if you have no backup, stop the coordinator and run `{admin_command(settings, 'pair')}`. That locks "
+        f"out the store's earlier database, and deletes its models after {UNRECORDED_DAYS} days."
     )
 
 

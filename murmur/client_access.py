@@ -60,7 +60,7 @@ def find_access(data: Path | None = None) -> Access:
         folder = Settings.read().data
 
     try:
-        return replace(read_access(folder / "operator.json"), data=data)
+        access = replace(read_access(folder / "operator.json"), data=data)
     except FileNotFoundError:
         if (folder / "murmur.db").exists():
             serve_command = command_line("murmur", "coordinator", "serve", data=data)
@@ -73,6 +73,8 @@ def find_access(data: Path | None = None) -> Access:
         raise OperatorError(
             f"no permission to read {folder}/operator.json: run this as the coordinator's user"
         ) from None
+    _refuse_other_folder(access, folder)
+    return access
 
 
 def choose_access(coordinator: str | Access | None, token: str | None, ca: str | Path | None) -> Access:
@@ -104,3 +106,19 @@ def choose_access(coordinator: str | Access | None, token: str | None, ca: str |
 def read_access(file: Path) -> Access:
     """Read the `operator.json` that a coordinator writes into its data folder when it starts."""
     return Access(**json.loads(file.read_text()), file=file)
+
+
+def _refuse_other_folder(access: Access, folder: Path) -> None:
+    """Raise OperatorError if the access was written in another folder, to whose coordinator it would lead."""
+    recorded_ca = Path(access.ca)
+    own_ca = folder / "tls" / "ca.pem"
+    if recorded_ca.parts[-2:] != own_ca.parts[-2:] or not own_ca.exists():
+        return
+    if os.path.exists(recorded_ca) and recorded_ca.samefile(own_ca):
+        return
+
+    serve_command = command_line("murmur", "coordinator", "serve", data=folder)
+    raise OperatorError(
+        f"{folder} was moved or copied from {recorded_ca.parents[1]}, and its coordinator has not started since: run "
+        f"`{serve_command}`. A copy must not use the original's port, database or model store"
+    )

@@ -9,8 +9,9 @@ from typing import Annotated
 
 import typer
 
+from murmur.commands.simulate import command_for_store
 from murmur.options import SECURE, Json, Option, Set, parse_changes, parse_values
-from murmur.output import FAILED, err, exit_on_error, out, plain, print_json, shell_command
+from murmur.output import FAILED, err, exit_on_error, out, plain, print_json
 
 
 @exit_on_error()
@@ -108,6 +109,6 @@ def compare_algorithms(
     else:
         print_section(split_tables(comparison.section, out.width))
         out.print(f"\n[bold]{plain(str(folder))}[/] has the curves, and the table as LaTeX, Markdown and CSV.")
-        serve = shell_command("murmur", "coordinator", "serve", data=call.store)
+        serve = command_for_store("coordinator", "serve", data=call.store)
         out.print(f"[bold]{serve}[/] shows them at {plain(comparison.dashboard_path)}", soft_wrap=True)
     raise typer.Exit(FAILED if comparison.failures else 0)

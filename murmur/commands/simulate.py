@@ -14,8 +14,9 @@ import typer
 
 from murmur.commands.model.evaluate import print_section
 from murmur.options import SECURE, Json, Option, Set, parse_changes, parse_values
-from murmur.output import err, exit_on_error, out, plain, print_json, print_table, shell_command
+from murmur.output import err, exit_on_error, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur.coordinator.store.simulations import SimulationState
@@ -106,8 +107,8 @@ def simulate(
 
     # A stored run does not remember these options, so the commands that continue it repeat them.
     unstored_options = {"data": data, "all_versions": all_versions, "out": save, "plot": plot, "json": json_}
-    resume_command = partial(shell_command, "murmur", "simulate", "--resume", **unstored_options)
-    serve_command = shell_command("murmur", "coordinator", "serve", data=data)
+    resume_command = partial(command_for_store, "simulate", "--resume", **unstored_options)
+    serve_command = partial(command_for_store, "coordinator", "serve", data=data)
 
     options = parse_values(option)
     if not store:
@@ -192,7 +193,15 @@ def simulate(
         print_section(baselines_section(history.baselines))
     if history.run:
         stored = f"run [bold]{history.run}[/] is stored in {plain(data)}"
-        out.print(f"{stored}: [bold]{serve_command}[/] shows it", soft_wrap=True)
+        out.print(f"{stored}: [bold]{serve_command()}[/] shows it", soft_wrap=True)
+
+
+def command_for_store(*words: object, **options: object) -> str:
+    """Return a command of Murmur for printing, with the variables that say where simulations are stored."""
+    from murmur.coordinator.admin_commands import with_variables
+    from murmur.coordinator.settings import Settings
+
+    return plain(with_variables(Settings.read(), command_line("murmur", *words, **options)))
 
 
 def _require_data_folder(data: Path | None) -> Path:
