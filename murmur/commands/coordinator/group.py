@@ -177,7 +177,7 @@ def invite(
         out.print(plain(enroll_command(invitation.join, name, *arguments)), soft_wrap=True)
         if invitation.only_here:
             err.print(f"[dim]Run this command on this machine. It works once, until {expiry}.[/]")
-            err.print("[dim]For other machines, restart the coordinator with --host 0.0.0.0 --public-host NAME.[/]")
+            err.print("[dim]Other machines need a coordinator that serves with --host 0.0.0.0 --public-host NAME.[/]")
         else:
             err.print(f"[dim]Send this command to {name}. It works once, until {expiry}.[/]")
 
