@@ -36,18 +36,18 @@ class Policy:
     colluders: int = 0
     trusted: Mapping[str, bytes] | None = None
 
-    def check(self, terms: SecureTerms | Context) -> None:
+    def check(self, context: SecureTerms | Context) -> None:
         """Raise PrivacyRefusal for terms that this policy does not allow."""
-        n = len(terms.cohort)
+        n = len(context.cohort)
         if n < self.min_clients:
             raise refusal("policy_min_clients", Why.COHORT_TOO_SMALL(n=n, asked=self.min_clients))
-        if terms.min_clients < self.min_clients:  # the smallest sum that may be unmasked after dropouts
-            raise refusal("policy_min_clients", Why.SUM_TOO_SMALL(n=terms.min_clients, asked=self.min_clients))
+        if context.min_clients < self.min_clients:  # the smallest sum that may be unmasked after dropouts
+            raise refusal("policy_min_clients", Why.SUM_TOO_SMALL(n=context.min_clients, asked=self.min_clients))
 
-        self._check_threshold(n, terms.degree, terms.threshold)
-        self._check_graph(n, terms.degree, terms.threshold)
+        self._check_threshold(n, context.degree, context.threshold)
+        self._check_graph(n, context.degree, context.threshold)
 
-        smallest_sum = min_remaining_clients(n, terms.degree, terms.threshold, terms.min_clients)
+        smallest_sum = min_remaining_clients(n, context.degree, context.threshold, context.min_clients)
         needed = self.colluders + MIN_HONEST
         if smallest_sum < needed:
             raise refusal("policy_min_clients", Why.SUM_TOO_SMALL(n=smallest_sum, asked=needed))
