@@ -54,6 +54,6 @@ def _order_reply(message: Message, context: Context, call_next: Any) -> Message:
     reply = call_next(message, context)
     if isinstance(reply, Message) and reply.has_content():
         for key, record in [*reply.content.array_records.items()]:
-            if record.keys() == set(names):
+            if set(record) == set(names):
                 reply.content[key] = ArrayRecord({name: record[name] for name in names})
     return reply
