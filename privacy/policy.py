@@ -6,13 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from murmur.protocol.messages import SecureTerms
 from murmur.protocol.reasons import Why
 from murmur.protocol.refusals import refusal
 from murmur.protocol.thresholds import holders, is_dense_enough, min_remaining_clients
 
 if TYPE_CHECKING:  # imports numpy, which the agent avoids until it has work
-    from murmur.protocol.messages import SecureTerms
-
     from .context import Context
 
 MIN_HONEST = 2  # clients in a sum: the others could subtract their updates, and would read that of a single one
@@ -68,8 +67,8 @@ class Policy:
             raise refusal("threshold_low", f"{would_unmask}: two groups could be told different things")
 
         # With one share more, it could cut a ring into two parts with separate sums: see `exposure_bound`.
-        is_ring = shares < n
-        if self.colluders and 2 * threshold <= shares + self.colluders + is_ring:
+        ring_margin = 1 if shares < n else 0
+        if self.colluders and 2 * threshold <= shares + self.colluders + ring_margin:
             raise refusal("policy_colluders", f"{would_unmask}: too few if {self.colluders} of their holders lie")
 
     def _check_graph(self, n: int, degree: int, threshold: int) -> None:

@@ -74,8 +74,8 @@ def _describe_trust(policy: SitePolicy) -> Iterator[str]:
     """Yield sentences about how far the site trusts other clients and their keys."""
     if policy.colluders:
         yield _(
-            "Masks protect it even if {n:,} other clients collude with the coordinator. Invented clients count "
-            "among these.",
+            "Masks protect it even if the coordinator colludes with {n:,} of the other clients. Invented clients "
+            "count among these.",
             n=policy.colluders,
         )
     if policy.trusted:

@@ -170,7 +170,7 @@ def test_no_dropouts_leave_a_readable_sum_below_a_sites_minimum(n, context, iden
 
 @pytest.mark.parametrize("n", SIZES)
 def test_no_lie_about_dropouts_reveals_a_site_to_as_many_colluders_as_it_allows(n, context, identity, strictest):
-    """Some sites are told that all have delivered, the others that some have dropped out."""
+    """Some sites get a list with all sites, the others one that lacks some."""
     for terms in accepted_terms(n, context, strictest):
         everyone = terms.cohort
         round_ = Round(terms, identity, everyone, everyone)
