@@ -13,6 +13,7 @@ import math
 import os
 import secrets
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sized
 from dataclasses import replace
@@ -65,6 +66,7 @@ from .memory_estimate import footprint
 LOSS_EXAMPLES = 512  # number of examples for testing the loss
 LARGEST_BATCH = 64  # examples for testing the loss or the metrics at once
 MAX_SHOWN_LABELS = 12  # maximum number of labels to show if they are not counted from 0
+EXIT_S = 3.0  # for the task's own cleanup after the inspection
 NO_MEMORY_REMEDY = "lower train.micro_batch, end other programs on the GPU, or split the model with parallel.shard"
 T = TypeVar("T")
 
@@ -628,6 +630,11 @@ def main(path: Path) -> None:
     inspection = Inspection(request, write_answer)
     inspection.run()
     write_answer(over=True)
+
+    # Python's exit waits for the threads and processes that the task has left running.
+    forced_exit = threading.Timer(EXIT_S, os._exit, (0,))
+    forced_exit.daemon = True
+    forced_exit.start()
 
 
 if __name__ == "__main__":

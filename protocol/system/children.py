@@ -19,7 +19,8 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, cast
+from tempfile import TemporaryFile
+from typing import IO, Any, cast
 
 GRACE_S = 8.0  # the time that children have to exit after SIGTERM, before they are killed
 
@@ -60,24 +61,22 @@ def start_python(
 
 
 def run_python(module: str, *arguments: str | Path, timeout_s: float | None) -> subprocess.CompletedProcess[str]:
-    """Run a module with `start_python`, and return its exit code and its output.
+    """Run a module with `start_python`, and return its exit code and its output. Programs that it leaves are ended.
 
     Raises:
         subprocess.TimeoutExpired: It took too long, and was killed with the processes that it had started.
     """
-    child = start_python(module, *arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-    assert child.stdin is not None
-
-    with child, child.stdin:
-        child.stdin = None  # or `communicate` would close it
-        try:
-            outputs = child.communicate(timeout=timeout_s)
-        except BaseException:
-            _kill_group(child)
-            raise
-
-    stdout, stderr = (output.decode(locale.getpreferredencoding(False), "replace") for output in outputs)
-    return subprocess.CompletedProcess(child.args, child.returncode, stdout, stderr)
+    # Not pipes, which stay open as long as any program that the child has started.
+    with TemporaryFile() as stdout, TemporaryFile() as stderr:
+        with start_python(module, *arguments, stdout=stdout, stderr=stderr) as child:
+            try:
+                child.wait(timeout_s)
+            except BaseException:
+                _kill_group(child)
+                raise
+        with suppress(ProcessLookupError):
+            os.killpg(child.pid, signal.SIGTERM)
+        return subprocess.CompletedProcess(child.args, child.returncode, _read_output(stdout), _read_output(stderr))
 
 
 class Children:
@@ -122,6 +121,11 @@ class Children:
         for child in self._processes:
             if child.stdin is not None and child.poll() is not None:
                 child.stdin.close()
+
+
+def _read_output(file: IO[bytes]) -> str:
+    file.seek(0)
+    return file.read().decode(locale.getpreferredencoding(False), "replace")
 
 
 def _kill_group(child: subprocess.Popen[bytes]) -> None:

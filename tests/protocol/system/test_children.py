@@ -65,6 +65,12 @@ def test_a_child_that_takes_too_long_is_killed_with_its_own(modules: Path) -> No
         wait_for_their_end()
 
 
+def test_a_program_that_a_child_leaves_running_is_ended_and_not_awaited(modules: Path) -> None:
+    (modules / "program.py").write_text(STARTS_A_SLEEPER.replace("sleeper.wait()", "print('done')"))
+    assert run_python("program", timeout_s=30).stdout == "done\n"
+    wait_for_their_end()
+
+
 def test_children_end_when_their_parent_is_killed(modules: Path) -> None:
     (modules / "program.py").write_text(STARTS_A_SLEEPER)
     code = "from murmur.protocol.system.children import run_python; run_python('program', timeout_s=60)"
