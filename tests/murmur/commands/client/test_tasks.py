@@ -35,6 +35,7 @@ def test_a_task_is_added_with_paths_from_the_current_folder(home):
     ("task", "message"),
     [
         ("t", "write t=file.py:Class"),
+        ("t", "run `murmur client task open t --data PATH`"),
         ("tasks.py:Task", "write NAME=tasks.py:Task"),
         ("t=other.py:Task", "there is no file other.py"),
         ("My Task=tasks.py:Task", "lowercase"),
