@@ -26,6 +26,9 @@ from murmur.engine.task.check_result import CheckResult, Report, green, red, yel
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.commands import command_line
 
+TEMPORARY_FOLDERS = (Path("/tmp"), Path("/var/tmp"))  # PrivateTmp replaces them with empty ones
+# A command with "+" runs outside the unit's restrictions, and one with "-" may fail or be missing. CUDA would call
+# nvidia-modprobe itself to create /dev/nvidia-uvm, but that program is setuid, which NoNewPrivileges disables.
 UNIT = """[Unit]
 Description=Murmur agent
 After=network-online.target
@@ -34,11 +37,12 @@ StartLimitIntervalSec=0
 
 [Service]
 WorkingDirectory={folder}
+ExecStartPre=-+/usr/bin/nvidia-modprobe -u -c 0{create_workdir}
 ExecStart={command} client join --dir {argument}
 User={user}
 UMask=0077
 Environment={triton_cache}
-ReadWritePaths={directory}{data}
+{path_rules}
 Restart=always
 RestartSec=5
 KillMode=mixed
@@ -46,8 +50,8 @@ TimeoutStopSec=30
 LimitNOFILE=65536
 NoNewPrivileges=yes
 ProtectSystem=strict
-ProtectHome={home}
-PrivateTmp=yes
+ProtectHome=read-only
+PrivateTmp={private_tmp}
 ProtectControlGroups=yes{unless_sandboxing}
 CapabilityBoundingSet=
 
@@ -189,7 +193,7 @@ def systemd_unit(directory: Path, user: str, data: tuple[Path, ...]) -> str:
     """Return the text of a systemd unit that runs an agent in a sandbox.
 
     Args:
-        directory: The client's folder, as an absolute path. The agent may write there.
+        directory: The client's folder, as an absolute path. The agent may write there, and in its `workdir`.
         user: The account that runs the agent.
         data: Folders that the agent may read but not write, as absolute paths.
 
@@ -199,28 +203,51 @@ def systemd_unit(directory: Path, user: str, data: tuple[Path, ...]) -> str:
     settings = load_settings(directory)
     data += tuple(Path(source) for source in settings.open_tasks.values() if Path(source).is_absolute())
 
+    workdir = settings.workdir.resolve()
+    has_outer_workdir = not workdir.is_relative_to(directory.resolve())
+    writable = [directory, workdir] if has_outer_workdir else [directory]
+
     executable = shutil.which("murmur")
     command = [executable] if executable else [sys.executable, "-m", "murmur"]
-    for path in (directory, *data, command[0]):
+    for path in (*writable, *data, command[0]):
         if any(character in "\"'\\" or not character.isprintable() for character in str(path)):
             raise OperatorError(f"{path} has a character with a special meaning for systemd: use another folder")
 
-    # ProtectHome=yes hides the home folders, so it can't be used if the agent needs something in one.
-    needs_home = any(path.is_relative_to("/home") or path.is_relative_to("/root") for path in (directory, *data))
-    # With a leading "-", systemd ignores a path that does not exist.
-    read_only_lines = "".join(f"\nReadOnlyPaths={_quote(f'-{path}')}" for path in data)
+    needed_paths = [*writable, *data, *_paths_in_options(settings), Path(command[0])]
+    needs_shared_tmp = any(_is_temporary(path) for path in needed_paths)
+    if needs_shared_tmp:
+        writable += TEMPORARY_FOLDERS
+
+    path_rules = [f"ReadWritePaths={_quote(str(path))}" for path in writable]
+    path_rules += [f"ReadOnlyPaths={_quote(f'-{path}')}" for path in data]  # with "-", a path may be missing
+    # Within the unit, the folder above it is read-only.
+    create_workdir = f"\nExecStartPre=-+/sbin/runuser -u {user} -- mkdir -p {_quote_argument(workdir)}"
     return UNIT.format(
         command=" ".join(map(_quote, command)),
-        argument=_quote(str(directory).replace("$", "$$")),  # arguments can contain variables
-        directory=_quote(str(directory)),
+        argument=_quote_argument(directory),
         folder=str(directory).replace("%", "%%"),  # used literally, without quotes
         user=user,
+        create_workdir=create_workdir if has_outer_workdir else "",
         triton_cache=_quote(f"TRITON_CACHE_DIR={directory}/.cache/triton"),  # its default is in the home folder
-        data=read_only_lines,
-        home="read-only" if needs_home else "yes",
+        path_rules="\n".join(path_rules),
+        private_tmp="no" if needs_shared_tmp else "yes",
         # bubblewrap mounts /proc, which the first setting prevents. The second blocks the system call openat2.
         unless_sandboxing="" if settings.open_tasks else "\nProtectKernelTunables=yes\nRestrictSUIDSGID=yes",
     )
+
+
+def _paths_in_options(settings: Settings) -> list[Path]:
+    values = [value for entry in settings.tasks.values() for value in entry.options.values()]
+    return [Path(value) for value in values if isinstance(value, str) and value.startswith("/")]
+
+
+def _is_temporary(path: Path) -> bool:
+    return any(path.resolve().is_relative_to(folder) for folder in TEMPORARY_FOLDERS)
+
+
+def _quote_argument(path: Path) -> str:
+    """Quote a path for a unit's command, where $ also starts a variable."""
+    return _quote(str(path).replace("$", "$$"))
 
 
 def _quote(word: str) -> str:

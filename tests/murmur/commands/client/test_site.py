@@ -89,6 +89,27 @@ def test_the_service_runs_the_agent_of_its_folder_and_systemd_takes_it(client: P
     assert "a special meaning for systemd" in murmur("client", "service", "--dir", client, "--data", '/a"b').err
 
 
+def test_the_service_can_use_the_folders_of_its_settings_and_a_gpu(client: Path):
+    settings = client / "client.toml"
+    settings.write_text(f'workdir = "/scratch/work"\n{settings.read_text()}options = {{data = "/home/ada/x.csv"}}\n')
+    lines = murmur("client", "service", "--dir", client).out.splitlines()
+    assert "ReadWritePaths=/scratch/work" in lines and "ProtectHome=read-only" in lines
+    assert [line for line in lines if line.startswith("ExecStartPre=")] == [
+        "ExecStartPre=-+/usr/bin/nvidia-modprobe -u -c 0",
+        "ExecStartPre=-+/sbin/runuser -u murmur-agent -- mkdir -p /scratch/work",
+    ]
+
+
+def test_the_service_shares_temporary_folders_only_if_it_needs_one(client: Path, monkeypatch):
+    monkeypatch.setattr(site, "TEMPORARY_FOLDERS", (Path("/var/tmp"),))  # the test itself may be in /tmp
+    assert "PrivateTmp=yes" in murmur("client", "service", "--dir", client).out
+
+    settings = client / "client.toml"
+    settings.write_text(settings.read_text() + 'options = {data = "/var/tmp/export"}\n')
+    lines = murmur("client", "service", "--dir", client).out.splitlines()
+    assert "PrivateTmp=no" in lines and "ReadWritePaths=/var/tmp" in lines
+
+
 def test_a_service_quotes_paths_with_spaces_and_percent_signs(client: Path, tmp_path: Path):
     folder = tmp_path / "site A 5%"
     shutil.copytree(client, folder)
