@@ -35,6 +35,8 @@ Subject = Annotated[str, Field(pattern=r"^[A-Za-z ]{1,20}$")]
 # "checking", "ready" and "unfit" follow an acceptance. "unconfined": the site's sandbox does not work.
 AnswerState = Literal["waiting", "denied", "checking", "ready", "unfit", "unconfined"]
 ACCEPTED_STATES = ("checking", "ready", "unfit")
+# The lines of a check that are about the site's machine and settings, and not about the code.
+SITE_SUBJECTS = frozenset({"data source", "launcher", "machine", "plan", "sandbox", "workdir"})
 
 
 def _check_requirement(text: str) -> str:
@@ -136,6 +138,8 @@ class OfferAnswer(Message):
             return Why.PACKAGES_MISSING(problems=", ".join(self.missing))
         if self.state == "unfit":
             failed = [subject for subject, level in self.checks.items() if level == "red"]
+            if site_faults := SITE_SUBJECTS.intersection(failed):
+                return Why.SITE_CANNOT_CHECK(problems=", ".join(sorted(site_faults)))
             return Why.CODE_UNFIT(problems=", ".join(failed))
         without_values = {
             "waiting": Why.AWAITS_CODE,

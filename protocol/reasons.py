@@ -74,6 +74,7 @@ class Why(Enum):
     CHECKING_CODE = "it has accepted the offered code, and is checking it"
     PACKAGES_MISSING = "it lacks packages that the offered code needs: {problems}"
     CODE_UNFIT = "the offered code failed its check there: {problems}"
+    SITE_CANNOT_CHECK = "a problem at the site keeps it from checking the offered code: {problems}"
     CANNOT_CONFINE = "it refuses offered code, because its sandbox does not work"
     CODE_NOT_OFFERED = "its task only runs offered code; start the run with --offer, or pin an offer's whole hash"
     OFFERS_CLOSED = "its task is not open to offered code"
@@ -306,7 +307,7 @@ EXCUSES = frozenset(
 # Why a site can't run a run's offered code.
 OFFER_WAITS = frozenset(
     {Why.AWAITS_CODE, Why.CODE_DENIED, Why.CHECKING_CODE, Why.PACKAGES_MISSING, Why.CODE_UNFIT, Why.CANNOT_CONFINE}
-    | {Why.CODE_NOT_OFFERED, Why.OFFERS_CLOSED}
+    | {Why.CODE_NOT_OFFERED, Why.OFFERS_CLOSED, Why.SITE_CANNOT_CHECK}
 )
 # What a site reports of a reason whose values could reveal its data.
 WITHOUT_VALUES = {

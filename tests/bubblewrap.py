@@ -1,4 +1,4 @@
-"""A mark for tests that need a real sandbox."""
+"""A mark for tests that need a real sandbox. They run as an ordinary user, and need the fixture `tmp_path`."""
 
 import shutil
 import subprocess

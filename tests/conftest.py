@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import logging
 import os
 import re
@@ -20,6 +21,9 @@ from filelock import FileLock
 from jinja2 import FileSystemBytecodeCache
 from packaging.version import Version
 from sqlalchemy import Engine
+
+from .bubblewrap import needs_bubblewrap
+from .ordinary_user import can_leave_root, run_as_nobody
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:
@@ -75,6 +79,16 @@ def pytest_runtest_call() -> Generator[None, object, object]:
         if refusal and Version(version("torch")) < Version(refusal[1]):
             pytest.skip(refusal[0])
         raise
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run a test with a real sandbox as an ordinary user, like an agent."""
+    if needs_bubblewrap.mark not in pyfuncitem.iter_markers() or not can_leave_root():
+        return None
+    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
+    run_as_nobody(partial(pyfuncitem.obj, **arguments), arguments["tmp_path"])
+    return True
 
 
 @pytest.fixture(autouse=True)

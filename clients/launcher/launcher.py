@@ -26,6 +26,12 @@ _ARGUMENTS = ("client", "ranks", "--stdio")
 _RANK_VARIABLES = ("RANK", "SLURM_PROCID")  # an agent that is itself in a job must not pass these on
 
 
+class TrainerNotStarted(OperatorError):
+    """The launcher, the sandbox or the machine behind them failed before the task got any work."""
+
+    title = "The site's machine could not start the trainer"
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Launcher:
     """How a site starts a trainer.
@@ -34,12 +40,16 @@ class Launcher:
         command: The site's command, to which Murmur's is appended. If it is empty, Murmur's runs on this machine.
         queue_s: How long to wait for the trainer to start; 0 for no limit.
         sandbox: Confines the trainer wherever it starts.
+        data: A file or folder that the trainer must be able to read, or empty.
+        current_folder: Where the trainer starts. If it is empty, the command decides. A sandbox needs one.
         while_queued: Gives a context that lasts for the wait of the run with this id.
     """
 
     command: tuple[str, ...] = ()
     queue_s: float = 0.0
     sandbox: Sandbox | None = None
+    data: str = ""
+    current_folder: str = ""
     while_queued: Callable[[str], AbstractContextManager[object]] = nullcontext
 
     def start(
@@ -49,16 +59,19 @@ class Launcher:
 
         Raises:
             Cancelled: `given_up` returned True.
-            OperatorError: The command failed, took longer than `queue_s`, or started something unusable.
+            TrainerNotStarted: The command failed, took longer than `queue_s`, or started something unusable.
         """
         murmur = ("murmur",) if self.command else (sys.executable, "-P", "-m", "murmur")
         command = (*self.command, *murmur, *_ARGUMENTS)
         try:
             process = LaunchedProcess(command, _environment())
         except OSError as error:
-            raise OperatorError(f"the launcher can't be started: check [trainer] in client.toml ({error})") from None
+            raise TrainerNotStarted(
+                f"the launcher can't be started: check [trainer] in client.toml ({error})"
+            ) from None
 
-        process.send({"version": __version__, "sandbox": asdict(self.sandbox) if self.sandbox else None})
+        sandbox = asdict(self.sandbox) if self.sandbox else None
+        process.send({"version": __version__, "sandbox": sandbox, "data": self.data, "folder": self.current_folder})
         process.send(request)
         try:
             with self.while_queued(run) if self.command else nullcontext():
@@ -66,8 +79,11 @@ class Launcher:
             if "hello" in answer:
                 return process, answer["hello"]
             if "failed" in answer:
-                raise from_problem(answer["failed"]["problem"])
-            raise OperatorError(
+                refusal = from_problem(answer["failed"]["problem"])
+                raise TrainerNotStarted(refusal.detail, **refusal.facts)
+            if not self.command:
+                raise TrainerNotStarted(f"the trainer ended while it started ({process.last_output or 'no output'})")
+            raise TrainerNotStarted(
                 "the launcher ended before the trainer started: check [trainer] in client.toml "
                 f"({shlex.join(command)}: {process.last_output or 'no output'})"
             )
@@ -82,7 +98,9 @@ class Launcher:
                 raise Cancelled("the job was cancelled before its trainer started")
             if (answer := process.receive(POLL_S)) is not None:
                 return answer
-        raise OperatorError("the trainer did not start in time: raise [trainer] queue_s in client.toml").without_data()
+        raise TrainerNotStarted(
+            "the trainer did not start in time: raise [trainer] queue_s in client.toml"
+        ).without_data()
 
 
 def _environment() -> dict[str, str]:

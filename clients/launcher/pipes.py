@@ -1,8 +1,8 @@
 """The messages between an agent and a launched process: JSON lines on that process's standard input and output.
 
 Each line has a marker, because a launcher may print lines of its own. The agent first sends an opening with its release
-and perhaps a sandbox, and then one request: {"train": …} or {"check": …}. The answer starts with {"hello": …}, or is
-{"failed": …}.
+and the settings of its `Launcher`, and then one request: {"train": …} or {"check": …}. The answer starts with
+{"hello": …}, or is {"failed": …}.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Confines a trainer with bubblewrap: no network, no variables of the site, and only the files that it needs."""
+"""Confines a trainer with bubblewrap: no network, and only the files, devices and variables that it needs."""
 
 from __future__ import annotations
 
@@ -8,18 +8,24 @@ import socket
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NoReturn
 
-from murmur.engine.task.error_text import MURMUR_FOLDERS
+from murmur.engine.machine.gpus import gpu_devices
 from murmur.protocol.errors import OperatorError
+
+from .mounts import SYSTEM_PATHS, import_path, library_folders, library_paths, mount_options, python_paths
 
 TEST_S = 60.0  # for the sandbox's test, which usually takes a tenth of a second
 _ISOLATION = ("--unshare-all", "--cap-drop", "ALL", "--new-session", "--die-with-parent")
-_SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/sys", "/etc/ld.so.cache", "/etc/alternatives", "/etc/localtime")
-_COMPUTING_VARIABLES = ("CUDA_VISIBLE_DEVICES", "LD_LIBRARY_PATH", "OMP_NUM_THREADS", "TZ")
+_COMPUTING_VARIABLES = ("NVIDIA_TF32_OVERRIDE", "OMP_NUM_THREADS", "TZ")  # other NVIDIA_ variables hold API keys
+_GPU_PREFIXES = (
+    *("CUDA_", "CUBLAS_", "CUDNN_", "NCCL_"),
+    *("PYTORCH_ALLOC_", "PYTORCH_CUDA_", "TORCH_CUDA_", "TORCH_CUDNN_", "TORCH_NCCL_"),
+)
+_NCCL_NETWORK = {"NCCL_NET": "Socket", "NCCL_SOCKET_IFNAME": "lo"}  # the sandbox lacks the site's interfaces
 _REMEDY = "Install bubblewrap and allow it to create user namespaces, or set [trainer] confine = false in client.toml"
 # Runs in the sandbox, and prints what it can do although it must not. Its arguments are a folder and a port.
 _TEST = """
@@ -41,7 +47,7 @@ for name, attempt in attempts.items():
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Sandbox:
-    """The files of a confined process, besides the system's programs, Python and Murmur. No path contains a link.
+    """The files of a confined process, besides the system's programs and libraries, Python and Murmur.
 
     Attributes:
         readable: Files and folders that it may read, if they exist.
@@ -55,72 +61,72 @@ class Sandbox:
     hidden: Sequence[str] = ()
     bases: str = ""
 
-    def enter(self, python_code: str) -> NoReturn:
-        """Replace this process by a confined one that runs the code. Raise OperatorError if sandboxes don't work."""
-        require_working_sandbox()
-        command = self.command(python_code)
+    def enter(self, python_code: str, folder: str) -> NoReturn:
+        """Replace this process by a confined one that runs the code in a folder. Raises as `require_working`."""
+        self.require_working()
+        command = self.command(python_code, folder)
         # Not with --clearenv: bubblewrap's own process is in the sandbox, where its variables can be read.
         os.execve(command[0], command, self.environment())
 
-    def command(self, python_code: str) -> list[str]:
-        """Return the command that runs Python code in this sandbox. Start it with `environment`."""
-        program = shutil.which("bwrap")
-        if program is None:
-            raise OperatorError(f"offered code can't be confined, because there is no bwrap. {_REMEDY}")
+    def require_working(self) -> None:
+        """Raise OperatorError unless Python starts with these files, and reaches neither a dummy key nor a listener."""
+        with TemporaryDirectory(prefix="murmur-") as name, socket.create_server(("127.0.0.1", 0)) as listener:
+            folder = Path(name).resolve()
+            (folder / "hidden").mkdir()
+            (folder / "hidden" / "key").touch()
+            tested = replace(self, readable=[*self.readable, str(folder)], hidden=[*self.hidden, f"{folder}/hidden"])
+            test = self._run([*tested.command(_TEST), str(folder), str(listener.getsockname()[1])])
 
-        options = [*_ISOLATION, "--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp"]
-        for device in sorted(Path("/dev").glob("nvidia*")):
+        if test.returncode:
+            raise OperatorError(f"this machine's sandbox can't start ({test.stderr.strip()[-300:]}). {self._remedy()}")
+        if possible := test.stdout.splitlines():
+            raise OperatorError(f"this machine's sandbox leaks: a test could {' and '.join(possible)}. {_REMEDY}")
+
+    def command(self, python_code: str, folder: str = "/tmp") -> list[str]:
+        """Return the command that runs Python code in a folder of this sandbox. Start it with `environment`."""
+        options = ["--proc", "/proc", "--dev", "/dev", "--tmpfs", "/tmp"]
+        for device in gpu_devices():
             options += ["--dev-bind", str(device), str(device)]
-        return [program, *options, *self._mounts(), "--chdir", "/tmp", "--", sys.executable, "-P", "-c", python_code]
 
-    def _mounts(self) -> list[str]:
-        """Return bubblewrap's options for the files. A mount covers earlier ones, so outer folders come first."""
-        readable = [*_SYSTEM, *_python_folders(), *self.readable, *filter(None, [self.bases])]
-        mounts = [("--ro-bind-try", path, path) for path in dict.fromkeys(readable)]
-        mounts += [("--bind", path, path) for path in self.writable]
-        mounts += [("--tmpfs", path) for path in self.hidden]
-        mounts.sort(key=lambda mount: len(Path(mount[-1]).parts))
-
-        read_only = [("--remount-ro", path) for path in (*self.hidden, "/")]
-        return [word for option in (*mounts, *read_only) for word in option]
+        readable = [*SYSTEM_PATHS, *python_paths(), *library_paths(self.hidden), *self.readable, self.bases]
+        options += mount_options(readable, self.writable, self.hidden)
+        return [*_bubblewrap(), *options, "--chdir", folder, "--", sys.executable, "-P", "-c", python_code]
 
     def environment(self) -> dict[str, str]:
-        return {name: os.environ[name] for name in _COMPUTING_VARIABLES if name in os.environ} | {
+        variables = {
+            name: value
+            for name, value in os.environ.items()
+            if name in _COMPUTING_VARIABLES or name.startswith(_GPU_PREFIXES)
+        }
+        if folders := library_folders():
+            variables["LD_LIBRARY_PATH"] = os.pathsep.join(folders)
+        return variables | {
+            **_NCCL_NETWORK,
             "HOME": "/tmp",
             "USER": "murmur",  # torch asks for a name, and there is no /etc/passwd
             "LANG": "C.UTF-8",
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.defpath]),
-            "PYTHONPATH": os.pathsep.join(_import_path()),
+            "PYTHONPATH": os.pathsep.join(import_path()),
             "MURMUR_BASES": self.bases,
         }
 
+    def _remedy(self) -> str:
+        """Return what to do after a failed start. If bubblewrap works with all files, the cause is one of the paths."""
+        with_all_files = self._run([*_bubblewrap(), "--ro-bind", "/", "/", "--proc", "/proc", "--", "true"])
+        if with_all_files.returncode:
+            return _REMEDY
+        return "bubblewrap itself works: let the agent's user read that path, or move it"
 
-def require_working_sandbox() -> None:
-    """Raise OperatorError unless a confined process starts, and reaches neither a dummy key nor a local listener."""
-    with TemporaryDirectory(prefix="murmur-") as name, socket.create_server(("127.0.0.1", 0)) as listener:
-        folder = Path(name).resolve()
-        (folder / "hidden").mkdir()
-        (folder / "hidden" / "key").touch()
-        sandbox = Sandbox(readable=[str(folder)], hidden=[str(folder / "hidden")])
-        command = [*sandbox.command(_TEST), str(folder), str(listener.getsockname()[1])]
+    def _run(self, command: Sequence[str]) -> subprocess.CompletedProcess[str]:
         try:
-            test = subprocess.run(command, env=sandbox.environment(), capture_output=True, text=True, timeout=TEST_S)
+            return subprocess.run(command, env=self.environment(), capture_output=True, text=True, timeout=TEST_S)
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise OperatorError(f"offered code can't be confined ({type(error).__name__}). {_REMEDY}") from None
-
-    if test.returncode:
-        raise OperatorError(f"offered code can't be confined ({test.stderr.strip()[-300:]}). {_REMEDY}")
-    if possible := test.stdout.splitlines():
-        raise OperatorError(f"offered code can't be confined: a test could {' and '.join(possible)}. {_REMEDY}")
+            raise OperatorError(f"this machine's sandbox can't start ({type(error).__name__}). {_REMEDY}") from None
 
 
-def _import_path() -> list[str]:
-    """Return the folders with installed packages that this process imports from. Others may contain anything."""
-    folders = [Path(entry) for entry in sys.path if Path(entry).is_absolute()]
-    return [str(folder) for folder in folders if any(folder.glob("*.dist-info"))]
-
-
-def _python_folders() -> list[str]:
-    """Return the folders of the interpreter and its packages, and those of Murmur, which may be in a clone."""
-    folders = [sys.prefix, sys.base_prefix, *_import_path(), *map(str, sorted(MURMUR_FOLDERS))]
-    return [*folders, *map(os.path.realpath, folders)]
+def _bubblewrap() -> list[str]:
+    """Return the program with the options that isolate a process. Raise OperatorError if it is not installed."""
+    program = shutil.which("bwrap")
+    if program is None:
+        raise OperatorError(f"this machine's sandbox can't start, because there is no bwrap. {_REMEDY}")
+    return [program, *_ISOLATION]

@@ -24,6 +24,7 @@ from murmur.engine.task.plan_check import check_offload
 from murmur.protocol.errors import MurmurError, OperatorError
 from murmur.protocol.recipe_training import Parallel
 from murmur.protocol.system import logs
+from murmur.protocol.system.folders import require_readable_data
 
 from ..trainer.processes import RankProcesses
 from .pipes import AgentPipes, leave_pipes, read_opening
@@ -48,20 +49,28 @@ def main(rendezvous: str = "") -> int:
             raise OperatorError(
                 "confined ranks have no network between them: let the launcher start one process with all GPUs"
             ).without_data()
+        if opening["folder"]:
+            os.chdir(_require_shared(opening["folder"]))
         if opening["sandbox"]:
-            Sandbox(**opening["sandbox"]).enter(f"from {__name__} import serve_request; exit(serve_request())")
+            python_code = f"from {__name__} import serve_request; exit(serve_request(data={opening['data']!r}))"
+            Sandbox(**opening["sandbox"]).enter(python_code, opening["folder"])
     except EOFError:
         return 1
     except MurmurError as error:
         return _refuse(AgentPipes(), error)
-    return serve_request(place)
+    return serve_request(place, data=opening["data"])
 
 
-def serve_request(place: LaunchedRank | None = None) -> int:
-    """Read the agent's request and carry it out, as rank 0 of several or else alone. Return the exit code."""
+def serve_request(place: LaunchedRank | None = None, *, data: str) -> int:
+    """Read the agent's request and carry it out, as rank 0 of several or else alone. Return the exit code.
+
+    `data` is as in `Launcher`.
+    """
     agent = AgentPipes()
     try:
         request = agent.receive()
+        if data:
+            require_readable_data(Path(data))
         if "check" in request:
             from ..checks.launched_check import answer_check
 

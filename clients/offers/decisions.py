@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from murmur.engine.task.check_result import CheckResult
 from murmur.protocol.errors import NotFound, OperatorError
-from murmur.protocol.offers import Offer
+from murmur.protocol.offers import SITE_SUBJECTS, Offer
 from murmur.protocol.site_code import SHORT_DIGITS, short_hash
 from murmur.protocol.system.commands import command_line
 
@@ -44,6 +44,17 @@ class Trial:
     @property
     def ok(self) -> bool:
         return all(finding.level != "red" for finding in self.findings)
+
+    @property
+    def site_faults(self) -> list[CheckResult]:
+        """The errors of the site's machine or settings, which have kept the code from being checked."""
+        return [finding for finding in self.findings if finding.level == "red" and finding.subject in SITE_SUBJECTS]
+
+    @property
+    def unused_gpus(self) -> CheckResult | None:
+        """The warning that the code trains on the CPU although the machine has GPUs, if there is one."""
+        warnings = (finding for finding in self.findings if finding.level == "yellow")
+        return next((finding for finding in warnings if finding.subject == "GPU"), None)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -34,7 +34,9 @@ def check_open_task(site: SiteUnderCheck, report: Report) -> None:
         offer = offers.files(accepted.sha256) if accepted and accepted.may_run(settings.policy) else None
     if accepted and offer:
         report.add(green("offer", f"{accepted.short_hash} was accepted last"))
-        report.add(*run_trial(settings, offer, site.recipe.model_dump(mode="json"), run="").findings)
+        trial = run_trial(settings, offer, site.recipe.model_dump(mode="json"), run="")
+        report.add(*trial.findings)
+        report.facts["gpus_unusable"] = trial.unused_gpus is not None
     else:
         report.add(yellow("offer", "no code is accepted yet", "the agent checks offered code once you accept it"))
     check_connection(settings, report)

@@ -156,4 +156,4 @@ class _ConfinedTrainer:
 
     def close(self) -> None:
         self.trainer.close()
-        self._workplace.remove()
+        self._workplace.close()

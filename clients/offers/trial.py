@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 from murmur.engine.task.check_result import CheckResult, red
 from murmur.engine.task.job import Cancelled
 from murmur.protocol.errors import MurmurError
-from murmur.protocol.offers import Level, Offer
+from murmur.protocol.offers import SITE_SUBJECTS, Level, Offer
 from murmur.protocol.recipe import parse_recipe
 
 from ..checks.site_check import INSPECTION_S, SiteUnderCheck, check_messages, start_check
@@ -25,8 +25,8 @@ TRIAL_S = 2 * INSPECTION_S
 MAX_FINDINGS = 100
 MAX_TEXT = 1000  # characters of a finding
 # The subjects that the coordinator may learn. The offered code could put data into others.
-SUBJECTS = frozenset(
-    {"packages", "launcher", "recipe", "plan", "task", "contract", "data", "data train", "data test", "names"}
+SUBJECTS = SITE_SUBJECTS | frozenset(
+    {"packages", "recipe", "task", "contract", "data", "data train", "data test", "names"}
     | {"model", "loss", "metrics", "evaluation", "memory", "GPU", "training"}
 )
 _LEVELS: tuple[Level, ...] = ("green", "yellow", "red")
@@ -37,21 +37,23 @@ def run_trial(
     settings: Settings, offer: Offer, recipe: dict[str, Any], run: str, given_up: Callable[[], bool] = lambda: False
 ) -> Trial:
     """Check accepted code with a run's recipe and the site's data. Raise Cancelled if `given_up` returns True."""
-    workplace = Workplace(settings, offer)
-    subject = "recipe"  # of an error in the next step
+    remedy = "correct it, and check the code again"
+    subject = "workdir"  # of an error in the next step
     try:
-        unpinned_recipe = parse_recipe(recipe | {"task_sha256": ""})  # an offer's hash is not that of its files alone
-        site = SiteUnderCheck(entry=workplace.entry, recipe=unpinned_recipe, settings=settings)
-        subject = "data"
-        workplace.prepare_data()
-        subject = "launcher"
-        findings, missing = _check_confined(site, workplace, offer.requirements, given_up)
+        with closing(Workplace(settings, offer)) as workplace:
+            subject = "recipe"
+            unpinned_recipe = parse_recipe(recipe | {"task_sha256": ""})  # an offer's hash is not that of its files
+            site = SiteUnderCheck(entry=workplace.entry, recipe=unpinned_recipe, settings=settings)
+            subject = "data source"
+            workplace.prepare_data()
+            subject = "launcher" if settings.trainer.launcher else "sandbox"
+            findings, missing = _check_confined(site, workplace, offer.requirements, given_up)
     except Cancelled:
         raise
     except MurmurError as error:
-        return Trial(run=run, findings=[red(subject, error.detail, "correct it, and check the code again")])
-    finally:
-        workplace.remove()
+        return Trial(run=run, findings=[red(subject, error.detail, remedy)])
+    except OSError as error:
+        return Trial(run=run, findings=[red(subject, str(error), remedy)])
     without_files_hash = [finding for finding in findings if finding.subject != "code"]
     return Trial(run=run, findings=without_files_hash, missing=missing)
 

@@ -20,11 +20,13 @@ from murmur.protocol.errors import MurmurError, NoTrainingData
 from murmur.protocol.offers import Offer
 from murmur.protocol.omitted import Omitted
 
+from ..launcher.launcher import TrainerNotStarted
 from ..trainer.trainer import OutOfMemory, TrainerFailed
 from .changes import visible
 
 MAX_TEXT = 4000  # characters of an error in the site's log and record
-SEE_SITE = "the offered code failed, and the site's staff can send the error from their page"
+SEE_SITE = "the site's staff can send the error from their page"
+NOT_STARTED = f"the site's machine could not start the trainer; {SEE_SITE}"
 _PLACE = re.compile(r"(?P<kind>\w{1,40}) \((?P<file>[\w.-]{1,100}), line (?P<line>\d{1,6})\b", re.ASCII)
 
 _Count = Annotated[int, Field(strict=True, ge=0, le=10**12)]
@@ -82,7 +84,10 @@ def checked_result(result: Result, offer: Offer) -> Result:
 
 
 def own_error(error: Exception, offer: Offer) -> MurmurError:
-    """Return an error to raise instead. Its public text has at most a built-in type and a line of the offer."""
+    """Return an error to raise instead. Its public text has at most a built-in type and a line of the offer.
+
+    Only an error with such a line is called the offered code's. Any other may be a fault of the site's machine.
+    """
     if isinstance(error, Cancelled):
         return Cancelled()
     if isinstance(error, NoTrainingData):
@@ -91,14 +96,21 @@ def own_error(error: Exception, offer: Offer) -> MurmurError:
     detail = _printable(error.detail if isinstance(error, MurmurError) else f"{type(error).__name__}: {error}")
     if isinstance(error, OutOfMemory):
         return OutOfMemory(kind="MemoryError", detail=detail)
+    if isinstance(error, TrainerNotStarted):
+        return TrainerNotStarted(detail, public=NOT_STARTED, cause=str(error.facts.get("cause")))
+
+    headline = detail
+    killed = False
+    reported: Any = error.facts.get("public") if isinstance(error, MurmurError) else ""
     if isinstance(error, TrainerFailed):
         headline = _printable(error.headline)
-        public = _place_in(offer, error.public) or ("its process was ended" if error.killed else SEE_SITE)
-        return TrainerFailed(kind="offered code", detail=detail, killed=error.killed, headline=headline, public=public)
+        killed = error.killed
+        reported = error.public
 
-    reported: Any = error.facts.get("public") if isinstance(error, MurmurError) else ""
-    public = _place_in(offer, reported) or SEE_SITE
-    return TrainerFailed(kind="offered code", detail=detail, headline=detail, public=public)
+    if place := _place_in(offer, reported):
+        return TrainerFailed(kind="offered code", detail=detail, killed=killed, headline=headline, public=place)
+    public = "its process was ended" if killed else SEE_SITE
+    return TrainerFailed(kind="the trainer", detail=detail, killed=killed, headline=headline, public=public)
 
 
 def _printable(text: object) -> str:

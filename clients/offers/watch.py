@@ -14,12 +14,20 @@ from murmur.engine.task.job import Cancelled
 from murmur.protocol.encoding import b64, unb64
 from murmur.protocol.errors import BadRequest, MurmurError, NotFound, PeerError
 from murmur.protocol.messages import Accepted
-from murmur.protocol.offers import ROUTE, ListedOffer, Offer, OfferAnswer, OfferList, Review, review_bytes
+from murmur.protocol.offers import (
+    ROUTE,
+    ListedOffer,
+    Offer,
+    OfferAnswer,
+    OfferList,
+    Review,
+    review_bytes,
+)
 
 from ..agent.requests import Channel, jitter, message_json
 from ..identity import Identity
 from ..settings import Settings, SitePolicy
-from .decisions import ReceivedOffer, SiteOffers
+from .decisions import ReceivedOffer, SiteOffers, Trial
 from .trial import public_levels, run_trial
 from .workplace import find_sandbox_problem
 
@@ -165,10 +173,18 @@ class OfferWatch:
             trial = run_trial(self._settings(), offer, listed.recipe, listed.run or "", given_up)
             self._offers.keep_trial(received, trial)
             log.info("offered code was checked", extra={**facts, "ready": trial.ok})
+            _log_machine_problems(trial)
         except Cancelled:
             log.info("the check of offered code was cancelled", extra=facts)
         except (MurmurError, OSError) as error:
             log.error("offered code was not checked", extra={**facts, "why": str(error)})
+
+
+def _log_machine_problems(trial: Trial) -> None:
+    for finding in trial.site_faults:
+        log.error("offered code was not checked", extra={"why": finding.said, "remedy": finding.todo})
+    if finding := trial.unused_gpus:
+        log.warning("the GPUs stay unused", extra={"why": finding.said, "remedy": finding.todo})
 
 
 def _send_answer(link: Channel, offer: ReceivedOffer, answer: OfferAnswer) -> None:

@@ -2,6 +2,7 @@
 
 code/   the offer's files                            read-only
 in/     a job's model and state, a study's table     read-only
+run/    the current folder, with links into code/    untrusted
 out/    what the trainer writes                      untrusted
 """
 
@@ -10,7 +11,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from tempfile import mkdtemp
@@ -18,10 +19,10 @@ from tempfile import mkdtemp
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.offers import Offer
 from murmur.protocol.studies import STUDY
-from murmur.protocol.system.folders import bases_folder
+from murmur.protocol.system.folders import bases_folder, require_readable_data
 
 from ..launcher.launcher import Launcher
-from ..launcher.sandbox import Sandbox, require_working_sandbox
+from ..launcher.sandbox import Sandbox
 from ..settings import Settings, TaskEntry
 
 FOLDER = "offers"  # in the agent's work folder
@@ -36,8 +37,9 @@ def find_sandbox_problem(settings: Settings) -> str:
     """
     if not settings.trainer.confine or settings.trainer.launcher:
         return ""
+    data = [source for source in settings.open_tasks.values() if not source.startswith(STUDY)]
     try:
-        require_working_sandbox()
+        _sandbox_of(settings, readable=data).require_working()
     except OperatorError as error:
         return error.detail
     return ""
@@ -58,11 +60,23 @@ def write_files(offer: Offer, folder: Path) -> str:
     return str(folder / offer.reference)
 
 
+def _sandbox_of(settings: Settings, *, readable: Sequence[str], writable: Sequence[str] = ()) -> Sandbox:
+    """Return a sandbox with these paths, and with the site's algorithms and pretrained models."""
+    algorithm_sources = [reference.rpartition(".py")[0] for reference in settings.algorithms.values()]
+    algorithm_files = [f"{source}.py" for source in algorithm_sources if source]
+    return Sandbox(
+        readable=[*readable, *algorithm_files],
+        writable=writable,
+        hidden=[str(settings.directory), str(settings.workdir)],
+        bases=str(bases_folder().resolve()),
+    )
+
+
 def _refuse_outward_links(folder: Path) -> None:
     """Raise OperatorError if a link leads out of the data's folder. In the sandbox, its files would just be missing."""
     for parent, folders, files in os.walk(folder):
         for path in (Path(parent, name) for name in (*folders, *files)):
-            if path.is_symlink() and path.exists() and not path.resolve().is_relative_to(folder):
+            if os.path.islink(path) and os.path.exists(path) and not path.resolve().is_relative_to(folder):
                 raise OperatorError(
                     "a link leads out of the open task's data, and offered code can't follow it: copy its files "
                     f"there, or delete the link ({path})"
@@ -70,7 +84,7 @@ def _refuse_outward_links(folder: Path) -> None:
 
 
 class Workplace:
-    """A new folder with an offer's code. Call `remove` when its processes have ended.
+    """A new folder with an offer's code. Call `close` when its processes have ended.
 
     Attributes:
         entry: The task as a trainer loads it.
@@ -83,14 +97,20 @@ class Workplace:
         self._folder = Path(mkdtemp(dir=root))
         self.inputs = self._folder / "in"
         self.outputs = self._folder / "out"
-        self.inputs.mkdir()
-        self.outputs.mkdir()
+        self._code = self._folder / "code"
+        self._current_folder = self._folder / "run"
+        for folder in (self.inputs, self.outputs, self._current_folder):
+            folder.mkdir()
 
         source = settings.open_tasks[offer.task]
         self._study = source.removeprefix(STUDY) if source.startswith(STUDY) else ""
         self._data = self.inputs / "table.csv" if self._study else Path(source).resolve()
         options = settings.tasks[offer.task].options | {DATA_OPTION: str(self._data)}
-        self.entry = TaskEntry(reference=write_files(offer, self._folder / "code"), options=options)
+        self.entry = TaskEntry(reference=write_files(offer, self._code), options=options)
+
+        # As on the author's machine, the code finds these files by relative paths.
+        for name in {name.partition("/")[0] for name in offer.files if not name.endswith(".py")}:
+            (self._current_folder / name).symlink_to(self._code / name)
 
     def prepare_data(self) -> None:
         """Write a study's current table, or check that the data is there. Raises OperatorError."""
@@ -98,31 +118,30 @@ class Workplace:
             from ..site.study_table import write_study_table
 
             write_study_table(self._settings, self._study, self._data)
-        elif self.has_lost_data:
-            message = f"the data of the open task is missing ({self._data})"
-            raise OperatorError(message, cause=FileNotFoundError.__name__)
-        elif self._settings.trainer.confine:
+            return
+
+        if not self._settings.trainer.launcher:  # otherwise, only the trainer's machine needs to have it
+            require_readable_data(self._data)
+        if self._settings.trainer.confine:
             _refuse_outward_links(self._data)
 
     @property
     def has_lost_data(self) -> bool:
         """Whether the data that the open task's path led to is gone, perhaps because that is a link and has moved."""
-        return not self._study and not self._settings.trainer.launcher and not self._data.exists()
+        return not self._study and not self._settings.trainer.launcher and not os.path.exists(self._data)
 
     def launcher(self, while_queued: Callable[[str], AbstractContextManager[object]] = nullcontext) -> Launcher:
         """Return what starts the offer's processes: the site's launcher, if any, and then the sandbox."""
         start = self._settings.trainer
-        sandbox = self._sandbox() if start.confine else None
-        return Launcher(command=start.launcher, queue_s=start.queue_s, sandbox=sandbox, while_queued=while_queued)
-
-    def _sandbox(self) -> Sandbox:
-        settings = self._settings
-        algorithm_files = [reference.rpartition(".py")[0] + ".py" for reference in settings.algorithms.values()]
-        return Sandbox(
-            readable=[str(self._folder / "code"), str(self.inputs), str(self._data), *algorithm_files],
-            writable=[str(self.outputs)],
-            hidden=sorted({str(settings.directory.resolve()), str(settings.workdir.resolve())}),
-            bases=str(bases_folder().resolve()),
+        readable = [str(self._code), str(self.inputs), str(self._data)]
+        writable = [str(self.outputs), str(self._current_folder)]
+        return Launcher(
+            command=start.launcher,
+            queue_s=start.queue_s,
+            sandbox=_sandbox_of(self._settings, readable=readable, writable=writable) if start.confine else None,
+            data=str(self._data),
+            current_folder=str(self._current_folder),
+            while_queued=while_queued,
         )
 
     def bring_in(self, path: Path, folder: Path) -> Path:
@@ -160,5 +179,6 @@ class Workplace:
             else:
                 Path(entry.path).unlink(missing_ok=True)
 
-    def remove(self) -> None:
+    def close(self) -> None:
+        """Delete the folder."""
         shutil.rmtree(self._folder, ignore_errors=True)

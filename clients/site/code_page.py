@@ -52,6 +52,8 @@ def status_of(offer: ReceivedOffer) -> tuple[str, str]:
         return (_("Waiting for review"), "warn") if offer.is_open else (_("No longer offered"), "mute")
     if offer.trial is None:
         return (_("Accepted, being checked"), "warn") if offer.is_open else (_("Accepted"), "ok")
+    if offer.trial.site_faults:
+        return _("Accepted, but this machine could not check it"), "bad"
     return (_("Accepted"), "ok") if offer.trial.ok else (_("Accepted, but its check failed"), "bad")
 
 

@@ -48,7 +48,8 @@ def _explain_unusable(cuda: Cuda) -> tuple[str, str]:
         )
     return (
         f"PyTorch for CUDA {cuda.built_for} finds no device; the driver is {driver}",
-        "check nvidia-smi and CUDA_VISIBLE_DEVICES; start containers with --gpus all",
+        "check nvidia-smi and CUDA_VISIBLE_DEVICES; start containers with --gpus all; without /dev/nvidia-uvm, run "
+        "`nvidia-modprobe -u -c 0`",
     )
 
 

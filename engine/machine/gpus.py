@@ -9,6 +9,9 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+DEVICES = Path("/dev")
+WSL_DEVICE = "dxg"  # WSL 2 has this one for GPUs of any maker
+WSL_CUDA = Path("/usr/lib/wsl/lib/libcuda.so.1")  # Windows puts it there if it has NVIDIA's driver
 MIG = Path("/proc/driver/nvidia/capabilities")  # lists the partitions of divided GPUs
 DRIVER_VERSION = Path("/proc/driver/nvidia/version")
 NO_DEVICES = ("", "-1", "NoDevFiles")  # values of CUDA_VISIBLE_DEVICES with which people and Slurm hide all GPUs
@@ -23,7 +26,7 @@ class Cuda:
         built_for: The CUDA version of the torch build; None for a CPU build.
         names: The names of the GPUs that torch can use.
         warned: The warnings that torch gave while it looked for them.
-        installed: The number of GPUs that have a device file.
+        installed: The number of GPUs that have a device file. In WSL 2, all share one.
         hidden: Whether CUDA_VISIBLE_DEVICES hides all GPUs on purpose.
     """
 
@@ -59,7 +62,7 @@ def find_cuda() -> Cuda:
         built_for=torch.version.cuda,
         names=names,
         warned=" ".join(str(warning.message) for warning in caught),
-        installed=_count_device_files(),
+        installed=_count_device_files() or int(os.path.exists(WSL_CUDA)),
         hidden=os.environ.get("CUDA_VISIBLE_DEVICES") in NO_DEVICES,
     )
 
@@ -85,6 +88,11 @@ def gpu_count() -> int:
             break  # CUDA ignores the entries after the first invalid one
         valid_entries += 1
     return min(devices, valid_entries)
+
+
+def gpu_devices() -> list[Path]:
+    """Return the device files through which CUDA reaches this machine's GPUs."""
+    return sorted([*DEVICES.glob("nvidia*"), *DEVICES.glob(WSL_DEVICE)])
 
 
 def rank_environment(world: int) -> dict[str, str]:

@@ -57,6 +57,15 @@ def require_writable(folder: Path) -> None:
         raise
 
 
+def require_readable_data(path: Path) -> None:
+    """Raise OperatorError unless this user can open an open task's file or folder. Its fact `cause` names the error."""
+    try:
+        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+    except OSError as error:
+        message = f"the data of the open task can't be read ({path}: {error.strerror})"
+        raise OperatorError(message, cause=type(error).__name__) from None
+
+
 def _permission_error(folder: Path, refused_path: Path) -> OperatorError:
     """Return an error with the command that gives this user the folder. `refused_path` is it or a file in it."""
     user = os.geteuid()

@@ -4,23 +4,28 @@ import json
 import socket
 from contextlib import closing, nullcontext
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from safetensors.torch import load_file
 
+from murmur.clients.agent.failure_report import describe
 from murmur.clients.launcher import sandbox
+from murmur.clients.launcher.launcher import TrainerNotStarted
 from murmur.clients.offers.decisions import SiteOffers
 from murmur.clients.offers.trainer import OfferTrainer
-from murmur.clients.offers.trial import run_trial
+from murmur.clients.offers.trial import public_levels, run_trial
 from murmur.clients.offers.workplace import find_sandbox_problem, write_files
 from murmur.clients.settings import parse_settings
+from murmur.clients.site.code_page import status_of
 from murmur.clients.site.record import Record
 from murmur.engine.model.files import initial_model
 from murmur.engine.task.job import Job
 from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import NotAllowed
-from murmur.protocol.offers import Offer
+from murmur.protocol.offers import Offer, OfferAnswer
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipe_training import Train
 
 from ...bubblewrap import needs_bubblewrap
@@ -135,3 +140,53 @@ def test_without_bubblewrap_a_site_must_waive_the_sandbox(tmp_path, monkeypatch)
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "set [trainer] confine = false" in find_sandbox_problem(settings_with(tmp_path))
     assert find_sandbox_problem(settings_with(tmp_path, trainer={"confine": False})) == ""
+
+
+def read_failure(settings) -> tuple[str, str]:
+    """Return what the site reads after a failed check, and what the researcher does."""
+    trial = run_trial(settings, OFFER, {"name": "t", "task": "t"}, "run")
+    assert status_of(SimpleNamespace(state="accepted", trial=trial))[0].endswith("this machine could not check it")
+    (fault,) = trial.findings
+    return str(fault), OfferAnswer(state="unfit", checks=public_levels(trial)).why
+
+
+@pytest.mark.parametrize(
+    ("script", "subject"),
+    [("exit 1", "launcher"), ("""echo '@murmur {"hello": {"missing": []}}'; kill $$""", "machine")],
+    ids=["at its start", "during the check"],
+)
+def test_a_launcher_that_ends_is_a_fault_of_the_site(tmp_path, listener, script, subject):
+    at_site, for_researcher = read_failure(settings_with(tmp_path, trainer={"launcher": ["sh", "-c", script]}))
+    assert for_researcher == Why.SITE_CANNOT_CHECK(problems=subject)
+    assert "author" not in at_site and "task" not in at_site
+
+
+def test_missing_data_or_an_unusable_workdir_is_a_fault_of_the_site(tmp_path):
+    assert read_failure(settings_with(tmp_path, workdir=tmp_path / "work"))[1].endswith(": data source")
+    (tmp_path / "file").touch()
+    assert read_failure(settings_with(tmp_path, workdir=tmp_path / "file"))[1].endswith(": workdir")
+
+
+@needs_bubblewrap
+@pytest.mark.integration
+def test_data_that_the_launchers_machine_lacks_is_a_fault_of_the_site(tmp_path):
+    settings = settings_with(tmp_path, workdir=tmp_path / "work", trainer={"launcher": ["env"]})
+    at_site, for_researcher = read_failure(settings)
+    assert "the data of the open task can't be read" in at_site and for_researcher.code is Why.SITE_CANNOT_CHECK
+
+
+def test_a_job_whose_launcher_fails_blames_the_machine_and_quotes_nothing(tmp_path, listener):
+    settings = settings_with(tmp_path, trainer={"launcher": ["sh", "-c", "echo node7 is down >&2"]})
+    (tmp_path / "model").touch()
+    job = Job(id="a", kind="train", model=tmp_path / "model", update=tmp_path / "update", train=Train(), mu=0.0,
+              metrics=(), seed=0, round=1, client="a", run="r", task_sha256=OFFER.sha256)  # fmt: skip
+    with closing(Record(settings.directory / "record.sqlite")) as record:
+        offers = SiteOffers(record)
+        offers.add(OFFER, "ada", "")
+        offers.decide(OFFER.sha256, "accepted")
+        trainer = OfferTrainer("t", offers, lambda: settings, nullcontext)
+        with closing(trainer), pytest.raises(TrainerNotStarted, match="node7 is down") as raised:
+            trainer.run(job, print)
+    for share in ("place", False):
+        _, sent = describe(raised.value, share=share)
+        assert "machine could not start the trainer" in sent and "node7" not in sent

@@ -14,7 +14,7 @@ from murmur.clients.offers.trainer import require_accepted
 from murmur.clients.settings import SitePolicy, parse_settings
 from murmur.clients.site.page_links import signed_link
 from murmur.clients.site.page_routes import site_app
-from murmur.engine.task.check_result import green, red
+from murmur.engine.task.check_result import green, red, yellow
 from murmur.protocol.errors import NotAllowed, NotFound
 from murmur.protocol.messages import TASK_TERMS, Failure, Poll
 from murmur.protocol.offers import OPEN, Offer, OfferAnswer, OfferList
@@ -141,6 +141,14 @@ def test_a_run_says_what_each_site_lacks_until_it_is_checked_again(federation):
     federation.sites["b"].offer_watch.sandbox_problem = "there is no bwrap"
     waits = federation.waits(run)
     assert "a" not in waits and "its sandbox does not work" in waits["b"]
+
+
+def test_a_site_logs_that_offered_code_leaves_its_gpus_unused(federation, caplog):
+    run = federation.offer(FIRST)
+    federation.settle()
+    federation.trials["a"] = Trial(run="", findings=[yellow("GPU", "training runs on the CPU", "install PyTorch")])
+    federation.sites["a"].offers.decide(FIRST.sha256, "accepted")
+    assert "a" not in federation.waits(run) and "the GPUs stay unused" in caplog.messages
 
 
 def test_a_site_follows_its_reviewer_but_not_a_reviewer_of_that_one(federation):

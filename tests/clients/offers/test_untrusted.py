@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from murmur.clients.agent.failure_report import describe
+from murmur.clients.agent.failure_report import describe, full_error_text
+from murmur.clients.launcher.launcher import TrainerNotStarted
 from murmur.clients.offers.changes import file_changes, visible
 from murmur.clients.offers.decisions import SiteOffers
 from murmur.clients.offers.trainer import OfferTrainer
@@ -38,6 +39,7 @@ SECRET = "Patient7"
         PrivacyRefusal(SECRET, SECRET),
         NoTrainingData(SECRET, public=SECRET),
         Cancelled(SECRET, public=SECRET),
+        TrainerNotStarted(SECRET, public=SECRET, cause=SECRET),
         KeyError(SECRET),
     ],
 )
@@ -50,6 +52,12 @@ def test_an_error_names_its_type_and_line():
     error = TrainerFailed(0, "KeyError", "KeyError: 'age'", public="KeyError (task.py, line 3, in data)")
     assert describe(own_error(error, OFFER), share="place")[1] == "Training failed: KeyError (task.py, line 3)"
     assert "KeyError: 'age'" in own_error(error, OFFER).detail
+
+
+@pytest.mark.parametrize("error", [OSError(28, "No space left"), TrainerFailed(0, "died", "by scancel", killed=True)])
+def test_an_error_without_a_line_of_the_offer_is_not_called_its_fault(error):
+    own = own_error(error, OFFER)
+    assert "offered code" not in full_error_text(own) + describe(own, share="place")[1]
 
 
 def test_the_agent_names_the_code_and_the_file():

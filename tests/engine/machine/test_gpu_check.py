@@ -65,6 +65,14 @@ def test_gpus_can_be_hidden_on_purpose_but_a_wrong_number_is_a_fault(monkeypatch
     assert gpus.find_cuda.__wrapped__().is_unusable != hidden
 
 
+def test_an_unused_gpu_is_noticed_in_wsl(monkeypatch, tmp_path: Path):
+    monkeypatch.setattr(gpus, "WSL_CUDA", tmp_path / "libcuda.so.1")
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    gpus.WSL_CUDA.touch()
+    assert gpus.find_cuda.__wrapped__().is_unusable
+
+
 def run_beside_two_gpus(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run Python on a machine that seems to have two GPUs."""
     (folder / "sitecustomize.py").write_text(TWO_DEVICE_FILES)
