@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import sys
 import tokenize
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
@@ -20,26 +20,29 @@ from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.task_references import split_reference
 
 
-def make_offer(task: str, reference: str, requirements: Sequence[str] = ()) -> Offer:
+def make_offer(task: str, reference: str, requirements: Sequence[str] = (), include: Sequence[Path] = ()) -> Offer:
     """Return the offer of a task's file and of the files that it imports from its folder. Nothing is imported.
 
     Args:
         task: The name of the open task at the sites.
         reference: "path/to/file.py:Class", or a script's file.
         requirements: Such as "monai>=1.4". Other packages that the files import are required in any version.
+        include: Further text files below the task's folder. Of a folder, only the Python files are taken, so that no
+            data is sent by accident.
 
     Raises:
         OperatorError: The files can't be read or offered.
     """
     source, class_name = split_reference(reference)
-    main_file = Path(source).expanduser().resolve()
+    main_file = task_file(reference)
     if main_file.suffix != ".py" or not main_file.is_file():
         raise OperatorError(f"{reference} can't be offered: name an existing file and its class, as in task.py:Heart")
 
-    paths = code_files(reference)
-    if not paths:
+    included = [file for path in include for file in _included_files(path)]
+    code = code_files(reference, [file for file in included if file.suffix == ".py"])
+    if not code:
         raise OperatorError(f"{source} or a file that it imports is not valid Python: `python {source}` shows where")
-    files = {_name_of(path, main_file.parent): _read(path) for path in sorted(paths)}
+    files = {_name_of(path, main_file.parent): _read(path) for path in sorted({*code, *included})}
 
     try:
         offer = Offer(task=task, reference=f"{main_file.name}:{class_name}", files=files, requirements=(*requirements,))
@@ -51,24 +54,58 @@ def make_offer(task: str, reference: str, requirements: Sequence[str] = ()) -> O
         raise OperatorError(f"{reference}: {problem}") from None
 
 
+def task_file(reference: str) -> Path:
+    """Return the real path of the file that a reference names."""
+    source, _ = split_reference(reference)
+    return Path(source).expanduser().resolve()
+
+
+def python_trees(files: Mapping[str, str]) -> list[ast.AST]:
+    """Return the syntax of the Python files among an offer's."""
+    return [parse_source(text.encode()) for name, text in files.items() if name.endswith(".py")]
+
+
+def _included_files(path: Path) -> list[Path]:
+    """Return the files that a path stands for. A link to a file keeps its own name."""
+    if path.is_file():
+        return [path.parent.resolve() / path.name]
+    if not path.is_dir():
+        raise OperatorError(f"there is no file or folder {path} to include")
+
+    python_files = [*_python_files(path.resolve())]
+    if not python_files:
+        raise OperatorError(f"the folder {path} has no Python files: include each other file by its own name")
+    return python_files
+
+
 def _name_of(path: Path, folder: Path) -> str:
     if not path.is_relative_to(folder):
         raise OperatorError(f"{path} is outside the task's folder: move it there, or make it a package that sites have")
     return path.relative_to(folder).as_posix()
 
 
+def _python_files(folder: Path) -> Iterator[Path]:
+    """Yield the Python files below a folder, without hidden ones such as a notebook's checkpoints."""
+    for file in folder.rglob("*.py"):
+        if not any(part.startswith(".") for part in file.relative_to(folder).parts):
+            yield file
+
+
 def _read(path: Path) -> str:
     """Return a file's text without a byte order mark, and with the line endings that Python sees."""
     if path.stat().st_size > MAX_BYTES:
         raise OperatorError(f"{path} has more than the 1 MB of an offer: sites must install larger packages")
-    with tokenize.open(path) as file:
-        return file.read()
+    try:
+        with tokenize.open(path) as file:
+            return file.read()
+    except (SyntaxError, UnicodeError):
+        raise OperatorError(f"{path} can't be offered: an offer has only text in UTF-8") from None
 
 
 def _imported_packages(files: dict[str, str]) -> set[str]:
     """Return the distributions that the files always import, as they are called on this machine."""
     own_modules = {name.partition("/")[0].removesuffix(".py") for name in files}
-    modules = {module for text in files.values() for module in _unconditional_imports(parse_source(text.encode()))}
+    modules = {module for tree in python_trees(files) for module in _unconditional_imports(tree)}
     modules -= {"murmur", *own_modules, *sys.stdlib_module_names}
 
     distributions_by_module = packages_distributions()

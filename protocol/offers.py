@@ -26,7 +26,8 @@ MAX_FILES = 200
 MAX_BYTES = 1_000_000  # of an offer as JSON, which fits into one message
 MAX_LISTED = 20  # offers in one list
 MAX_REVIEWS = 50  # of one offer in that list
-_FILE = re.compile(r"([A-Za-z_]\w*/){0,10}\w[\w-]*\.py", re.ASCII)
+_FILE = re.compile(r"(\w[\w.-]*/){0,10}\w[\w.-]*", re.ASCII)
+_NOT_TEXT = (".pth", ".pyc", ".so")  # Python would load these in other ways than as the source that a reviewer reads
 _REVIEW_CONTEXT = b"murmur-code-review-1\n"
 
 Sha256 = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
@@ -55,7 +56,7 @@ Requirement = Annotated[str, Field(pattern=r"^[ -~]{1,200}$"), AfterValidator(_c
 
 
 class Offer(Message):
-    """The source files of a task. Its hash covers all fields.
+    """The source files of a task, and other text files that its author has included. Its hash covers all fields.
 
     Attributes:
         task: The name of the open task at the sites.
@@ -77,6 +78,8 @@ class Offer(Message):
             raise ValueError("the task's own file is missing")
         for name, text in self.files.items():
             _check_file(name, text)
+            if any(other.startswith(f"{name}/") for other in self.files):
+                raise ValueError(f"{name} is both a file and a folder")
         return self
 
     @cached_property
@@ -96,7 +99,9 @@ class Offer(Message):
 def _check_file(name: str, text: str) -> None:
     """Raise ValueError unless the name stays in its folder, and Python reads the text as a reviewer does."""
     if len(name) > 200 or not _FILE.fullmatch(name):
-        raise ValueError(f"{name[:200]!r} can't be offered: use letters, digits and _ in the names of Python files")
+        raise ValueError(f"{name[:200]!r} can't be offered: use letters, digits and _ in the names of files")
+    if name.endswith(_NOT_TEXT):
+        raise ValueError(f"{name} can't be offered: an offer has only source code and other text")
     try:
         encoding, _ = tokenize.detect_encoding(io.BytesIO(text.encode()).readline)
         encoding = codecs.lookup(encoding).name

@@ -50,6 +50,7 @@ def lineage(store: Store, run: str, n: int) -> LineageView:
         metrics=store.runs.metrics(run, n, n),
         privacy=_privacy_spent(store, run_view, n),
         offer_requirements=offer.requirements if offer else None,
+        offer_files=tuple(offer.files) if offer else (),
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import importlib.util
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
 from importlib.metadata import entry_points
@@ -58,14 +59,16 @@ def unhashed_files(reference: str) -> list[str]:
     return sorted(file.name for file in sibling_files(reference) if file not in hashed)
 
 
-def code_files(reference: str) -> dict[Path, str]:
+def code_files(reference: str, extra_files: Sequence[Path] = ()) -> dict[Path, str]:
     """Return a task's file and those that it imports from its folder or package, directly or not, with their hashes.
 
-    The result is empty for a study's table, and after an error that loading the task reports.
+    The result is empty for a study's table, and after an error that loading the task reports. `extra_files` count as
+    imported.
     """
     source, _ = _resolve_reference(reference)
     try:
         root, package, files = _locate(source)
+        files += extra_files
         digests: dict[Path, str] = {}
         for file in files:  # the list grows as imports are discovered
             status = file.stat()

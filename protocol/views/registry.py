@@ -112,6 +112,7 @@ class LineageView(View):
         contributors: The number of clients that are in it, through any round of its run.
         code: The SHA-256 of the task that made the run's first model; empty if it is unknown.
         offer_requirements: Those of the run's offered code; None if it offered none.
+        offer_files: The names of that offer's files.
         recipe: The SHA-256 of the run's recipe.
         manifest: The SHA-256 of the round's manifest; empty if there is none.
         origin: The version of another run from which its run started.
@@ -132,6 +133,7 @@ class LineageView(View):
     metrics: tuple[MetricPoint, ...] = ()
     privacy: PrivacyView | None = None
     offer_requirements: tuple[str, ...] | None = None
+    offer_files: tuple[str, ...] = ()
 
     @property
     def site_code(self) -> str:

@@ -81,8 +81,9 @@ def test_every_part_changes_the_hash():
         {"b.py": "# a comment\rprint(1)"},
         {"b.py": "\ud800"},
         {f"f{n}.py": "" for n in range(200)},
+        {"b": "", "b/c.py": ""},
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_a_site_takes_no_file_that_leaves_its_folder_or_reads_differently(files):
     with pytest.raises(ValidationError):

@@ -242,7 +242,8 @@ def _paths_in_options(settings: Settings) -> list[Path]:
 
 
 def _is_temporary(path: Path) -> bool:
-    return any(path.resolve().is_relative_to(folder) for folder in TEMPORARY_FOLDERS)
+    """Return whether a path, or the target of its links, is in a temporary folder."""
+    return any(folder in (*path.parents, *path.resolve().parents) for folder in TEMPORARY_FOLDERS)
 
 
 def _quote_argument(path: Path) -> str:

@@ -120,7 +120,7 @@ def open_version(
 def _has_other_code(reference: str, lineage: LineageView) -> bool:
     """Return whether a task's files are known to differ from those that trained a version, installed or as an offer."""
     from murmur.engine.task.task_code import task_code
-    from murmur.offering import make_offer
+    from murmur.offering import make_offer, task_file
     from murmur.protocol.offers import Offer
 
     trained_code = lineage.site_code
@@ -128,8 +128,9 @@ def _has_other_code(reference: str, lineage: LineageView) -> bool:
         return False
     if lineage.offer_requirements is None:
         return True
+    included = [task_file(reference).parent / name for name in lineage.offer_files]
     try:
-        offer = make_offer(lineage.run.recipe.task, reference)
+        offer = make_offer(lineage.run.recipe.task, reference, include=included)
     except OperatorError:
         return True
     as_offered = Offer.model_validate(offer.model_dump() | {"requirements": lineage.offer_requirements})

@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -18,7 +18,6 @@ from murmur.commands.output import USAGE, exit_on_error, fail, out, plain, print
 
 if TYPE_CHECKING:
     from murmur.client import Client
-    from murmur.protocol.offers import Offer
     from murmur.protocol.recipe import Recipe
     from murmur.protocol.views import RunView
 
@@ -56,9 +55,13 @@ def start_run(
         list[str] | None, typer.Option(help="package that offered code needs, such as monai>=1.4, repeatable")
     ] = None,
     plain_: Annotated[bool, typer.Option("--plain", help="without masks, like --set secure.on=false")] = False,
+    include: Annotated[
+        list[Path] | None, typer.Option(help="text file, or folder of Python files, to add to the offer, repeatable")
+    ] = None,
 ) -> None:
     """Start a run. One site creates its first model, unless --task, --offer or --init gives one."""
     from murmur.commands.run.first_model import prepare_first_model, print_adoption
+    from murmur.commands.run.offer import offered_copy, report_offer
     from murmur.commands.run.report import warn_of_memory
     from murmur.engine.task.task_code import code_digest
     from murmur.protocol.flower_recipes import adopt_from_sites
@@ -75,11 +78,20 @@ def start_run(
             fail("--offer also makes the first model: leave out --task", USAGE)
         if require and not offer:
             fail("--require needs --offer", USAGE)
+        if include and not offer:
+            fail("--include needs --offer", USAGE)
 
         if (task or offer) and not init:
             run_recipe = _with_unused_seed(run_recipe, data)
 
-        with _initial_weights(init, data) as weights_file, _offered(run_recipe, offer, require or ()) as offered:
+        options = parse_values(option)
+        offering = nullcontext()
+        if offer:
+            option_paths = [Path(value) for value in options.values() if isinstance(value, str)]
+            used_paths = [path for path in (recipe, init, data, *option_paths) if path]
+            offering = offered_copy(run_recipe.task, offer, require or (), include or (), used_paths)
+
+        with _initial_weights(init, data) as weights_file, offering as offered:
             if offered:
                 task = offered.reference
                 run_recipe = run_recipe.model_copy(update={"task_sha256": offered.offer.sha256})
@@ -87,7 +99,6 @@ def start_run(
             # Both give the first model's file and the recipe, to which a task may add defaults.
             if task or weights_file:
                 count_sites = partial(_count_sites, run_recipe, data)
-                options = parse_values(option)
                 first_model = prepare_first_model(task, options, run_recipe, weights_file, count_sites=count_sites)
             else:
                 first_model = nullcontext((None, run_recipe))  # a site creates the model
@@ -100,7 +111,7 @@ def start_run(
                 code = client.offer(offered.offer) if offered else code_digest(task)
                 run_id = client.start_run(run_recipe, model_file, code=code)
                 if offered and not json_:
-                    _report_offer(offered.offer)
+                    report_offer(offered.offer)
                 _report_new_run(client, run_id, watch_=watch_, timeout=timeout, json_=json_)
 
 
@@ -109,43 +120,6 @@ def _count_sites(recipe: Recipe, data: Path | None) -> int:
 
     with connected(data) as client:
         return len(sites_with_task(recipe, client.clients()))
-
-
-class _Offered(NamedTuple):
-    """An offer, and the reference of its task in a copy of its files."""
-
-    offer: Offer
-    reference: str
-
-
-@contextmanager
-def _offered(recipe: Recipe, reference: str, requirements: Sequence[str]) -> Generator[_Offered | None]:
-    """Yield what --offer names, if anything. The first model comes from a copy, so a file that is not offered shows."""
-    if not reference:
-        yield None
-        return
-
-    from murmur.clients.offers.workplace import write_files
-    from murmur.offering import make_offer
-    from murmur.protocol.errors import OperatorError
-
-    offer = make_offer(recipe.task, reference, requirements)
-    with TemporaryDirectory() as folder:
-        try:
-            yield _Offered(offer, write_files(offer, Path(folder)))
-        except OperatorError as error:
-            if not isinstance(error.__cause__, FileNotFoundError | ModuleNotFoundError):
-                raise
-            contents = ", ".join(offer.files)
-            raise OperatorError(f"{error.detail}. An offer has only imported Python files: {contents}") from None
-
-
-def _report_offer(offer: Offer) -> None:
-    from murmur.protocol.site_code import short_hash
-
-    requirements = f"; requires {', '.join(offer.requirements)}" if offer.requirements else ""
-    contents = plain(", ".join(offer.files) + requirements)
-    out.print(f"offered the code [bold]{short_hash(offer.sha256)}[/]: {contents}", soft_wrap=True)
 
 
 def _with_unused_seed(recipe: Recipe, data: Path | None) -> Recipe:

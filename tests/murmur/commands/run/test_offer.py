@@ -1,0 +1,107 @@
+"""`murmur run start --offer` names the files that stay behind, and --include sends them."""
+
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from murmur.commands.model.tuned import _has_other_code
+from murmur.commands.run import group
+from murmur.protocol.offers import Offer
+
+from ....command import RECIPE, TASK, murmur
+
+READS_SETTINGS = TASK + 'import pathlib\nSETTINGS = pathlib.Path(__file__).with_name("config.json")\n'
+COMPUTES_A_NAME = TASK.replace("torch.nn.Linear(1, 1)", '__import__("importlib").import_module("nets." + "a").NET')
+
+
+@pytest.fixture
+def offers(tmp_path, monkeypatch) -> list[Offer]:
+    """What the coordinator gets from an author, whose current folder is an ordinary project."""
+    received: list[Offer] = []
+
+    @contextmanager
+    def connected(data):
+        yield SimpleNamespace(runs=lambda task: [], offer=received.append, start_run=lambda *_, code: "run")
+
+    monkeypatch.setattr(group, "connected", connected)
+    monkeypatch.setattr(group, "_report_new_run", lambda *_, **options: None)
+    monkeypatch.chdir(tmp_path)
+    write({"recipe.toml": RECIPE, "README.md": "", "LICENSE": "", ".env": "", "venv/pyvenv.cfg": ""})
+    return received
+
+
+def write(files: dict[str, str]) -> None:
+    for name, text in files.items():
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text(text)
+
+
+def start(*options: str):
+    return murmur("run", "start", "recipe.toml", "--offer", "task.py:Line", *options)
+
+
+def test_nothing_is_said_about_the_usual_files_of_a_project(offers):
+    write({"task.py": TASK + "    def __init__(self, data): pass\n", "rows.csv": ""})
+    assert start("-o", "data=rows.csv").err == "" and [*offers[0].files] == ["task.py"]
+
+
+def test_a_file_of_settings_is_named_until_it_is_included(offers):
+    write({"task.py": READS_SETTINGS, "config.json": '{"wide": true}\r\n', "patients.csv": "", "images/a.png": ""})
+    warning, others = start().err.splitlines()
+    assert warning.startswith("warning: the code names config.json") and warning.endswith("add --include config.json")
+    assert others.startswith("not offered: images, patients.csv;")
+
+    done = start("--include", "config.json")
+    assert done.err.splitlines() == [others] and "config.json, task.py" in done.out
+    assert offers[1].files == {"config.json": '{"wide": true}\n', "task.py": READS_SETTINGS}
+
+
+@pytest.mark.parametrize(
+    ("task", "missing", "included"),
+    [
+        (COMPUTES_A_NAME, "No module named 'nets'", "nets"),
+        (READS_SETTINGS + "SETTINGS.stat()", "config", "config.json"),
+    ],
+    ids=["module", "file"],
+)
+def test_what_the_offer_lacks_is_one_line_with_a_remedy(offers, task, missing, included):
+    write({"task.py": task, "config.json": "", "nets/a.py": "from layers import NET", "nets/patients.json": ""})
+    write({"layers.py": "import torch\nNET = torch.nn.Linear(1, 1)"})
+    refused = start()
+    error = refused.err.splitlines()[-1]
+    assert refused.code == 1 and missing in error and error.endswith("with --include") and not offers
+
+    assert start("--include", included).code == 0
+    assert "nets/patients.json" not in offers[0].files and offers[0].requirements == ("torch",)
+
+
+@pytest.mark.parametrize(
+    ("path", "problem"),
+    [
+        ("none.json", "there is no file or folder"),
+        ("conf", "include each other file by its own name"),
+        ("weights.bin", "only text in UTF-8"),
+        (".env", "can't be offered"),
+        (__file__, "outside the task's folder"),
+    ],
+    ids=range(5),
+)
+def test_what_cannot_be_included_is_refused(offers, path, problem):
+    write({"task.py": TASK, "conf/a.yaml": ""})
+    Path("weights.bin").write_bytes(b"\xff\xfe")
+    assert problem in " ".join(start("--include", path).err.split()) and not offers
+
+
+def test_an_export_recognizes_code_with_included_files(offers):
+    write({"task.py": READS_SETTINGS, "config.json": "1"})
+    start("--include", "config.json")
+    (offer,) = offers
+    run = SimpleNamespace(recipe=SimpleNamespace(task="t"))
+    lineage = SimpleNamespace(
+        run=run, site_code=offer.code, offer_requirements=offer.requirements, offer_files=[*offer.files]
+    )
+    assert not _has_other_code("task.py:Line", lineage)
+    write({"config.json": "2"})
+    assert _has_other_code("task.py:Line", lineage)
