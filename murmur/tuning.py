@@ -9,14 +9,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 from murmur.client import Client
+from murmur.coordinator_trials import CoordinatorTrials
 from murmur.privacy.dp.plan import event_of
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.flower_recipes import Adoption, adopt, adopt_from_sites, chosen_values
+from murmur.protocol.flower_recipes import Adoption, adopt, chosen_values
+from murmur.protocol.messages import OF_TRAINING
+from murmur.protocol.metrics import parse_metric
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.system import toml
-from murmur.protocol.views import OVER, RunDetail
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent, merge_equal_events
-from murmur.simulation.search.search import Pruned, Pruner, RunningTrial, Search, Trial, search
+from murmur.simulation.search.search import Pruner, RunningTrial, Search, Trial, search
 from murmur.simulation.search.space import Value, parse_space
 
 if TYPE_CHECKING:
@@ -107,13 +109,15 @@ def tune(
         """Prefer the argument, then the table [tune], then the default."""
         return argument if argument is not None else tune_table.get(name, default)
 
-    validation_metric = base_recipe.selects_by
+    searched_metric = choose_setting("metric", metric, _default_metric(base_recipe))
+    if coordinator is not None and "metrics" not in search_space:  # before sites work in vain
+        _require_measured(searched_metric, base_recipe)
     return search(
         base_values,
         search_space,
         backend,
         folder=Path(folder),
-        metric=choose_setting("metric", metric, validation_metric or "accuracy"),
+        metric=searched_metric,
         trials=choose_setting("trials", trials, default=0),  # 0: each point of a grid, or else 20
         seed=choose_setting("seed", seed, base_recipe.seed),
         pruner=choose_setting("pruner", pruner, "median"),
@@ -121,6 +125,21 @@ def tune(
         on_start=on_start,
         on_trial=on_trial,
     )
+
+
+def _default_metric(recipe: Recipe) -> str:
+    """Return the recipe's validation metric, else the accuracy, or its first metric if it doesn't measure that."""
+    if recipe.selects_by:
+        return recipe.selects_by
+    return "accuracy" if "accuracy" in recipe.metrics else next(iter(recipe.metrics), "accuracy")
+
+
+def _require_measured(metric: str, recipe: Recipe) -> None:
+    """Raise OperatorError if no trial would have a value of the metric."""
+    name, _direction = parse_metric(metric)
+    if name not in (*recipe.metrics, *OF_TRAINING):
+        measured = ", ".join(recipe.metrics) or "none"
+        raise OperatorError(f"the recipe has no metric {name!r} (it has: {measured}): name it in the recipe's metrics")
 
 
 def read_recipe_values(recipe: Path | str | Mapping[str, Any]) -> tuple[dict[str, Any], Path | None]:
@@ -254,88 +273,3 @@ class SimulatedTrials:
 
             self._example_counts[client] = count_training_examples(client, self._federation.task(client)) or 0
         return self._example_counts[client]
-
-
-class CoordinatorTrials:
-    """A search's backend that runs trials one after the other on a coordinator, and stops pruned ones.
-
-    If a search is interrupted, its run continues, and is found again when the search resumes.
-    """
-
-    def __init__(
-        self, client: Client, first_model: Callable[[Recipe], AbstractContextManager[Path]], search_name: str
-    ) -> None:
-        self._client = client
-        self._first_model = first_model
-        self._search_name = search_name
-
-    def adoption(self, recipe: Recipe) -> Adoption:
-        """Return what a trial takes from the sites' Flower app; nothing for other tasks."""
-        return adopt_from_sites(recipe, self._client.clients())
-
-    def cost(self, recipe: Recipe) -> Spent:
-        """Return a run's cost in client-level privacy. With dp.mode = "local", only the sites' own ledgers know it."""
-        return {ALL_CLIENTS: (event_of(recipe.dp),) * recipe.rounds} if recipe.dp.of_clients else {}
-
-    def run(self, attempt: RunningTrial) -> Mapping[str, float]:
-        """Start a trial's run or find it again, follow it to its end, and return the metrics of its final version.
-
-        Raises:
-            Pruned: The reported metrics show that the trial should end early. Its run has been stopped.
-            OperatorError: The run failed, or someone else stopped it.
-        """
-        run = attempt.get_attribute("run") or self._start(attempt)
-        attempt.set_attribute("run", run)  # stored with the trial, so that a resumed search finds the run
-
-        try:
-            for event in self._client.watch(run):
-                is_commit = event.kind == "phase" and event.data.get("state") == "committed"
-                # A "model" event announces a new version.
-                if event.kind == "model" or is_commit:
-                    self._report_progress(attempt, self._client.run(run))
-        except Pruned:
-            self._client.stop_run(run)
-            self._record_cost(attempt, self._client.run(run))
-            raise
-
-        detail = self._client.run(run)
-        self._record_cost(attempt, detail)
-        if detail.run.state != "finished":
-            raise OperatorError(f"run {run} is {detail.run.state}: {detail.run.reason}")
-        return _metrics_of_version(detail, detail.run.version)
-
-    def _start(self, attempt: RunningTrial) -> str:
-        """Start the trial's run, or find the one that was started just before this search was killed; return its id."""
-        name = f"{attempt.recipe.name[:30]}.{_slugify(self._search_name)[:24]}.{attempt.n}"
-        # Setting the seed explicitly keeps it the same in all trials; otherwise the coordinator may choose one.
-        recipe = attempt.recipe.model_copy(update={"name": name, "seed": attempt.recipe.seed})
-        recipe = self.adoption(recipe).complete(recipe)  # as the coordinator stores it
-
-        active_ids = (run.id for run in self._client.runs(name=name) if run.recipe == recipe and run.state not in OVER)
-        if active_id := next(active_ids, None):
-            return active_id
-        with self._first_model(recipe) as path:
-            return self._client.start_run(recipe, path)
-
-    def _report_progress(self, attempt: RunningTrial, detail: RunDetail) -> None:
-        """Give the trial its privacy cost and the metrics of all trained versions, which may raise `Pruned`."""
-        self._record_cost(attempt, detail)
-        trained_versions = {point.version for point in detail.metrics} - {0}
-        for version in sorted(trained_versions):
-            attempt.report(version, _metrics_of_version(detail, version))
-
-    @staticmethod
-    def _record_cost(attempt: RunningTrial, detail: RunDetail) -> None:
-        """Store the run's cost in client-level privacy with the trial: one event for each round that it has spent."""
-        if detail.run.privacy and attempt.recipe.dp.of_clients and detail.run.privacy.spent:
-            attempt.spend({ALL_CLIENTS: (event_of(attempt.recipe.dp),) * detail.run.privacy.spent})
-
-
-def _metrics_of_version(detail: RunDetail, version: int) -> dict[str, float]:
-    return {point.name: point.value for point in detail.metrics if point.version == version}
-
-
-def _slugify(text: str) -> str:
-    """Return the text in lower case, with "-" for each character that a run's name can't have; "search" if empty."""
-    slug = "".join(char if char.isascii() and (char.isalnum() or char in "_.-") else "-" for char in text.lower())
-    return slug or "search"

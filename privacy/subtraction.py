@@ -9,8 +9,9 @@ rule, each to the sums that it knows. `sum_history` says which earlier sums coun
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
+from itertools import permutations
 
 from murmur.protocol.evaluation.question import Question
 from murmur.protocol.studies import MIN_SITES
@@ -45,12 +46,42 @@ def revealed(
     all_sums = earlier_sums | new_sums
 
     if strict:
-        sites = _members_of_small(_groups(all_sums), min_sites) if new_sums else set[str]()
+        sites = told_apart(all_sums, min_sites) if new_sums else set[str]()
     else:
         differences = (first ^ second for first in earlier_sums for second in new_sums)
         sites = _members_of_small(differences, min_sites)
         sites |= isolated_sites(all_sums) - isolated_sites(earlier_sums) - isolated_sites(new_sums)
     return sites.difference(agreed)
+
+
+def told_apart(sums: Iterable[Collection[str]], min_sites: int = MIN_SITES) -> set[str]:
+    """Return the sites that are in exactly the same sums as too few others to form a group of `min_sites`."""
+    return _members_of_small(_groups(frozenset(map(frozenset, sums))), min_sites)
+
+
+def derived_values(value_by_sites: Mapping[Sites, float]) -> Iterator[tuple[Sites, float]]:
+    """Yield the groups whose value follows from these sums, each with that value.
+
+    These are the differences between two sums of which one contains the other, and the groups of sites that are in the
+    same sums, if a linear combination isolates them.
+    """
+    for (inner, inner_value), (outer, outer_value) in permutations(value_by_sites.items(), 2):
+        if inner < outer:
+            yield outer - inner, outer_value - inner_value
+
+    if len(value_by_sites) < 3:  # two sums have no other combinations
+        return
+
+    import numpy as np  # the agent avoids it until it has work
+
+    groups = sorted(_groups(frozenset(value_by_sites)), key=min)
+    membership_SG = np.array([[group <= sites for group in groups] for sites in value_by_sites], dtype=np.float64)
+    inverse_GS = np.linalg.pinv(membership_SG, TOLERANCE)
+    is_known_G = np.diag(inverse_GS @ membership_SG) > 1 - TOLERANCE
+    values_G = inverse_GS @ np.array([*value_by_sites.values()], dtype=np.float64)
+    for group, is_known, value in zip(groups, is_known_G, values_G.tolist(), strict=True):
+        if is_known:
+            yield group, value
 
 
 def revealed_by_evaluation(question: Question, named: Collection[str] = (), min_sites: int = MIN_SITES) -> list[str]:
@@ -63,7 +94,8 @@ def revealed_by_evaluation(question: Question, named: Collection[str] = (), min_
     """
     earlier_sums = [*question.groups, *([site] for site in question.named)]
     new_sums = [question.sites or (), *([site] for site in named)]
-    return sorted(revealed_by_metrics(earlier_sums, new_sums, min_sites) - {*question.named, *named})
+    unprotected = {*question.named, *named, *question.exposed}
+    return sorted(revealed_by_metrics(earlier_sums, new_sums, min_sites) - unprotected)
 
 
 def revealed_by_metrics(

@@ -9,6 +9,8 @@ unmask one that would allow this. The coordinator applies the same rules to its 
     statistic     those of the same task and algorithm     exact
     evaluation    those of the same task                   strict
     analysis      those of the same study                  strict
+
+A site's signed answer about its totals makes an exception only for evaluations, whose sums contain no update.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from murmur.protocol.messages import Assignment
 from murmur.protocol.reasons import Why
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import MIN_SITES
+from murmur.protocol.totals_answers import Answers, known_to_coordinator
 
 from .subtraction import revealed
 
@@ -83,7 +86,7 @@ class SumHistory:
             known_cohorts = self.statistics.setdefault(key, [])
             known_cohorts += [names for names in cohorts if names not in known_cohorts]
 
-    def check(self, assignment: Assignment, clients: Iterable[str]) -> None:
+    def check(self, assignment: Assignment, clients: Iterable[str], answers: Answers | None = None) -> None:
         """Raise PrivacyRefusal if the site helped to unmask a sum of the same update with other clients.
 
         Training is reproducible, so a second attempt at a round, or a second run with the same recipe and model, has
@@ -91,10 +94,15 @@ class SumHistory:
         update. A client that was selected late may be in a second sum that others unmask, but no combination of such
         sums reveals one update: the t honest clients that unmasked a sum unmask no other, so there are more of them to
         cancel than there are places in sums unmasked by others (2t > n).
+
+        Args:
+            assignment: The site's part of the round.
+            clients: The clients in the sum.
+            answers: The sites' verified answers about their totals.
         """
         names = [*clients]
         self._check_same_update(assignment, _cohort_digest(names))
-        self._check_statistic(assignment, names)
+        self._check_statistic(assignment, names, answers or {})
         self._check_same_first_model(assignment, names)
 
     def _check_same_update(self, assignment: Assignment, cohort_digest: str) -> None:
@@ -117,7 +125,7 @@ class SumHistory:
                 earlier_size = earlier_digest.partition(" ")[0]  # a digest starts with the number of clients
                 raise PrivacyRefusal(SUMMED_BEFORE, Why.SUMMED_BEFORE(what=description, n=earlier_size))
 
-    def _check_statistic(self, assignment: Assignment, clients: Iterable[str]) -> None:
+    def _check_statistic(self, assignment: Assignment, clients: Iterable[str], answers: Answers) -> None:
         """Raise PrivacyRefusal if the difference to an earlier sum of the same algorithm would contain too few clients.
 
         What a site computes from its data alone does not depend on the seed, so two such sums differ exactly by the
@@ -127,7 +135,7 @@ class SumHistory:
             case RunKind.ANALYSIS:
                 self._check_study(assignment.task, clients)
             case RunKind.EVALUATION if evaluation := evaluation_question(assignment.custom):
-                self._check_evaluation(_statistic_key(assignment), evaluation.pooled([*clients]))
+                self._check_evaluation(_statistic_key(assignment), evaluation.pooled([*clients]), answers)
             case RunKind.TRAINING | RunKind.SCANS | RunKind.EVALUATION:
                 self._check_differing_clients(assignment, clients)
             case _:
@@ -144,18 +152,17 @@ class SumHistory:
         """Raise PrivacyRefusal if earlier masked runs from the same first model differ by too few clients.
 
         From one model, a site trains nearly the same update with any seed and settings, so the first rounds of such
-        runs can be subtracted. Sites that have agreed to reveal their totals need no protection.
+        runs can be subtracted. Only the policy's `totals_agreed` makes an exception, and no site's own answer.
         """
         earlier_cohorts = self.statistics.get(_first_model_key(assignment), ())
         if sites := revealed(earlier_cohorts, [[*clients]], min_sites=self._min_clients, agreed=self._totals_agreed):
             raise PrivacyRefusal(
                 SUMMED_BEFORE,
                 f"an earlier run from this first model differs only by {', '.join(sorted(sites))}, so subtraction "
-                "would reveal their totals: use the same sites or a new first model, or with their consent add them "
-                "to policy.totals_agreed at each site",
+                "would reveal their updates: use the same sites or a new first model",
             )
 
-    def _check_evaluation(self, key: str, pooled: list[str]) -> None:
+    def _check_evaluation(self, key: str, pooled: list[str], answers: Answers) -> None:
         """Raise PrivacyRefusal if an evaluation, alone or with earlier ones, would reveal a group of too few sites.
 
         All evaluations of a task are checked together, because every model is measured on the same test data. Sites
@@ -164,20 +171,19 @@ class SumHistory:
         Args:
             key: Identifies the task's evaluations in the journal.
             pooled: The sorted names of the sites in the sum. External sites add nothing to it, and are left out.
+            answers: The sites' verified answers about their totals.
         """
         if 0 < len(pooled) < self._min_clients:
             raise PrivacyRefusal("policy_min_clients", Why.SUM_TOO_SMALL(n=len(pooled), asked=self._min_clients))
 
         earlier_cohorts = self.statistics.get(key, [])
-        sites = revealed(
-            earlier_cohorts, [pooled], min_sites=self._min_clients, agreed=self._totals_agreed, strict=True
-        )
-        if sites:
+        agreed = known_to_coordinator(answers, self._totals_agreed)
+        if sites := revealed(earlier_cohorts, [pooled], min_sites=self._min_clients, agreed=agreed, strict=True):
             raise PrivacyRefusal(
                 SUMMED_BEFORE,
                 f"subtracting this task's earlier evaluations would reveal {', '.join(sorted(sites))}: pool the "
-                f"same sites as before ({', '.join(earlier_cohorts[-1])}) and name others with --external, or with "
-                "their consent add them to policy.totals_agreed at each site",
+                f"same sites as before ({', '.join(earlier_cohorts[-1])}) and name others with --external, or ask "
+                "the revealed sites to run `murmur client totals coordinator`",
             )
 
     def _check_study(self, study: str, clients: Iterable[str]) -> None:

@@ -44,6 +44,11 @@ class Why(Enum):
     )
     NO_STATISTIC_ACCEPTED = "waiting can't help, because clients would refuse the sum: {why}"
     COHORT_ADAPTED = "only {clients} take part, because the usual sum could be subtracted from one of run {run}"
+    CHECKS_AWAITED = "{clients} accepted the offered code, and will take part after checking it"
+    NEW_FIRST_MODEL = (
+        "this run starts from new random weights, with the seed {seed}, because a sum from the first model of run "
+        "{run} with other sites could reveal the update of {clients}"
+    )
     TOO_FEW_NAMED = "cohort.clients leaves {n} clients, {needed} are needed: name more, or lower cohort.min"
     # what helps if clients refuse a sum
     USE_NEW_MODEL = "start a run with another seed and a new first model, created by one of the sites"

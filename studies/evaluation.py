@@ -421,7 +421,7 @@ class Evaluation(Algorithm):
             withheld = sorted({*withheld, *named_pooled})
             by_site = {site: scores for site, scores in by_site.items() if site not in withheld}
 
-        findings = Findings(by_site=by_site, withheld=withheld, min_people=limit)
+        findings = Findings(by_site=by_site, withheld=withheld, min_people=limit, min_sites=state["fewest"])
         # Without pooled sites, there are no pooled figures.
         if not question.sites:
             return findings
@@ -491,7 +491,7 @@ def _sites_to_name(question: Question, willing: list[str], min_sites: int, kind:
     """
     ever_pooled = {*chain(question.sites or (), *question.groups)}
     # However many sites are silent, a finding may be labelled by only one of them.
-    may_reveal_finding = kind == "findings" and not ever_pooled <= {*willing, *question.named}
+    may_reveal_finding = kind == "findings" and not ever_pooled <= {*willing, *question.named, *question.exposed}
     if not (may_reveal_finding or revealed_by_evaluation(question, willing, min_sites)):
         return willing
     return [site for site in willing if site in question.named or site not in ever_pooled]

@@ -64,6 +64,7 @@ from .enrolment import agent_info, enrol
 from .first_start import enrol_once
 from .last_rounds import LastRounds
 from .studies import table_options
+from .totals_answers import OwnAnswer
 from .workdir import claim_workdir
 
 __all__ = ["Agent", "enrol", "main"]
@@ -248,8 +249,13 @@ class Agent:
             log.error("the site cannot stop after its round", extra={"why": str(error)})
 
     def _keep_reporting(self) -> None:
+        own_answer = OwnAnswer(self.settings.name, self._site.identity, self._site.memory)
         while not self._stopped.wait(SWITCH_S):
             self._site.reporter.send(self._link)
+            self._site.reload_totals_answer()
+            # A restored folder may have an answer that the staff have withdrawn since.
+            if self._catching_up.is_up_to_date:
+                own_answer.send_if_due(self._link, self._site.settings.share_totals)
 
     def _poll_once(self) -> float:
         """Poll the coordinator once, act on its response, and return the seconds to wait before the next poll.

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
+from pathlib import Path
 from typing import Protocol
 
 import httpx
 
 from murmur.engine.task.job import Job, JobProgress, Result
 from murmur.engine.task.local_state import SPARE_BYTES, LocalState
-from murmur.protocol import catch_up
+from murmur.protocol import catch_up, totals_answers
 from murmur.protocol.availability import ROUTE
 from murmur.protocol.data_names import FoundNames
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.joining import route
 from murmur.protocol.messages import COMPARE, CREATE, Progress
 from murmur.protocol.omitted import Omitted
@@ -19,7 +22,7 @@ from murmur.protocol.omitted import Omitted
 from ..identity import Identity
 from ..offers.decisions import SiteOffers
 from ..offers.watch import OfferWatch
-from ..settings import Settings, SitePolicy
+from ..settings import FILE, Settings, SitePolicy, load_settings
 from ..site.memory import Memory
 from ..site.message_kinds import describe
 from ..site.privacy_ledger import FILE as LEDGER
@@ -36,6 +39,8 @@ from .studies import SiteStudies
 from .turns import Turns
 from .work_folders import WorkStore
 from .workdir import recover_workdir
+
+log = logging.getLogger(__name__)
 
 # Settings of the policy that only change with a restart, because trainers and stores keep their values.
 AT_START = ("resume", "min_people", "require_padding", "totals_agreed")
@@ -97,6 +102,7 @@ class AgentState:
         self.reported_omitted: dict[str, Omitted] = {}
         self.steward = Steward(settings, self.record)
         self.link: Link | None = None  # set by the agent
+        self._settings_stamp = _stamp(settings.directory / FILE)
 
     def _may_work(self) -> bool:
         return self.reporter.site_wait() is None
@@ -107,24 +113,54 @@ class AgentState:
         policy = policy.model_copy(update=unchanged)
         self.settings = self.settings.model_copy(update={"policy": policy})
         self.journal.require(policy.min_clients, policy.totals_agreed)
+        self._announce_policy()
 
+    def reload_totals_answer(self) -> None:
+        """Apply the answer about the site's totals that client.toml has now, if the file has changed."""
+        stamp = _stamp(self.settings.directory / FILE)
+        if stamp == self._settings_stamp:
+            return
+        self._settings_stamp = stamp
+
+        try:
+            answer = load_settings(self.settings.directory).share_totals
+        except OperatorError as error:
+            log.error("the changed settings can't be read", extra={"why": error.detail})
+            return
+        if answer != self.settings.share_totals:
+            self.settings = self.settings.model_copy(update={"share_totals": answer})
+            self._announce_policy()
+
+    def _announce_policy(self) -> None:
+        """Let the next polls say what the site allows."""
+        policy = self.settings.policy
         if self.link:
             self.link.totals_agreed = policy.totals_agreed
-            allowed = {COMPARE: policy.compare_metrics, CREATE: policy.create_models}
+            allowed = {COMPARE: self.settings.compare_metrics, CREATE: policy.create_models}
             self.link.allows = tuple(feature for feature, is_allowed in allowed.items() if is_allowed)
 
     def before_sending(self, request: httpx.Request) -> None:
         """Record a request before it is sent, or prevent it by raising an error.
 
         A stopped site only says that it was stopped: it may report its availability and failed assignments, and ask
-        for the token that this needs and for what the coordinator knows of it. Any other request raises PrivacyRefusal.
+        for the token that this needs and for what the coordinator knows of it. It may also change its answer about its
+        totals. Any other request raises PrivacyRefusal.
         """
         path = route(request.url.path)
         catches_up = request.method == "GET" and path.startswith(catch_up.ROUTE)
-        is_always_allowed = path == ROUTE or catches_up
+        is_always_allowed = path in (ROUTE, totals_answers.ROUTE) or catches_up
         if self.switch.stopped() and not is_always_allowed and describe(request).kind not in {"failure", "token"}:
             raise refusal()
         self.record.outgoing.add(request)
+
+
+def _stamp(file: Path) -> tuple[int, int] | None:
+    """Return a value that changes when a file is edited or replaced; None if the file can't be found."""
+    try:
+        status = file.stat()
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_ino
 
 
 def coarse_progress(step: int, steps: int, took_s: float) -> tuple[int, int]:

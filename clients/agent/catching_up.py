@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 
 class CatchingUp:
-    """The comparisons of one agent. Only the thread that polls may use it."""
+    """The comparisons of one agent. Only the thread that polls may start one."""
 
     def __init__(self, site: AgentState, link: Link) -> None:
         self._site = site
@@ -39,6 +39,12 @@ class CatchingUp:
         # The link's `interruptions` when each direction last began and then succeeded.
         self._learned_at = -1
         self._told_at = -1
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the site has compared memories since it started, and does not wait for a review after a restore."""
+        stop = self._site.switch.stopped()
+        return self._learned_at >= 0 and not (stop and stop.is_after_restore)
 
     def compare_if_due(self) -> set[str]:
         """Compare memories, unless that was done since the connection was last interrupted.

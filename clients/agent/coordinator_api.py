@@ -12,7 +12,7 @@ from murmur.protocol import catch_up
 from murmur.protocol.algorithms import ALGORITHMS_HEADER
 from murmur.protocol.catch_up import CoordinatorMemory, Forgotten, LostState, PastAssignment, SiteMemory
 from murmur.protocol.data_names import FoundNames
-from murmur.protocol.errors import PeerError, Unavailable
+from murmur.protocol.errors import NotFound, PeerError, Unavailable
 from murmur.protocol.evaluation.results import RunResults
 from murmur.protocol.messages import (
     AGREED_HEADER,
@@ -41,6 +41,8 @@ from murmur.protocol.omitted import Omitted
 from murmur.protocol.site_code import RanCode
 from murmur.protocol.site_errors import ErrorText
 from murmur.protocol.system.files import whole_file
+from murmur.protocol.totals_answers import ROUTE as TOTALS_ROUTE
+from murmur.protocol.totals_answers import SignedAnswer, SignedAnswers
 from murmur.protocol.views.run_request import RunRequest
 
 from .requests import assignment_path, message_json, parse_answer
@@ -95,6 +97,13 @@ class Link(Transfers):
             NotFound: This client took no part, or the coordinator is of an earlier release.
         """
         return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/results", RunResults, tries=1)
+
+    def totals_answers(self) -> tuple[SignedAnswer, ...]:
+        """Return the sites' answers about their totals, unverified. A coordinator of an earlier release has none."""
+        try:
+            return self.bearer("GET", TOTALS_ROUTE, SignedAnswers).answers
+        except NotFound:
+            return ()
 
     def coordinator_memory(self, skip: int) -> CoordinatorMemory:
         """Return a page of what the coordinator knows of this site. Raises NotFound if it is of an earlier release."""

@@ -19,6 +19,7 @@ from murmur.protocol.messages import AgentInfo, Enrol, Enrolled
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.proxies import proxy_for
 from murmur.protocol.system.threads import processors
+from murmur.protocol.totals_answers import Answer
 
 from ..identity import create_identity, load_identity
 from ..settings import (
@@ -51,6 +52,7 @@ def enrol(
     proxy: str = "",
     new_key: bool = False,
     transport: httpx.BaseTransport | None = None,
+    share_totals: Answer = "unanswered",
 ) -> Enrolled:
     """Enroll with an invitation, and create this client's directory: identity.pem, ca.pem and client.toml.
 
@@ -68,6 +70,7 @@ def enrol(
         new_key: The client exists, but an admin has revoked its key. The key is replaced after the coordinator has
             accepted the new one. The client's settings stay, but a pinned invitation first overwrites `ca.pem`.
         transport: A replacement for the network, for tests.
+        share_totals: Who may learn the site's totals and results.
 
     Returns:
         The client's state and its key's fingerprint.
@@ -83,6 +86,7 @@ def enrol(
         "coordinator": invitation.url,
         "processes": processes,
         "proxy": proxy,
+        "share_totals": share_totals,
         "policy": (policy or SitePolicy()).model_dump(),
         "tasks": {task: _with_absolute_paths(entry) for task, entry in (tasks or {}).items()},
     }

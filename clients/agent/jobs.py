@@ -10,7 +10,6 @@ from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment
 from murmur.protocol.run_kinds import RunKind
 
-from ..settings import SitePolicy
 from .agent_state import AgentState
 from .work_folders import ResumableWork, training_digest
 
@@ -28,7 +27,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
     # Only a run that evaluates a model has such a question. "shares" lets it name this site's own metrics.
     if evaluation := evaluation_question(assignment.custom):
         disclosure_limits = {
-            "shares": _shares_results(site, policy, evaluation.model),
+            "shares": _shares_results(site, evaluation.model),
             "min_people": policy.min_people,
             "min_clients": policy.min_clients,
         }
@@ -40,6 +39,8 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
             local_state = None if states.lost_before(run, next_round) else states.before(run, next_round)
     elif assignment.run_kind is RunKind.SCANS:
         disclosure_limits = {"min_people": policy.min_people}
+    elif assignment.run_kind is RunKind.ANALYSIS:
+        disclosure_limits = {"shares_totals": site.settings.share_totals == "yes"}
 
     settings = site.settings
     return Job(
@@ -74,8 +75,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
     )
 
 
-def _shares_results(site: AgentState, policy: SitePolicy, model_sha256: str) -> bool:
+def _shares_results(site: AgentState, model_sha256: str) -> bool:
     """Return whether an evaluation of this model may name the site's own metrics."""
-    if policy.share_results == "ask":
-        return site.record.is_released(model_sha256)
-    return policy.share_results
+    shares = site.settings.share_results
+    return site.record.is_released(model_sha256) if shares == "ask" else shares

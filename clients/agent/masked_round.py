@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from murmur.engine.task.job import Result
@@ -13,6 +13,7 @@ from murmur.privacy.terms import context_of
 from murmur.protocol.errors import PeerError
 from murmur.protocol.messages import AnswerKind, Assignment, SecureTerms, Step, StepKind
 from murmur.protocol.tensors import Layout
+from murmur.protocol.totals_answers import Answers
 
 from ..identity import Identity
 from ..settings import SitePolicy
@@ -39,6 +40,7 @@ class MaskedPart:
         identity: Identity,
         policy: SitePolicy,
         memory: PeerJournal,
+        read_answers: Callable[[], Answers] = dict,
     ) -> None:
         """Start a session that is bound to this assignment and its terms.
 
@@ -50,12 +52,14 @@ class MaskedPart:
             identity: The key that signs its messages.
             policy: The site's limits, which the session enforces.
             memory: The journal of earlier rounds.
+            read_answers: Returns the sites' verified answers about their totals, once their keys are known.
         """
         self._assignment = assignment
         self._layout = layout
         self._terms = terms
         self._policy = policy
         self._journal = memory
+        self._read_answers = read_answers
         self._context = context_of(assignment, layout, terms)
         self._session = ClientSession(
             self._context,
@@ -89,16 +93,16 @@ class MaskedPart:
                 self._session.open(step.body)
                 # Before the upload: a sum that was unmasked once may only be repeated with exactly the same clients.
                 # Only clients that have sent shares can have updates in the sum.
-                self._journal.check_sum(self._assignment, self._session.dealers)
+                self._journal.check_sum(self._assignment, self._session.dealers, self._read_answers())
                 self.can_mask = True
                 return None
             case StepKind.SURVIVORS:  # the clients whose updates are in the sum
                 self.survivors = bodies.load_survivors(step.body, len(self._terms.cohort)).clients
-                self._journal.check_sum(self._assignment, self.survivors)
+                self._journal.check_sum(self._assignment, self.survivors, self._read_answers())
                 return AnswerKind.AGREE, self._session.agree(step.body)
             case StepKind.REVEAL:  # the request for the shares that unmask the sum
                 unmasking_shares = self._session.reveal(step.body)
-                self._journal.remember_sum(self._assignment, self.survivors)
+                self._journal.remember_sum(self._assignment, self.survivors, self._read_answers())
                 return AnswerKind.REVEAL, unmasking_shares
             case _:
                 raise PeerError(f"{step.kind} asks for nothing")

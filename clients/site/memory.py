@@ -141,6 +141,15 @@ class Memory:
         self._set("report", number)
 
     @property
+    def answer_number(self) -> int:
+        """The number of the newest answer about its totals that the site has signed; 0 before the first."""
+        return int(self._get("totals answer") or 0)
+
+    @answer_number.setter
+    def answer_number(self, number: int) -> None:
+        self._set("totals answer", number)
+
+    @property
     def refused_key(self) -> str:
         """The fingerprint of the key that a coordinator has refused since the last comparison; or empty."""
         return str(self._get("refused key") or "")

@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 
-from murmur.protocol import catch_up, offers
+from murmur.protocol import catch_up, offers, totals_answers
 from murmur.protocol.availability import ROUTE
 from murmur.protocol.joining import route
 
@@ -47,6 +47,7 @@ KINDS = {
         "and CPU cores",
     ),
     "availability": ("Availability", "why this site is not working, and its answers to requests"),
+    "totals": ("Answer about totals", "who may learn this site's totals and results, signed for the other sites"),
     "memory": ("Earlier work", "the rounds that this site took part in, so that a restored coordinator can catch up"),
     "lost_state": ("Lost state", "that this site continues a run without its local state"),
     OTHER: ("Another message", "unknown to this release"),
@@ -67,6 +68,7 @@ _KIND_BY_PATH = {
     "/v1/transfer": "measurement",
     "/v1/study": "question",
     ROUTE: "question",
+    totals_answers.ROUTE: "question",
 }
 
 
@@ -154,16 +156,21 @@ def describe(request: httpx.Request) -> Outgoing:
 
 
 def info_of(request: httpx.Request) -> Outgoing | None:
-    """Return the agent's description in a poll, or its report of availability; None for other requests.
+    """Return the agent's description in a poll, its availability or its answer about totals; else None.
 
     Such requests are only counted, but this content gets a row in the record whenever it changes.
     """
-    kind = {"/v1/poll": INFO, ROUTE: "availability"}.get(route(request.url.path))
-    if kind is None or (body := _body(request)) is None:
+    kind = {"/v1/poll": INFO, ROUTE: "availability", totals_answers.ROUTE: "totals"}.get(route(request.url.path))
+    if kind is None or not (body := _body(request)):
         return None
 
     fields = _json(body)
-    info = fields["info"] if kind == INFO else {key: value for key, value in fields.items() if value}
+    if kind == INFO:
+        info = fields["info"]
+    elif kind == "totals":  # its number and signature are new each time
+        info = {"answer": fields["answer"]}
+    else:
+        info = {key: value for key, value in fields.items() if value}
     if not info:
         return None
     text = json.dumps(info, sort_keys=True).encode()

@@ -278,7 +278,7 @@ class Boards:
 
     def policy(self) -> list[str]:
         """Return the site's policy as sentences."""
-        return describe_policy(self.site.settings.policy)
+        return describe_policy(self.site.settings.policy, self.site.settings.share_totals)
 
     def months(self) -> list[str]:
         """Return the months from the record's first message until now, as in "2026-11", newest first."""

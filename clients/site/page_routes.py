@@ -33,12 +33,12 @@ from murmur.web.text.language_button import address, choose, language_of
 from ..agent.agent_state import AgentState
 from ..offers.decisions import ReceivedOffer
 from ..settings import load_settings
-from . import page_content, page_errors
+from . import page_content, page_errors, totals_question
 from .code_page import review_of, status_of
 from .comparison_job import STEPS, ComparisonJob, comparable_runs
 from .page_content import Boards
 from .page_links import is_link
-from .policy_form import policy_digest, policy_fields, save_policy
+from .policy_form import policy_digest, save_policy, shown_fields
 from .receipt import make_receipt
 
 REFRESH_S = 0.5  # between two checks for changes on an open page
@@ -89,6 +89,7 @@ class _Site:
         template_globals["request_of"] = self._boards.request
         template_globals["status_of"] = status_of
         template_globals["comparison_steps"] = STEPS
+        template_globals["totals_question"] = totals_question
 
         self._cookie = SessionCookie(secure=False, name=f"murmur-site-{port}")  # cookies are shared between ports
         self._session_expiry_by_token_hash: dict[str, float] = {}
@@ -114,6 +115,7 @@ class _Site:
             Route("/runs/{run}", self._handler(self.run)),
             Route("/live", self._handler(self.live)),
             Route("/keys", self._handler(self.confirm_key), methods=["POST"]),
+            Route("/totals", self._handler(self.answer_about_totals), methods=["POST"]),
             Route("/stop", self._handler(self.stop), methods=["POST"]),
             Route("/resume", self._handler(self.resume), methods=["POST"]),
             Route("/runs/{run}/errors/{assignment}", send_error, methods=["GET", "POST"]),
@@ -268,7 +270,7 @@ class _Site:
         from .results import own_results
 
         record = self._site.record
-        needs_release = self._site.settings.policy.share_results == "ask"
+        needs_release = self._site.settings.share_results == "ask"
         if request.method == "POST":
             form = from_thread.run(_read_form, request)
             model_sha256 = str(form.get("model", ""))[:64]
@@ -329,7 +331,8 @@ class _Site:
             except BadRequest as error:
                 problem = error
 
-        saved = load_settings(self._site.settings.directory).policy
+        saved_settings = load_settings(self._site.settings.directory)
+        saved = saved_settings.policy
         not_in_effect = [name for name, value in saved if value != getattr(self._site.settings.policy, name)]
         return self._html(
             request,
@@ -337,7 +340,7 @@ class _Site:
             problem.status if problem else 200,
             said=self._boards.policy(),  # the policy in effect, as sentences
             settings=self._site.settings,
-            fields=policy_fields(saved),
+            fields=shown_fields(saved_settings),
             digest=policy_digest(saved),
             given=submitted,
             saved="saved" in request.query_params,
@@ -467,6 +470,12 @@ class _Site:
         name = str(form.get("name", ""))[:64]
         self._site.journal.keys.confirm(name, str(form.get("fingerprint", "")), self._site.settings.policy)
         return RedirectResponse("/", 303)
+
+    def answer_about_totals(self, request: Request) -> Response:
+        form = from_thread.run(_read_form, request)
+        totals_question.save_answer(self._site.settings.directory, str(form.get("answer", "")))
+        self._site.reload_totals_answer()
+        return RedirectResponse("/policy?saved", 303)
 
     def decide(self, request: Request) -> Response:
         """Approve or deny a run, for exactly the terms that the page showed."""

@@ -14,9 +14,10 @@ from murmur.protocol.mistakes import mistakes
 from murmur.web.text.language import _
 
 from ..agent.agent_state import AT_START, AgentState
-from ..settings import SitePolicy, change_settings, load_settings, variables
+from ..settings import Settings, SitePolicy, change_settings, load_settings, variables
 
 USUAL_SETTINGS = ("ask", "require_secure", "min_clients", "hours", "timezone")  # the form starts with these settings
+REPLACED_BY_ANSWER = ("totals_agreed", "compare_metrics")  # by the site's answer about its totals
 CHOICES = {  # of settings that have more values than true and false
     "create_models": ("random", "true", "false"),
     "share_errors": ("place", "true", "false"),
@@ -60,6 +61,16 @@ def policy_fields(policy: SitePolicy) -> list[PolicyField]:
     from_environment = variables().get("policy", {})
     names = sorted(SitePolicy.model_fields, key=lambda name: name not in USUAL_SETTINGS)
     return [_make_field(name, getattr(policy, name), fixed=name in from_environment) for name in names]
+
+
+def shown_fields(settings: Settings) -> list[PolicyField]:
+    """Return the form's fields, without the unused ones that the site's answer about its totals has replaced."""
+    replaced = {
+        "unanswered": (),
+        "yes": (*REPLACED_BY_ANSWER, "share_results"),
+    }.get(settings.share_totals, REPLACED_BY_ANSWER)
+    unused = {name for name in replaced if not getattr(settings.policy, name)}
+    return [field for field in policy_fields(settings.policy) if field.name not in unused]
 
 
 def _make_field(name: str, value: Any, *, fixed: bool) -> PolicyField:

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from murmur.protocol.thresholds import MAX_COMPLETE_GRAPH
+from murmur.protocol.totals_answers import Answer
 from murmur.web.text.language import _
 
 from ..settings import SitePolicy
+from .totals_question import describe_answer
 
 
-def describe_policy(policy: SitePolicy) -> list[str]:
+def describe_policy(policy: SitePolicy, share_totals: Answer = "unanswered") -> list[str]:
     """Return one translated sentence for each setting of the policy. "It" in these sentences is the site."""
     return [
         *_describe_participation(policy),
@@ -18,7 +20,7 @@ def describe_policy(policy: SitePolicy) -> list[str]:
         *_describe_restrictions(policy),
         *_describe_trust(policy),
         *_describe_differential_privacy(policy),
-        *_describe_metrics(policy),
+        *_describe_metrics(policy, share_totals),
         *_describe_first_model(policy),
         *_describe_errors_and_checkpoints(policy),
     ]
@@ -107,18 +109,21 @@ def _describe_differential_privacy(policy: SitePolicy) -> Iterator[str]:
         yield _("There is no privacy budget; epsilon is counted at delta {delta:g}.", delta=policy.delta)
 
 
-def _describe_metrics(policy: SitePolicy) -> Iterator[str]:
+def _describe_metrics(policy: SitePolicy, share_totals: Answer) -> Iterator[str]:
     """Yield sentences about who may see the site's own metrics."""
     if policy.share_metrics:
         yield _("It reports metrics in runs with local differential privacy, which does not protect them.")
     else:
         yield _("It reports no metrics in runs with local differential privacy, which would not protect them.")
 
-    if policy.compare_metrics:
+    yield describe_answer(share_totals)
+    if share_totals == "yes" or policy.compare_metrics:
         yield _("In runs without secure aggregation, the dashboard may show its metrics next to those of other sites.")
     else:
         yield _("The dashboard does not show its metrics next to those of other sites.")
 
+    if share_totals == "yes":
+        return  # its description says that evaluations name the site's metrics
     if policy.share_results == "ask":
         yield _("Evaluations may name its main metrics for the models that you release.")
     elif policy.share_results:

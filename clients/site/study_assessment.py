@@ -85,7 +85,7 @@ def _describe_recipients(settings: Settings) -> str:
 
 def _describe_thresholds(settings: Settings) -> str:
     policy = settings.policy
-    if settings.name in policy.totals_agreed:
+    if settings.share_totals == "yes" or settings.name in policy.totals_agreed:
         totals = "This site has agreed that results may reveal its totals."
     else:
         totals = "A question is refused if this site alone lacks its columns, because that would reveal its totals."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from murmur.protocol.reasons import Reason, Why, read
@@ -17,6 +18,8 @@ from .earlier_sums import EarlierSums, Refusal, remedy, trains_model
 
 REDRAWS = 20  # further samples that are tried if clients would refuse the first
 MAX_NAMED_CLIENTS = 5  # in a reason
+MAX_CONTINUATIONS = 10  # runs that continue each other, among which a remedy looks for a version to start from
+NEW_RUN = Key(run="new", round=1, attempt=1)  # of a run that has not started
 
 
 class Cohort(NamedTuple):
@@ -41,6 +44,7 @@ class CohortDraw:
     """
 
     def __init__(self, store: Store, attempt: Attempt) -> None:
+        self._store = store
         self._attempt = attempt
         self._earlier = EarlierSums(store, attempt)
         self._groups = store.rounds.groups_of(attempt.key.run) if attempt.recipe.secure.groups else {}
@@ -67,7 +71,7 @@ class CohortDraw:
             return usual
         refusal = self._refusal(unbound)
         if refusal and not self._adapt(possible):
-            return self._why_never(unbound, refusal)
+            return self._why_never(_with_revealed(refusal, unbound), possible)
 
         members = set[str]().union(*(earlier.members for earlier in self._earlier.of_this_round))
         offline = members.intersection(possible).difference(available)
@@ -75,34 +79,56 @@ class CohortDraw:
 
     def why_never(self, possible: Sequence[str]) -> Reason | None:
         """Return why the sites would refuse every cohort, even if all possible ones were ready; otherwise None."""
-        usual = self._draw(possible, ())
+        conflict = self.conflict(possible)
+        return self._why_never(conflict, possible) if conflict else None
+
+    def conflict(self, sites: Sequence[str]) -> Refusal | None:
+        """Return the refusal that forbids every cohort of these sites, with those that it protects; otherwise None."""
+        usual = self._draw(sites, ())
         refusal = self._refusal(usual) if isinstance(usual, Cohort) else None
-        if not isinstance(usual, Cohort) or not refusal or self._adapt(possible):
+        if not isinstance(usual, Cohort) or not refusal or self._adapt(sites):
             return None
-        return self._why_never(usual, refusal)
+        return _with_revealed(refusal, usual)
 
     def _why_refused(self, available: Sequence[str], possible: Sequence[str], refusal: Refusal) -> Cohort | Reason:
         """Return which sites the round must wait for, or why that can't help."""
         hoped_for = self._adapt(possible) or self._draw(possible, ())
         assert isinstance(hoped_for, Cohort)  # more sites than the available ones are not too few
         if final_refusal := self._refusal(hoped_for):
-            return self._why_never(hoped_for, final_refusal)
+            return self._why_never(_with_revealed(final_refusal, hoped_for), possible)
 
         missing = hoped_for.asked.keys() - set(available)
         if not missing:  # a sample that happens to consist of available sites
             return hoped_for
         if not trains_model(self._attempt):
             return Why.REPEATERS_OFFLINE(clients=listed(missing))
-        what = remedy(self._attempt, refusal.earlier)
+        what = self._remedy(refusal.earlier, available)
         return Why.EARLIER_CLIENTS_NEEDED(clients=listed(missing), run=refusal.earlier.attempt.key.run, what=what)
 
-    def _why_never(self, cohort: Cohort, refusal: Refusal) -> Reason:
+    def _why_never(self, refusal: Refusal, sites: Sequence[str]) -> Reason:
         if not trains_model(self._attempt):  # the rules for statistics name their own remedies
             return Why.NO_STATISTIC_ACCEPTED(why=read(refusal.detail))
-        earlier = refusal.earlier
-        revealed = refusal.revealed or earlier.members ^ cohort.asked.keys()
+        what = self._remedy(refusal.earlier, sites)
+        return Why.NO_SUM_ACCEPTED(run=refusal.earlier.attempt.key.run, clients=listed(refusal.revealed), what=what)
+
+    def _remedy(self, earlier: UnmaskedSum, sites: Sequence[str]) -> Reason:
+        """Return how these sites get past an earlier sum. A version that it names is one that they can train from."""
         what = remedy(self._attempt, earlier)
-        return Why.NO_SUM_ACCEPTED(run=earlier.attempt.key.run, clients=listed(revealed), what=what)
+        if what.code is not Why.USE_OTHER_MODEL:
+            return what
+
+        # Other runs may have continued from that run's newest version, again with the missing site.
+        run = earlier.attempt.key.run
+        for _ in range(MAX_CONTINUATIONS):
+            newest = next(iter(self._store.runs.versions(run, most=1)), None)
+            if newest is None:  # the run was deleted
+                break
+            continuation = replace(self._attempt, key=NEW_RUN, base=newest.sha256)
+            conflict = CohortDraw(self._store, continuation).conflict(sites)
+            if conflict is None or conflict.earlier.attempt.key.run == run:
+                break
+            run = conflict.earlier.attempt.key.run
+        return Why.USE_OTHER_MODEL(run=run)
 
     def _refusal(self, cohort: Cohort) -> Refusal | None:
         """Return why the sums of a cohort's groups must not be unmasked; None if they may."""
@@ -206,6 +232,11 @@ class CohortDraw:
         for group, members in repeated_groups.items():
             asked |= dict.fromkeys(sorted(members), group)
         return asked
+
+
+def _with_revealed(refusal: Refusal, cohort: Cohort) -> Refusal:
+    """Return a refusal that names the sites which it protects, also if a single earlier sum causes it."""
+    return refusal._replace(revealed=refusal.revealed or refusal.earlier.members.symmetric_difference(cohort.asked))
 
 
 def listed(clients: Iterable[str]) -> str:

@@ -10,8 +10,9 @@ from ..store import Store
 from ..store.attempts import Attempt
 from .cohort_draw import Cohort, CohortDraw
 from .endless_waits import why_named_are_too_few
-from .waits import LACKS, LATER, before_round
+from .waits import LACKS, LATER, before_round, why_absent
 
+CHECK_S = 20 * 60.0  # a site's check of accepted code delays a run for at most this long
 _NOT_EXPECTED = {Why.DENIED_AT_SITE, Why.NO_TRAINING_DATA, Why.TASK_MISSING}  # nothing suggests that these will pass
 _COVERED_BY_ONLINE = {*LACKS, Why.OFFLINE, Why.AGENT_SHUT_DOWN}  # other obstacles need the word "ready" in a reason
 
@@ -29,6 +30,7 @@ class Candidates:
         self._attempt = attempt
         sites = store.sites.all()
         self._online = {site.name for site in sites if site.online}
+        self._sites = sites
         self._obstacles = before_round(store, attempt, sites, record=True)
         self.ready = [name for name, why in self._obstacles.items() if why is None]
         self.later = [name for name, why in self._obstacles.items() if why and why.code in LATER]
@@ -44,6 +46,22 @@ class Candidates:
         if denied and too_few:
             return Why.DENIED_BY_SITES(clients=", ".join(denied), needed=self._needed)
         return None
+
+    def about_to_be_ready(self) -> list[str]:
+        """Return the sites that a run's first round should wait for, because they are checking accepted code.
+
+        The first round decides which sites later runs from the same model must have.
+        """
+        attempt = self._attempt
+        checking = {name for name, why in self._obstacles.items() if why and why.code is Why.CHECKING_CODE}
+        is_sample = 0 < attempt.recipe.asked <= len(self.ready)
+        if attempt.key.round != 1 or not checking or is_sample:
+            return []
+
+        checking &= self._store.offers.recent_answerers(attempt.recipe.task_sha256, within_s=CHECK_S)
+        # A site that may not work, as outside its hours, does not run its check.
+        working = (site for site in self._sites if not why_absent(site) and not site.availability.site)
+        return [site.name for site in working if site.name in checking]
 
     def cohort(self, *, ready_only: bool = False) -> Cohort | Reason:
         """Return a cohort of ready sites, or else one that includes sites that work later; or why there is none."""

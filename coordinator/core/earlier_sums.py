@@ -19,6 +19,7 @@ from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.totals_answers import known_to_coordinator
 
 from ..store import Store
 from ..store.attempts import Attempt
@@ -83,7 +84,7 @@ class EarlierSums:
         viewpoints: dict[tuple[tuple[UnmaskedSum, ...], frozenset[str]], None] = {}
         for name in sorted(clients):
             known_sums = tuple(earlier for earlier in self.all if name in earlier.members)
-            viewpoints[known_sums, self._totals_agreed.get(name, frozenset())] = None
+            viewpoints[known_sums, self._agreed.get(name, frozenset())] = None
 
             # A site that has refused a sum of this round may have a higher `min_clients`. A repetition satisfies any.
             has_refused = known_sums and name in self._refusers
@@ -97,7 +98,7 @@ class EarlierSums:
         return None
 
     def _why_refused(self, known_sums: Sequence[UnmaskedSum], clients: Collection[str], agreed: frozenset[str]) -> str:
-        """Return the refusal of a site that knows these sums and has this `totals_agreed`; empty if it accepts."""
+        """Return the refusal of a site that knows these sums and does not protect `agreed`; empty if it accepts."""
         history = SumHistory(totals_agreed=agreed)
         for earlier in reversed(known_sums):
             history.add(_entries_of(earlier))
@@ -140,7 +141,7 @@ class EarlierSums:
 
     def _agreed_by_all(self, clients: Collection[str]) -> frozenset[str]:
         """Return the sites whose totals may be revealed according to the policies of all these clients."""
-        policies = [self._totals_agreed.get(name, frozenset()) for name in clients]
+        policies = [self._agreed.get(name, frozenset()) for name in clients]
         return frozenset.intersection(*policies) if policies else frozenset()
 
     @cached_property
@@ -148,8 +149,14 @@ class EarlierSums:
         return _any_assignment(self._attempt)
 
     @cached_property
-    def _totals_agreed(self) -> dict[str, frozenset[str]]:
-        return {site.name: site.totals_agreed for site in self._store.sites.all()}
+    def _agreed(self) -> dict[str, frozenset[str]]:
+        """For each site, those that it does not protect from subtraction in this kind of run."""
+        is_evaluation = self._attempt.recipe.run_kind is RunKind.EVALUATION
+        answers = self._store.totals_answers.by_site() if is_evaluation else {}
+        return {
+            site.name: known_to_coordinator(site.followed(answers), site.totals_agreed)
+            for site in self._store.sites.all()
+        }
 
     @cached_property
     def _refusers(self) -> set[str]:

@@ -10,24 +10,34 @@ from murmur.protocol.reasons import Reason, Why
 from murmur.rounds.planned_recipe import planned_recipe
 
 from ..store import Store
-from ..store.attempts import Attempt, Key
+from ..store.attempts import Attempt
 from ..store.run_steps import first_round_kind
-from .cohort_draw import CohortDraw, listed
+from ..store.sites import Site
+from .cohort_draw import NEW_RUN, CohortDraw, listed
 from .first_model import Start
 from .rounds import State
 
 
 def refuse_endless_run(store: Store, start: Start) -> None:
     """Raise OperatorError if a run's first round could never start, even if all sites were ready."""
-    recipe = start.recipe
-    sites = [site for site in store.sites.all() if recipe.task in site.tasks]
-    possible = recipe.cohort.among([site.name for site in sites])
-    plan = start.plan or RoundPlan()
-    if plan.clients is not None:
-        possible = [name for name in possible if name in plan.clients]
+    attempt = first_attempt(start)
+    if attempt is None:
+        return
 
-    first_attempt = Attempt(
-        key=Key(run="new", round=1, attempt=1),
+    draw = CohortDraw(store, attempt)
+    why = why_named_are_too_few(store, attempt, draw.needed)
+    if why:
+        raise OperatorError(why, key="cohort.clients")
+    if why := draw.why_never([site.name for site in sites_for(store, start)]):
+        raise OperatorError(why, reason_data=why.data)
+
+
+def first_attempt(start: Start) -> Attempt | None:
+    """Return the attempt with which a run would begin; None if its algorithm asks for no round."""
+    recipe = start.recipe
+    plan = start.plan or RoundPlan()
+    attempt = Attempt(
+        key=NEW_RUN,
         kind=first_round_kind(recipe, start.plan),
         state=State.SELECTING,
         threshold=0,
@@ -40,15 +50,15 @@ def refuse_endless_run(store: Store, start: Start) -> None:
         parts=(),
         plan=plan,
     )
-    if first_attempt.kind == "end":  # the algorithm asks for no round
-        return
+    return None if attempt.kind == "end" else attempt
 
-    draw = CohortDraw(store, first_attempt)
-    why = why_named_are_too_few(store, first_attempt, draw.needed)
-    if why:
-        raise OperatorError(why, key="cohort.clients")
-    if why := draw.why_never(possible):
-        raise OperatorError(why)
+
+def sites_for(store: Store, start: Start) -> list[Site]:
+    """Return the approved sites that have a run's task, and that its recipe and its algorithm allow in round 1."""
+    recipe = start.recipe
+    sites = {site.name: site for site in store.sites.all() if recipe.task in site.tasks}
+    chosen = start.plan.clients if start.plan else None  # None: any site
+    return [sites[name] for name in recipe.cohort.among([*sites]) if chosen is None or name in chosen]
 
 
 def named_clients(attempt: Attempt) -> Collection[str] | None:

@@ -99,18 +99,25 @@ def during_round(attempt: Attempt, reporting: Iterable[Site]) -> dict[str, Reaso
     return reasons
 
 
+def why_absent(site: Site) -> Reason | None:
+    """Return why a site takes no work for any run; None if it does, even if only later."""
+    if site.suspended_by is not None:
+        return Why.SUSPENDED(by=site.suspended_by)
+    if site.availability.site and site.availability.takes_no_work:
+        return site.availability.site.why
+    return None if site.online else Why.OFFLINE()
+
+
 def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
     """Return the first reason why a site can't start on an attempt now; None if it can, or if it is only busy."""
     custom = attempt.plan.custom
     reported = site.availability.why(attempt.key.run)
     if attempt.recipe.task not in site.tasks:
         return Why.TASK_MISSING(task=attempt.recipe.task)
-    if site.suspended_by is not None:
-        return Why.SUSPENDED(by=site.suspended_by)
-    if site.availability.takes_no_work or (reported and reported.code is Why.DENIED_AT_SITE):
+    if reported and reported.code is Why.DENIED_AT_SITE and site.suspended_by is None:
         return reported
-    if not site.online:
-        return Why.OFFLINE()
+    if absence := why_absent(site):
+        return absence
     # The agent must have exactly this file of the algorithm.
     if custom is not None and header_entry(custom.name, custom.sha256) not in site.capabilities:
         return Why.UPGRADE_NEEDED(algorithm=custom.text)

@@ -1,4 +1,4 @@
-"""Plans the run of an evaluation, and refuses one that would reveal a site's results."""
+"""Plans the run of an evaluation: its task, its code and its models. `evaluation_sites` chooses its sites."""
 
 from __future__ import annotations
 
@@ -8,21 +8,20 @@ from typing import Any
 
 import numpy as np
 
-from murmur.privacy.subtraction import revealed, revealed_by_evaluation
-from murmur.protocol.errors import Conflict, NotFound, OperatorError
+from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.evaluation.question import MODELS, Question, Request, TrainingCode, evaluation_question
 from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.offers import OPEN
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.run_kinds import EVALUATION
 from murmur.protocol.site_code import is_same_code, short_hash
-from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout, write_file
 from murmur.protocol.views.registry import LineageView
 from murmur.protocol.views.run_lists import RunQuery
 
 from ..blobs import Blobs
 from ..store import Store
+from .evaluation_sites import EvaluationSites
 from .model_registry import lineage
 
 
@@ -35,25 +34,29 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
     Raises:
         NotFound: A model's file is missing.
         OperatorError: The task is unclear, a site lacks it or has other code for it, or too few sites would be pooled.
+        Conflict: Every choice of sites would reveal a site's results or totals.
     """
     origin = _find_version(store, request.model, request.name)  # None for a file that is not a version of any run
     info_by_site = {site.id: site.info for site in store.clients.all() if site.state == "active"}
     tasks_by_site = {site: info.get("tasks", ()) for site, info in info_by_site.items()}
     task = _choose_task(request, origin, tasks_by_site.values())
-    sites_with_task = [site for site, tasks in tasks_by_site.items() if task in tasks]
 
     # A version's run suggests sites only if it trained this task at real sites.
     task_origin = origin if origin and origin.run.recipe.task == task else None
     real_origin = task_origin if task_origin and not task_origin.run.simulation else None
-    pooled, external = _choose_sites(store, request, task, real_origin, sites_with_task)
+    pooled, external, left_out = EvaluationSites(store, request, task).choose(real_origin)
 
     name = f"{origin.version.run}@{origin.version.n}" if origin else (request.name or request.model)
     other_origin = _find_version(store, request.against, request.against_name)
     uses_local_dp = any(version.run.recipe.dp.mode == "local" for version in (origin, other_origin) if version)
     # With "private", a site only takes part if its policy shares metrics, because no noise protects an evaluation.
-    choices = {"task": task, "sites": pooled, "external": external, "name": name, "private": uses_local_dp}
+    choices = {"task": task, "sites": pooled, "external": external, "left_out": left_out, "name": name}
     codes = [code for version in (origin, other_origin) if (code := _training_code(version))]
-    training = {"codes": codes, "other_options": _differing_options(task_origin, origin, other_origin)}
+    training = {
+        "private": uses_local_dp,
+        "codes": codes,
+        "other_options": _differing_options(task_origin, origin, other_origin),
+    }
     question = Question.model_validate(request.model_dump() | choices | training)
 
     recipe = _inherited_settings(store, task, task_origin, real_origin)
@@ -100,57 +103,14 @@ def with_history(store: Store, recipe: Recipe) -> Recipe:
 
     Raises:
         Conflict: Another evaluation of either model is unfinished, or a subtraction would reveal the results of too
-            few sites that have not shared theirs.
+            few sites that have not agreed to that.
     """
     question = evaluation_question(recipe.strategy)
     if not question:
         return recipe
-    question = question.model_copy(update={"sites": tuple(question.pooled(question.cohort))})
-
-    # The measured model comes last, so its history is the one that stays in the question.
-    for sha256 in filter(None, (question.against, question.model)):
-        earlier_pools, known_sites, unfinished_run = store.evaluations.history(sha256)
-        if unfinished_run:
-            raise Conflict(f"{unfinished_run} is measuring this model: wait for it, or stop it")
-
-        question = question.model_copy(update={"groups": earlier_pools, "named": known_sites})
-        _refuse_conflicting_pools(store, recipe.task, question)
-        if exposed_sites := revealed_by_evaluation(question):
-            remedy = f"pool the same sites as before ({', '.join(earlier_pools[0])}), and " if earlier_pools else ""
-            raise Conflict(
-                f"subtracting this model's earlier results would reveal those of {', '.join(exposed_sites)}: "
-                f"{remedy}name other sites with --external"
-            )
-
+    question = EvaluationSites(store, question, recipe.task).with_history(question)
     strategy = recipe.strategy.model_copy(update={"options": {"question": question.model_dump_json()}})
     return recipe.model_copy(update={"strategy": strategy})
-
-
-def _refuse_conflicting_pools(store: Store, task: str, question: Question) -> None:
-    """Raise Conflict if a model's earlier results need one pool, and its task's last evaluation needs another.
-
-    That happens if a site was absent or not drawn when the model's run measured it.
-    """
-    if not question.groups:  # the model has no earlier results
-        return
-    last_evaluation = store.evaluations.last_pooled(task)
-    if not last_evaluation or not last_evaluation.sites:
-        return
-    if any(site.totals_agreed for site in store.sites.all()):  # the sites decide
-        return
-
-    model_pool = question.groups[0]
-    task_pool = last_evaluation.sites
-    differing = sorted(revealed([model_pool], [task_pool], strict=True))
-    pooled = set(question.sites or ())
-    is_refused = pooled == set(model_pool) or (pooled == set(task_pool) and revealed_by_evaluation(question))
-    if differing and is_refused:
-        raise Conflict(
-            f"this model was measured at {', '.join(model_pool)}, and the task's evaluations pool "
-            f"{', '.join(task_pool)}, so pooled figures would reveal those of {', '.join(differing)}. Train one round "
-            "from it with the latter sites as cohort.clients (murmur run start --init VERSION) and evaluate the new "
-            "version, or with their consent add the revealed sites to policy.totals_agreed at each site"
-        )
 
 
 def _training_code(version: LineageView | None) -> TrainingCode | None:
@@ -228,48 +188,6 @@ def _choose_task(request: Request, origin: LineageView | None, tasks_of_sites: C
     if task not in installed:
         raise OperatorError(f"name the model's task with --task; the sites have: {', '.join(installed) or 'none'}")
     return task
-
-
-def _choose_sites(
-    store: Store, request: Request, task: str, real_origin: LineageView | None, sites_with_task: list[str]
-) -> tuple[list[str], list[str]]:
-    """Return the sites whose test data is pooled, and the external sites, which report by name. Both are sorted.
-
-    The request decides. By default, the sites that measured the version are pooled, and those that its run held out
-    are external. A model that no real run of this task has made (`real_origin` is None) is measured at the sites of the
-    task's last pooled evaluation, or else at all sites with the task.
-
-    Raises:
-        OperatorError: A site is not approved or lacks the task, or too few sites would be pooled.
-    """
-    default_pooled = sites_with_task
-    default_external = ()
-    if real_origin:
-        cohort = real_origin.run.recipe.cohort
-        # The sites that measured the version; else those that trained it; else all that its recipe allows.
-        default_pooled = real_origin.sites or real_origin.version.who or cohort.among(sites_with_task)
-        default_external = cohort.hold_out
-    elif last_evaluation := store.evaluations.last_pooled(task):
-        default_pooled = last_evaluation.sites or ()
-        default_external = last_evaluation.external or ()
-
-    # A site that the request pools is not external by default, and an external site is never pooled.
-    requested_pooled = set(request.sites or ())
-    external = set(default_external) - requested_pooled if request.external is None else set(request.external)
-    candidates = set(default_pooled) if request.sites is None else requested_pooled
-    pooled = candidates - external
-
-    if unavailable := sorted((pooled | external) - set(sites_with_task)):
-        raise OperatorError(
-            f"{unavailable[0]} is not an approved site with the task {task}: choose from {', '.join(sites_with_task)}"
-        )
-    only_external = external and not pooled
-    if len(pooled) < MIN_SITES and not only_external:
-        raise OperatorError(
-            f"pooled figures need {MIN_SITES} sites, not {len(pooled)}: add sites with --site, or get the results "
-            "that sites share with --only-external --external SITE"
-        )
-    return sorted(pooled), sorted(external)
 
 
 def _inherited_settings(

@@ -37,6 +37,7 @@ from .sql.migrate import migrate
 from .storage import Storage
 from .studies import Studies
 from .tallies import Tallies
+from .totals_answers import TotalsAnswers
 
 
 class Store:
@@ -59,6 +60,7 @@ class Store:
         self.audit = Audit(self.db)
         self.clients = Clients(self.db)
         self.sites = Sites(self.db)
+        self.totals_answers = TotalsAnswers(self.db)
         self.offers = Offers(self.db)
         self.site_errors = SiteErrors(self.db)
         self.site_memories = SiteMemories(self.db)

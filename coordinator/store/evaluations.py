@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from sqlalchemy import ColumnElement, Row, select
+from sqlalchemy import ColumnElement, Row, Select, exists, select
 
 from murmur.protocol.errors import NotFound
 from murmur.protocol.evaluation.question import Question
 from murmur.protocol.evaluation.results import Evaluation, class_names
 from murmur.protocol.messages import OF_TRAINING
+from murmur.protocol.metrics import VALIDATION
 
 from .run_sites import task_fields
 from .sql.database import Database
@@ -62,22 +64,31 @@ class Evaluations:
         evaluations = self._read_matching(run.c.task == task, run.c.state == "finished", run.c.masked_seed.is_not(None))
         return evaluations[0] if evaluations else None
 
+    def finished(self, task: str) -> list[Evaluation]:
+        """Return the task's finished evaluations, even deleted ones, because their results were published."""
+        return self._read_matching(run.c.task == task, run.c.state == "finished")
+
+    def pools(self, task: str) -> list[tuple[str, ...]]:
+        """Return the pools of the task's evaluations that the sites have summed or are about to, each one once."""
+        has_summed = exists().where(version.c.run == run.c.id, version.c.n > 0)
+        evaluations = self._read_matching(run.c.task == task, has_summed | run.c.state.in_(("running", "finished")))
+        return [*dict.fromkeys(earlier.sites for earlier in evaluations if earlier.sites)]
+
+    def measured_examples(self, *models: str) -> dict[frozenset[str], float]:
+        """Return the published numbers of examples behind the metrics of masked rounds for these files, by sites."""
+        query = _measured(models).add_columns(metric.c.count).where(metric.c.count > 0)
+        query = query.where(metric.c.name.not_like(f"{VALIDATION}%")).order_by(metric.c.count)  # the largest one wins
+        with self._db.read() as connection:
+            return {frozenset(sites): count for sites, count in connection.execute(query) if sites}
+
     def history(self, sha256: str) -> History:
         """Return the sites behind all figures that may have been published about a model's file.
 
         Figures come from evaluations, even deleted ones, and from the masked rounds that measured the file. Callers
         need them because the difference between two means over almost the same sites would reveal a site's own figures.
         """
-        # Only masked runs have a `masked_seed`. Training metrics are left out, because they do not measure this file.
-        sites_of_masked_rounds = (
-            select(metric.c.sites)
-            .join(version, (version.c.run == metric.c.run) & (version.c.n == metric.c.version))
-            .join(run, run.c.id == version.c.run)
-            .where(version.c.sha256 == sha256, run.c.masked_seed.is_not(None), run.c.simulation.is_(None))
-            .where(metric.c.name.not_in(OF_TRAINING))
-        )
         with self._db.read() as connection:
-            groups = {tuple(sites) for sites in connection.scalars(sites_of_masked_rounds) if sites}
+            groups = {tuple(sites) for sites in connection.scalars(_measured([sha256])) if sites}
 
         involves_file = (evaluation.c.model == sha256) | (evaluation.c.against == sha256)
         evaluations = self._read_matching(involves_file, run.c.state.in_(("running", "finished")))
@@ -97,6 +108,18 @@ class Evaluations:
         with self._db.read() as connection:
             rows = connection.execute(query.order_by(run.c.created_at.desc())).all()
         return [_evaluation_of(row) for row in rows]
+
+
+def _measured(models: Collection[str]) -> Select[Any]:
+    """Return a query for the sites behind the metrics that masked rounds have measured for these files."""
+    # Only masked runs have a `masked_seed`. Training metrics are left out, because they do not measure the file.
+    return (
+        select(metric.c.sites)
+        .join(version, (version.c.run == metric.c.run) & (version.c.n == metric.c.version))
+        .join(run, run.c.id == version.c.run)
+        .where(version.c.sha256.in_(models), run.c.masked_seed.is_not(None), run.c.simulation.is_(None))
+        .where(metric.c.name.not_in(OF_TRAINING))
+    )
 
 
 def _evaluation_of(row: Row[Any]) -> Evaluation:

@@ -57,6 +57,13 @@ class Offers:
         with self._db.read() as connection:
             return connection.scalar(query) is not None
 
+    def recent_answerers(self, sha256: str, *, within_s: float) -> set[str]:
+        """Return the sites whose answer to an offer has changed in the last `within_s` seconds."""
+        is_recent = offer_answer.c.answered_at > self._db.clock() - within_s
+        query = select(offer_answer.c.client).where(offer_answer.c.offer == sha256, is_recent)
+        with self._db.read() as connection:
+            return set(connection.scalars(query))
+
     def listed(self, site: str, wanted: Collection[str]) -> list[ListedOffer]:
         """Return the offers among the `wanted` hashes, and then the newest others that the site has answered."""
         own_answer = (offer_answer.c.offer == offer.c.sha256) & (offer_answer.c.client == site)

@@ -25,6 +25,7 @@ from .tables import client, run
 # That of an analysis has "site_columns", as in `RunView`. "omitted" has each site's `Omitted`.
 # "code_ran" says that a site has reported running "code". "code_changes" has what sites ran instead, as `CodeChange`.
 # "without_offer" has the sites that can't run the run's offered code, each with the reason.
+# "model_is_random" and "why_model_replaced" are about the first model, as in `RunView`.
 _NOTHING_RECORDED: dict[str, Any] = {"code": "", "other_code": {}}
 
 
@@ -146,6 +147,12 @@ class RunSites:
             transaction.execute(update(run).where(run.c.id == run_id).values(task_code=changed))
 
 
+def note_random_first_model(transaction: Transaction, run_id: str, why_replaced: str) -> None:
+    """Record that a new run's first model is drawn from its seed, and why it replaces another one, if it does."""
+    task_code = _NOTHING_RECORDED | {"model_is_random": True, "why_model_replaced": str(why_replaced)}
+    transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+
+
 def task_fields(task_code: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the fields of a `RunView` that come from the run's column `task_code`."""
     recorded = task_code or _NOTHING_RECORDED
@@ -164,6 +171,8 @@ def task_fields(task_code: Mapping[str, Any] | None) -> dict[str, Any]:
         "left_out": {site: counts["left_out"] for site, counts in omitted.items() if counts["left_out"]},
         "cut": {site: counts["cut"] for site, counts in omitted.items() if counts["cut"]},
         "site_columns": recorded.get("site_columns", {}),
+        "model_is_random": recorded.get("model_is_random", False),
+        "why_model_replaced": recorded.get("why_model_replaced", ""),
     }
 
 

@@ -11,8 +11,9 @@ from sqlalchemy import and_, func, or_, select, update
 from murmur.protocol.availability import REPEAT_S, Availability
 from murmur.protocol.encoding import fingerprint
 from murmur.protocol.errors import Conflict, NotFound
-from murmur.protocol.messages import TOTALS_AGREED
+from murmur.protocol.messages import TOTALS_AGREED, TOTALS_ANSWERS
 from murmur.protocol.reasons import Reason, Why, reason_fields
+from murmur.protocol.totals_answers import Answers
 
 from ..core.rounds import State
 from .access.audit import append_audit_entry
@@ -52,6 +53,10 @@ class Site:
         return frozenset(
             entry.removeprefix(TOTALS_AGREED) for entry in self.capabilities if entry.startswith(TOTALS_AGREED)
         )
+
+    def followed(self, answers: Answers) -> Answers:
+        """Return those of the sites' answers about their totals that this site's agent follows: all, or none."""
+        return answers if TOTALS_ANSWERS in self.capabilities else {}
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

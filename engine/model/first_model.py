@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from pathlib import Path
 
 import torch
 from safetensors import safe_open
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.tensors import read_layout
 
 from ..task.kind import is_script
 from ..task.task import Task
@@ -15,6 +18,7 @@ from .files import draw_model, initial_model
 from .lora import LoRALinear
 
 MAX_EQUAL_SHARE = 0.05  # share of equal values that random tensors never reach; in bfloat16, they have below 0.01
+MAX_COMPARED_BYTES = 256 << 20
 
 
 def create_first_model(task: Task, seed: int, path: Path, *, random_only: bool) -> None:
@@ -38,19 +42,41 @@ def create_first_model(task: Task, seed: int, path: Path, *, random_only: bool) 
     if not random_only:
         return
 
-    other_path = path.with_name(f"{path.name}.other")
-    try:
-        draw_model(task, seed + 1, other_path)
+    with _drawn_again(task, seed, path) as other_path:
         fixed_name = _find_fixed_tensor(path, other_path, adapters)
-    finally:
-        other_path.unlink(missing_ok=True)
-
     if fixed_name is not None:
         path.unlink()
         raise OperatorError(
             f"the model's tensor {fixed_name!r} is not random, so it may be private. "
             "Start the run with --task or --init, or ask the site to set create_models = true in its policy"
         )
+
+
+def is_random(task: Task, seed: int, path: Path) -> bool:
+    """Return whether a task's initial model in `path` is one that any site would create by default.
+
+    A large model counts as not random, because it is probably pretrained and slow to build again.
+    """
+    if is_script(task) or path.stat().st_size > MAX_COMPARED_BYTES or read_layout(path).base:
+        return False
+    with _drawn_again(task, seed, path) as other_path:
+        return are_independent(path, other_path)
+
+
+def are_independent(path: Path, other_path: Path) -> bool:
+    """Return whether two initial models of a task have no weights in common, like two random draws."""
+    return not read_layout(path).base and _find_fixed_tensor(path, other_path, known_random=set()) is None
+
+
+@contextmanager
+def _drawn_again(task: Task, seed: int, path: Path) -> Generator[Path]:
+    """Yield a file beside `path` with the task's model from the next seed."""
+    other_path = path.with_name(f"{path.name}.other")
+    try:
+        draw_model(task, seed + 1, other_path)
+        yield other_path
+    finally:
+        other_path.unlink(missing_ok=True)
 
 
 def _fresh_adapters(module: torch.nn.Module) -> list[str]:

@@ -67,7 +67,7 @@ class Job:
         run: The run's id, at a real site. The first job of each run loads the task and its data again.
         task_sha256: The recipe's, which selects the offer that an open task runs.
         task_options: The recipe's options, with which a trainer creates the task.
-        disclosure: For evaluations and scans, the policy's limits, and whether the site `shares` its results.
+        disclosure: For evaluations, scans and analyses, the policy's limits, and what the site lets results reveal.
         secret: At a real site, 64 hex digits that replace `seed` for code that trains by itself. The same job has the
             same secret, and no other job has.
     """

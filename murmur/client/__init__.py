@@ -52,6 +52,7 @@ from murmur.protocol.views.budgets import RunBudget
 from murmur.protocol.views.registry import AliasView, LineageView, Retention
 from murmur.protocol.views.roles import Role
 from murmur.protocol.views.run_lists import MAX_RUNS, PAGE, RunPage, RunQuery, State
+from murmur.run_waits import watch_aloud
 from murmur.study import PublishedStudy
 
 __all__ = ["Access", "Client", "Pruned", "find_access"]
@@ -222,7 +223,7 @@ class Client(Transport):
         body = {"recipe": recipe_json(recipe), "model": model and send_model(self._request, model)}
         return RunEstimate.model_validate(self._request_json("POST", "/runs/estimate", json=body))
 
-    def start_run(self, recipe: Recipe, model: Path | None = None, *, code: str = "") -> str:
+    def start_run(self, recipe: Recipe, model: Path | None = None, *, code: str = "", is_random: bool = False) -> str:
         """Start a run and return its id.
 
         Args:
@@ -230,8 +231,11 @@ class Client(Transport):
             model: The first model, a canonical safetensors file. Without it, one client creates the model from its
                 installed task and the recipe's seed.
             code: The SHA-256 of the task's file that made the model, for the lineage of its versions.
+            is_random: Whether the model has only random weights. A site then creates others if an earlier run from
+                these had other sites, like for a run without a model.
         """
-        return start_recipe(self._request, recipe, model and send_model(self._request, model), code)
+        sha256 = model and send_model(self._request, model)
+        return start_recipe(self._request, recipe, sha256, code, is_random=is_random)
 
     def offer(self, offer: Offer) -> str:
         """Store a task's source files from `murmur.offering.make_offer`, and return their hash.
@@ -240,18 +244,27 @@ class Client(Transport):
         """
         return self._request_json("POST", "/offers", json=offer.model_dump(mode="json"))["sha256"]
 
-    def clone_run(self, run: str, **changes: Any) -> str:
+    def clone_run(self, run: str, *, init: str = "", **changes: Any) -> str:
         """Start a run with the recipe and the first model of another, and return its id.
+
+        If that model is random and the sites have changed too much to train from it, a site creates a new one.
 
         Args:
             run: The other run's id.
+            init: A version to start from instead, such as "heart@3".
             **changes: Recipe settings, with `__` for the dot: `rounds=50, train__lr=0.1`. A masked run gets a new seed
                 unless you give one.
         """
         original = self.run(run, rounds=0).run
         recipe = cloned_recipe(original, changes)
-        first_sha256 = next((version.sha256 for version in self.versions(run, n=0) if version.n == 0), None)
-        return start_recipe(self._request, recipe, first_sha256)
+        if init:
+            return start_recipe(self._request, recipe, self.version(init).sha256)
+
+        first_version = next((version for version in self.versions(run, n=0) if version.n == 0), None)
+        if first_version is None:
+            return start_recipe(self._request, recipe, None)
+        is_random = original.model_is_random or bool(self.lineage(run, 0).creator)  # earlier releases didn't record it
+        return start_recipe(self._request, recipe, first_version.sha256, is_random=is_random)
 
     def stop_run(self, run: str) -> RunDetail:
         """End a run. Its versions stay."""
@@ -589,12 +602,13 @@ class Client(Transport):
             canonical_file = as_model_file(path, Path(folder, "model"))
             return send_model(self._request, canonical_file), path.name
 
-    def evaluation(self, run: str, *, timeout_s: float | None = None) -> Evaluation:
-        """Wait for an evaluation to end, and return its result.
+    def evaluation(self, run: str, *, timeout_s: float | None = None, wait: bool = True) -> Evaluation:
+        """Wait for an evaluation to end, and return its result. If it waits for a site, that is logged.
 
         Args:
             run: The id from `start_evaluation`.
             timeout_s: The longest wait, in seconds. By default, unlimited.
+            wait: With False, return it at once in any state. Its sites are known from the start.
 
         Raises:
             OperatorError: The evaluation failed or was stopped.
@@ -602,11 +616,14 @@ class Client(Transport):
         """
         from murmur.web.run.attention import describe_failure, describe_run_state
 
-        if self._request_json("GET", f"/evaluations/{run}")["state"] == "running":
-            for _ in self.watch(run, timeout_s=timeout_s):
-                pass
-
         evaluation = Evaluation.model_validate(self._request_json("GET", f"/evaluations/{run}"))
+        if not wait:
+            return evaluation
+        if evaluation.state == "running":
+            for _ in watch_aloud(self, run, timeout_s=timeout_s):
+                pass
+            evaluation = self.evaluation(run, wait=False)
+
         if evaluation.state != "finished":
             view = self.run(run, rounds=0).run
             if site_failure := describe_failure(view):

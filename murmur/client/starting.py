@@ -26,10 +26,12 @@ def recipe_json(recipe: Recipe) -> dict[str, Any]:
     return recipe.model_dump(mode="json", exclude=unset)
 
 
-def start_recipe(request: SendRequest, recipe: Recipe, sha256: str | None, code: str = "") -> str:
+def start_recipe(
+    request: SendRequest, recipe: Recipe, sha256: str | None, code: str = "", *, is_random: bool = False
+) -> str:
     """Start a run from the uploaded model with this hash, or without a first model, and return the run's id."""
     body = {"recipe": recipe_json(recipe), "model": sha256}
-    params = {"code": code} if code else {}
+    params = {name: value for name, value in (("code", code), ("is_random", is_random)) if value}
     try:
         return start_once(request, "/runs", json=body, params=params)
     except MurmurError as error:

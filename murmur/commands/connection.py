@@ -26,6 +26,19 @@ def connected(data: Path | None) -> Any:
 
 
 @contextmanager
+def naming_data_in_remedy(data: Path | None) -> Generator[None]:
+    """Add --data to the command that an error of the coordinator suggests, if the user gave that option."""
+    from murmur.protocol.errors import MurmurError
+
+    try:
+        yield
+    except MurmurError as error:
+        if data and (command := error.facts.get("command")):
+            error.detail = error.detail.replace(command, f"{command} {command_line(data=data)}")
+        raise
+
+
+@contextmanager
 def connect_for_runs(data: Path | None, *runs: str) -> Generator[Client]:
     """Connect for a command about these runs, and exit on errors. For an unknown id, suggest a completion."""
     from murmur.protocol.errors import NotFound

@@ -20,7 +20,7 @@ SECTIONS: dict[str, dict[str, str]] = {
     "client": {
         "Set up": "enroll task map check plan backup restore",
         "Run the agent": "join service ranks status health",
-        "Decide what this site takes part in": "site policy approve deny code confirm stop resume",
+        "Decide what this site takes part in": "site policy totals approve deny code confirm stop resume",
         "See what it sent and gained": "results compare model ledger receipt",
     },
     "coordinator": {

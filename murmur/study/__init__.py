@@ -22,6 +22,7 @@ from murmur.protocol.questions import (
 from murmur.protocol.result_names import candidates, describe_analysis
 from murmur.protocol.studies import MIN_SITES, Release, SiteStatus, StudyView
 from murmur.protocol.study_results.history import with_history
+from murmur.run_waits import watch_aloud
 from murmur.study.runs import Plan, StudyRuns
 from murmur.study_results import (
     RegressionResult,
@@ -410,7 +411,7 @@ class PublishedStudy(StudyView, Analyses):
 
         view = self._client.run(run, rounds=0).run
         if not view.over:  # `watch` yields events until the run ends
-            for _ in self._client.watch(run, timeout_s=timeout_s):
+            for _ in watch_aloud(self._client, run, timeout_s=timeout_s):
                 pass
             view = self._client.run(run, rounds=0).run
         if view.state != "finished":

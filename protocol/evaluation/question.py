@@ -86,6 +86,9 @@ class Question(Request):
         private: Whether the model was trained with local differential privacy.
         codes: The code that trained each of the models, as far as it is known.
         other_options: The task's options with which a model is not measured as it was trained.
+        exposed: The sites whose results follow from this evaluation and earlier ones, as they have agreed.
+        left_out: The sites that would take part by default and can't, each with the reason.
+        first_answers: In a task's first pooled evaluation, the pooled sites' answers about their totals.
     """
 
     groups: tuple[tuple[Name, ...], ...] = ()
@@ -93,6 +96,9 @@ class Question(Request):
     private: bool = False
     codes: tuple[TrainingCode, ...] = Field(default=(), exclude_if=lambda codes: not codes)
     other_options: tuple[str, ...] = Field(default=(), exclude_if=lambda names: not names)
+    exposed: tuple[Name, ...] = Field(default=(), exclude_if=lambda sites: not sites)
+    left_out: dict[Name, str] = Field(default={}, exclude_if=lambda reasons: not reasons)
+    first_answers: dict[Name, str] = Field(default={}, exclude_if=lambda answers: not answers)
 
     def with_other_code(self, code_by_site: Mapping[str, str]) -> list[str]:
         """Return the sites whose code is known, and is not the one that trained the models."""

@@ -6,10 +6,11 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, Field
 
 from ..fit_checks import PrecisionRecall, RiskGroup
 from ..metrics import lower_is_better
+from ..studies import MIN_SITES
 from .question import Request
 
 # Sites send a kind as its index, so a new one goes last.
@@ -17,6 +18,8 @@ Kind = Literal["binary", "classes", "regression", "segmentation", "tokens", "fin
 BINARY_KINDS: tuple[Kind, ...] = ("binary", "findings")  # each output is a separate outcome; findings may lack labels
 PeopleKnown = Literal["all", "some", "none"]  # the sites that know the person of each example
 MOST_CLASSES = 20  # with more, there are no figures for single classes
+METRICS_WITH_UNIT = ("rmse", "mae")  # these can be of any magnitude
+DECIMALS = 3  # shown of all other metrics
 
 
 class _Values(BaseModel):
@@ -31,6 +34,7 @@ class Estimate(_Values):
         of: The class or output that it is about; None for the whole model.
         value: The metric, or the difference between two models in it. The interval is from `low` to `high`.
         covers: For an AUC that is the mean over only some findings, their number and that of all findings.
+        decimals: How many to show. A share that was rounded to hide its denominator has fewer.
     """
 
     name: str
@@ -39,6 +43,7 @@ class Estimate(_Values):
     low: float
     high: float
     covers: tuple[int, int] | None = None
+    decimals: int = Field(default=DECIMALS, exclude_if=lambda decimals: decimals == DECIMALS)
 
     @property
     def verdict(self) -> Literal["better", "worse", "unclear"]:
@@ -53,6 +58,7 @@ class Scores(_Values):
 
     Attributes:
         examples: The number of test examples, which belong to `people` people. Those without a label don't count.
+            Both numbers are 0 if the totals are withheld.
         outputs: The number of classes, binary outputs or findings.
         metrics: The main one comes first.
         against: The other model's metrics on the same examples.
@@ -80,6 +86,11 @@ class Scores(_Values):
     auc_error: float = 0.0
     people_known: PeopleKnown | None = None
 
+    @property
+    def has_totals(self) -> bool:
+        """Whether there are counts and curves, and not only metrics."""
+        return self.examples > 0
+
     def metric(self, name: str, of: int | None = None) -> Estimate | None:
         """Return the metric with this name, for the whole model or for the class `of`, or None if it is left out."""
         return next((estimate for estimate in self.metrics if estimate.name == name and estimate.of == of), None)
@@ -97,6 +108,9 @@ class Findings(_Values):
         withheld: The sites that would share theirs, if that did not reveal those of the others.
         hidden: Whether pooled figures were hidden, because they would show fewer than `min_people` people.
         rarely_labelled: The findings that are in no pooled figure, because too few people or sites have their labels.
+        min_sites: The fewest sites that the sites' policies allow in a sum.
+        totals_withheld_for: The sites whose totals the pooled ones would reveal. If `pooled` has no totals and this is
+            empty, they would reveal a small count.
     """
 
     pooled: Scores | None = None
@@ -107,6 +121,8 @@ class Findings(_Values):
     hidden: bool = False
     min_people: int = 1
     rarely_labelled: list[int] = []
+    min_sites: int = Field(default=MIN_SITES, exclude_if=lambda count: count == MIN_SITES)
+    totals_withheld_for: list[str] = Field(default=[], exclude_if=lambda sites: not sites)
 
 
 class Evaluation(Findings, Request):
@@ -117,6 +133,7 @@ class Evaluation(Findings, Request):
         classes: The names in the recipe's `[model]`, if it has them; without a segmentation's background.
         code: The task's code that most sites ran; empty if it is unknown. `task_options` are those of the recipe.
         other_code: The sites that measured with other code than a model was trained with.
+        left_out: As in `Question`, like `first_answers`.
     """
 
     run: str
@@ -126,6 +143,8 @@ class Evaluation(Findings, Request):
     code: str = ""
     task_options: dict[str, Any] = {}
     other_code: list[str] = []
+    left_out: dict[str, str] = {}
+    first_answers: dict[str, str] = {}
 
 
 class RunResults(_Values):

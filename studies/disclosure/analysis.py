@@ -136,7 +136,7 @@ class Census:
         if name not in self.used:
             raise OperatorError(
                 f"a site has few or no people with {having}, so subtracting results would reveal its totals: {remedy}, "
-                "or ask that site to add its name to policy.totals_agreed"
+                "or ask that site to run `murmur client totals yes`, which helps unless it has small groups itself"
             )
         return counts
 
@@ -269,11 +269,12 @@ class Analysis(Algorithm, ABC):
         table = site.data()
         if not isinstance(table, StudyTable):
             raise OperatorError("the run is for a study, but the site's task is not: set study = … in client.toml")
+        shares_totals = bool(site.state.pop("shares_totals", False))  # the site's current answer, from its job
 
         model = site.before.to("cpu")
         site_round = self._read_table(table, verdict_of(model), site.client)
         if phase_of(model) is Phase.COUNT:
-            return self._sum_count(site_round)
+            return self._sum_count(site_round, shares_totals=shares_totals)
         return self._sum_compute(site_round, model, site.round)
 
     def step(self, server: Server, mean: Tensors) -> None:
@@ -302,7 +303,7 @@ class Analysis(Algorithm, ABC):
             "neighbour": Sent((neighbours.QUESTION_BYTES,), MOST),  # the question with the verdict's tag
         }
 
-    def _sum_count(self, site_round: _SiteRound) -> Tensors:
+    def _sum_count(self, site_round: _SiteRound, *, shares_totals: bool) -> Tensors:
         """Count a site's row sets and compare them with earlier ones. Count the cells only once the rows are final."""
         table = site_round.table
         data = site_round.data
@@ -316,13 +317,25 @@ class Analysis(Algorithm, ABC):
             pads=torch.tensor(table.pads),
         )
         if table.memory:  # without a coordinator, a site has none
-            sums |= _remember_and_compare(site_round, table.memory, self.question)
+            reveals_totals = table.totals_agreed or (shares_totals and not self._has_small_cell(site_round))
+            sums |= _remember_and_compare(site_round, table.memory, self.question, reveals_totals=reveals_totals)
         if verdict and verdict["confirm"]:
             cells = self.cells(site_round.usable_data())
             sums["cells"] = data.count(chain(*cells.values()))
 
         zeros = {name: torch.zeros(sent.shape) for name, sent in self._declare_count().items()}
         return Tensors(zeros | sums)
+
+    def _has_small_cell(self, site_round: _SiteRound) -> bool:
+        """Return whether too few of the site's own people have some combination of the run's categories.
+
+        The coefficients of a regression with interactions give the counts of such combinations.
+        """
+        data = site_round.data
+        names = [name for name, column in self.parsed_dictionary.columns.items() if column.categories]
+        return any(
+            0 < data.smallest_combination(names, rows) < site_round.table.min_people for rows in data.rows.values()
+        )
 
     def _step_count(self, server: Server, total: Tensors) -> None:
         """Write a new verdict from the counts of all sites, and begin the analysis if it confirms the previous one.
@@ -522,7 +535,7 @@ def _confirms(verdict: Tensors, previous: Tensors) -> bool:
     return all(previous[name].equal(verdict[name]) for name in ("confirm", "labels", "used"))
 
 
-def _remember_and_compare(site_round: _SiteRound, memory: Memory, question: str) -> Tensors:
+def _remember_and_compare(site_round: _SiteRound, memory: Memory, question: str, *, reveals_totals: bool) -> Tensors:
     """Remember the row sets that have a label, then return the sums of a counting round that need the site's memory."""
     table = site_round.table
     data = site_round.data
@@ -534,7 +547,7 @@ def _remember_and_compare(site_round: _SiteRound, memory: Memory, question: str)
             memory.remember(label, set_members, question if name != EVERYONE else "")
 
     # A site that has agreed to reveal its totals never reports a difference as its totals.
-    min_people_for_totals = math.inf if table.totals_agreed else table.min_people
+    min_people_for_totals = math.inf if reveals_totals else table.min_people
     repeated_rows = len(np.unique(data.people)) < len(data.people)
     sums = Tensors(
         fingerprints=torch.tensor([memory.fingerprint(set_members) for set_members in sets]),

@@ -76,6 +76,17 @@ class SiteData:
             counts.append(_CellCount(people, rows, sites=people > 0, capped_people=min(people, ENOUGH_PEOPLE)))
         return torch.from_numpy(np.array(counts, np.float64).reshape(-1, COUNT_FIELDS))
 
+    def smallest_combination(self, names: Sequence[str], rows: Array) -> int:
+        """Return the fewest people who share a combination of values in these columns, among the masked rows.
+
+        A missing value counts as one more value. Without rows, the result is 0.
+        """
+        values = [np.nan_to_num(self.columns[name][rows], nan=-1) for name in names]
+        combinations_of_people = np.unique(np.column_stack([*values, self.people[rows]]), axis=0)
+        combinations_of_people[:, -1] = 0
+        _, people = np.unique(combinations_of_people, axis=0, return_counts=True)
+        return int(people.min()) if len(people) else 0
+
     def shares(self, rows: Array) -> Array:
         """Return each masked row's share of its person.
 

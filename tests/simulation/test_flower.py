@@ -141,6 +141,7 @@ def test_an_app_trains_with_its_own_settings_unless_the_recipe_has_others() -> N
     with prepare_first_model(f"flower:{APP}", {}, parse_recipe(values | {"train": {"epochs": 3}}), None) as (
         _,
         started,
+        _,
     ):
         assert (started.train.lr, started.train.epochs, started.train.batch_size) == (0.1, 3, 16)
 

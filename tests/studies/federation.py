@@ -40,6 +40,7 @@ class Federation:
         self.folder, self.tables, self.study = folder, tables, load_study(folder / "study.toml")
         self.sites, self.release, self.sums, self.model = dict[str, StudyTable](), 1, list[Tensors](), Tensors()
         self.verdict = Tensors()
+        self.sharing_totals: tuple[str, ...] = ()
         for name in tables:
             self.write(name)
             (folder / f"{name}.toml").write_text(f'study = "study.toml"\ntable = "{name}.csv"\n')
@@ -104,6 +105,7 @@ class Federation:
         total = {name: torch.zeros(sent.shape).double() for name, sent in analysis.sends(server.model).items()}
         for name, table in self.sites.items():
             site: Any = SimpleNamespace(client=name, round=server.round, before=server.model, data=lambda t=table: t)
+            site.state = {"shares_totals": name in self.sharing_totals}
             sent = analysis.work(site)
             assert sent.keys() == total.keys()
             total = {key: total[key] + sent[key] for key in total}

@@ -7,11 +7,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import question_text
 from murmur.studies import plan
+from murmur.studies.disclosure.cells import SiteData
 
 from .federation import Federation, Row
 
@@ -172,6 +174,29 @@ def test_a_site_that_lacks_a_column_has_to_agree(tmp_path: Path):
     assert "a site lacks it" in study.stats().columns["weight"].hidden and study.fit("ill ~ age").rows == 200
     (tmp_path / "other").mkdir()
     assert made(tmp_path / "other", missing=lacking, d={"totals_agreed": True}).fit("ill ~ weight").rows == 150
+
+
+@pytest.mark.parametrize("ill_people", [4, 5])
+def test_a_sites_own_answer_counts_unless_its_totals_have_a_small_cell(tmp_path: Path, ill_people: int):
+    study = made(tmp_path, missing={"weight": [*range(150, 200)]})
+    for n, row in enumerate(study.tables["d"]):
+        row["ill"] = "yes" if n < ill_people else "no"
+    study.write("d")
+    study.sharing_totals = ("d",)
+
+    if ill_people < 5:
+        with pytest.raises(OperatorError, match="would reveal its totals"):
+            study.fit("ill ~ weight")
+    else:
+        assert study.fit("ill ~ weight").rows == 150
+
+
+def test_a_combination_of_categories_is_small_although_none_of_them_is():
+    smoker, ill = np.array([0, 0, 1, 1]).repeat([9, 9, 9, 2]), np.array([0, 1, 0, 1]).repeat([9, 9, 9, 2])
+    people = np.arange(29).clip(max=27)  # the last two rows are one person's
+    data = SiteData({"smoker": smoker.astype(float), "ill": ill.astype(float)}, people)
+    assert [data.smallest_combination(names, data.known()) for names in ([], ["ill"], ["smoker", "ill"])] == [28, 10, 1]
+    assert data.smallest_combination(["ill"], ~data.known()) == 0
 
 
 def test_the_value_of_a_hidden_column_never_reaches_the_server(tmp_path: Path):

@@ -120,7 +120,8 @@ def _describe_evaluation(console: Console, run: RunView) -> LatestResult:
     if pooled := evaluation.pooled:
         outputs = output_names(pooled, evaluation.classes)
         figures = [(metric_label_of(metric, outputs), estimate_text(metric)) for metric in pooled.metrics]
-        return LatestResult(run=run, title=title, basis=[many(pooled.examples, "example")], figures=figures)
+        basis = [many(pooled.examples, "example")] if pooled.has_totals else []
+        return LatestResult(run=run, title=title, basis=basis, figures=figures)
 
     figures = [
         (f"{site}: {metric_label_of(metric)}", estimate_text(metric))

@@ -21,7 +21,7 @@ from murmur.protocol.views.roles import Right
 from murmur.protocol.views.run_lists import RunQuery
 
 from ..console import Console
-from ..paper.evaluation import evaluation_section, select_current_evaluations, versions_table
+from ..paper.evaluation import evaluation_section, notes_on_sites, select_current_evaluations, versions_table
 from ..paper.report import section_html
 from ..rights import is_allowed
 from ..run import summary
@@ -121,6 +121,7 @@ class Registry:
         section = evaluation_section(evaluation)
         run = self._console.run(id, rounds=0).run
         section = replace(section, warnings=[*omitted_warnings(run), *section.warnings])
+        section = replace(section, notes=[*section.notes, *notes_on_sites(evaluation)])
         values: dict[str, Any] = {
             "e": evaluation,
             "title": section.title,

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from murmur.protocol.evaluation.results import (
     BINARY_KINDS,
+    METRICS_WITH_UNIT,
     MOST_CLASSES,
     Estimate,
     Evaluation,
@@ -19,6 +20,7 @@ from murmur.protocol.study_results.models import alert_notes
 
 from ..text.labels import number
 from ..text.language import _, many
+from ..text.reasons import translate_reason
 from .alerts import alert_parts
 from .captions import calibration_caption
 from .figures import calibration_plot, interval_plot, roc_plot
@@ -63,10 +65,10 @@ def estimate_text(estimate: Estimate | None) -> str:
     """Return an estimate with its interval, as in "0.812 (0.790 to 0.834)", or a dash for None."""
     if estimate is None:
         return "–"
-    has_unit = estimate.name in ("rmse", "mae")  # these can be of any magnitude
+    has_unit = estimate.name in METRICS_WITH_UNIT
 
     def format_number(value: float) -> str:
-        digits = number(value) if has_unit else f"{value:.3f}"
+        digits = number(value) if has_unit else f"{value:.{estimate.decimals}f}"
         return re.sub("^-", "−", digits)
 
     value, low, high = map(format_number, (estimate.value, estimate.low, estimate.high))
@@ -136,12 +138,13 @@ def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None =
         parts.append(table)
         if figure := _sites_figure(scores_by_site, pooled, metric_labels):
             parts.append(figure)
-        has_empty_cell = any("–" in row for row in table.rows[1:])
+        has_empty_cell = any("–" in cells for _site, _examples, *cells in table.rows[1:])
         if has_empty_cell:
             notes.append(_("A site shares an AUC only if it has at least ten people with each outcome."))
         if not pooled or pooled.people_known == "all":  # otherwise the notes on the pooled figures have said it
             notes += independence_notes(people_known_in([scores.people_known for scores in scores_by_site.values()]))
 
+    notes += _withheld_totals_notes(evaluation, names)
     if evaluation.hidden:
         notes.append(
             _(
@@ -161,6 +164,32 @@ def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None =
         )
         warnings.insert(0, warning)
     return Section(title, parts, records=[], notes=notes, warnings=warnings)
+
+
+def notes_on_sites(evaluation: Evaluation) -> Iterator[str]:
+    """Yield which sites were left out, and what a task's first evaluation means for its later ones."""
+    for site, reason in evaluation.left_out.items():
+        yield _("{client} was left out: {why}.", client=site, why=translate_reason(reason))
+
+    answers = evaluation.first_answers
+    if not answers:
+        return
+
+    fixed = [site for site, answer in answers.items() if answer not in ("yes", "coordinator")]
+    reserved = [site for site, answer in answers.items() if answer == "coordinator"]
+    if fixed:
+        yield _(
+            "This is the task's first evaluation. Later ones can't leave out {sites}, unless these sites agree with "
+            "murmur client totals. A site that joins must agree too.",
+            sites=", ".join(fixed),
+        )
+    elif reserved:
+        yield _(
+            "This is the task's first evaluation. Later ones with other sites have no counts or curves, unless the "
+            "sites that differ agree with murmur client totals yes."
+        )
+    else:
+        yield _("This is the task's first evaluation. Its sites share their totals, so later ones may leave them out.")
 
 
 def scores_parts(
@@ -200,7 +229,9 @@ def scores_notes(scores: Scores) -> Iterator[str]:
     """Yield sentences about the test data, and about how to read the figures."""
     examples = many(scores.examples, "test example")
     has_repeats = scores.people < scores.examples
-    if scores.people_known in ("some", "none"):
+    if not scores.has_totals:
+        yield from independence_notes(scores.people_known)
+    elif scores.people_known in ("some", "none"):
         yield _("There are {examples}.", examples=examples)
         yield from independence_notes(scores.people_known)
     elif scores.people_known == "all" and not has_repeats:
@@ -338,6 +369,22 @@ def _outcome_notes(scores: Scores, classes: Sequence[str]) -> Iterator[str]:
         yield _("The outcome is {name}.", name=classes[0])
 
 
+def _withheld_totals_notes(evaluation: Evaluation, names: Mapping[str, str]) -> Iterator[str]:
+    """Yield a sentence on why there are only metrics, if the totals are withheld."""
+    all_scores = filter(None, (evaluation.pooled, *evaluation.by_site.values()))
+    if evaluation.totals_withheld_for:
+        yield _(
+            "Only the main metrics are shown: with the task's earlier evaluations, counts and curves would reveal the "
+            "totals of {sites}. A site can allow that with murmur client totals yes.",
+            sites=_join_sites(evaluation.totals_withheld_for, names),
+        )
+    elif not all(scores.has_totals for scores in all_scores):
+        yield _(
+            "Only the main metrics are shown: with the task's earlier evaluations, counts and curves could reveal a "
+            "small group of people at one site."
+        )
+
+
 def _alert_notes(evaluation: Evaluation) -> Iterator[str]:
     """Yield sentences about the model's average precision and thresholds, and the other model's average precision."""
     first, *others = evaluation.precision_recall
@@ -371,7 +418,8 @@ def _sites_table(scores_by_site: Mapping[str, Scores], metric_labels: Mapping[st
     rows = [[_("Site"), _("Examples"), *metric_labels.values()]]
     for site, scores in scores_by_site.items():
         cells = [estimate_text(scores.metric(metric)) for metric in metric_labels]
-        rows.append([site, f"{scores.examples:,}", *cells])
+        examples = f"{scores.examples:,}" if scores.has_totals else "–"
+        rows.append([site, examples, *cells])
     return Table("sites", _("Results that sites share"), rows)
 
 
@@ -428,7 +476,7 @@ def _label_warnings(evaluation: Evaluation) -> Iterator[str]:
 
 
 def _missing_site_warnings(evaluation: Evaluation, names: Mapping[str, str]) -> list[str]:
-    """Return warnings about the sites whose results are withheld, and about external sites that released none."""
+    """Return warnings about sites whose results are withheld, and about external sites that released none."""
     warnings = list[str]()
     # These sites would share their results, but that would reveal those of the sites that don't.
     if evaluation.withheld:

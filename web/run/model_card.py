@@ -235,6 +235,7 @@ def _evaluation_sections(evaluations: Sequence[Evaluation], images: list[str]) -
     the card.
     """
     sites = dict.fromkeys(site for evaluation in evaluations for site in evaluation.cohort)
+    sites |= dict.fromkeys(site for evaluation in evaluations for site in evaluation.totals_withheld_for)
     pseudonyms = {site: f"site {n}" for n, site in enumerate(sites, 1)}
 
     for evaluation in evaluations:

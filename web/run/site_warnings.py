@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from murmur.protocol.reasons import Why, read
 from murmur.protocol.site_code import digest_of, short_hash
 from murmur.protocol.views import RunDetail, RunView
 from murmur.protocol.views.runs import NameDifference
@@ -17,6 +18,9 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
     """Yield the warnings about a run's sites as sentences, for the run's page and for the terminal."""
     run = detail.run
     code_hash = short_hash(run.code)
+
+    if run.why_model_replaced:
+        yield translate_reason(run.why_model_replaced)
 
     if run.code and run.model_code and not run.model_code.startswith(digest_of(run.code)):
         yield _(
@@ -46,8 +50,10 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
         yield _("Left out until their agents are upgraded, as the recipe needs: {clients}.", clients=names(outdated))
 
     waited_for = {wait.client for wait in detail.waits}  # these are shown with their reasons already
+    has_begun = run.round or (detail.current and detail.current.n and detail.current.state != "selecting")
     for site, reason in sorted(run.without_offer.items()):
-        if site not in waited_for:
+        may_still_take_part = not has_begun and read(reason).code in (Why.AWAITS_CODE, Why.CHECKING_CODE)
+        if site not in waited_for and not may_still_take_part:
             yield _("{client} was left out: {why}.", client=site, why=translate_reason(reason))
 
     yield from map(name_warning, run.other_names)

@@ -18,6 +18,7 @@ from murmur.protocol.system import environment
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.folders import require_writable
 from murmur.protocol.task_references import BUILT_IN, FLOWER, names_code, split_reference
+from murmur.protocol.totals_answers import Answer
 
 
 def enroll_here(
@@ -29,6 +30,7 @@ def enroll_here(
     processes: int | None,
     new_key: bool = False,
     proxy: str = "",
+    share_totals: Answer = "unanswered",
 ) -> dict[str, str]:
     """Enroll with an invitation, and write client.toml.
 
@@ -40,12 +42,20 @@ def enroll_here(
         processes: The number of training processes; None for one per GPU.
         new_key: Only replace the key of an enrolled client, and leave client.toml unchanged.
         proxy: The URL of an HTTP proxy, if any.
+        share_totals: Who may learn the site's totals and results.
 
     Returns:
         The client's name, its state and its key's fingerprint, under the keys client, state and fingerprint.
     """
     enrolled = enrol(
-        join, directory, name=name, tasks=tasks, processes=processes or "auto", new_key=new_key, proxy=proxy
+        join,
+        directory,
+        name=name,
+        tasks=tasks,
+        processes=processes or "auto",
+        new_key=new_key,
+        proxy=proxy,
+        share_totals=share_totals,
     )
     return enrolled.model_dump(mode="json")
 

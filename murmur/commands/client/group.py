@@ -13,6 +13,7 @@ from murmur.commands.client.check import check, plan
 from murmur.commands.client.code import code
 from murmur.commands.client.consent import approve, confirm, deny, receipt, resume, site, stop
 from murmur.commands.client.ranks import ranks
+from murmur.commands.client.totals import ANSWER_HELP, answer_at_enrollment, print_answer, totals
 from murmur.commands.options import Json, Option, parse_values
 from murmur.commands.output import USAGE, exit_on_error, fail, out, plain, print_json, shell_command
 
@@ -45,6 +46,7 @@ def enroll(
     study: Annotated[str, typer.Option(help="name of a study to take part in, with --table")] = "",
     table: Table = "",
     json_: Json = False,
+    share_totals: Annotated[str, typer.Option(help=f"{ANSWER_HELP} \\[default: ask, or else coordinator]")] = "",
 ) -> None:
     """Enroll this organization: create its key and client.toml. In a terminal, it asks for what is missing."""
     from murmur.commands.client.enroll import ask, enroll_here, task_entries
@@ -59,7 +61,12 @@ def enroll(
             task = ask("Name of the task to install (empty: add one later)").split()
 
         tasks = task_entries(task or [], parse_values(option))
-        enrolled = enroll_here(join, name, directory, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy)
+        answer = "unanswered" if new_key else answer_at_enrollment(share_totals)
+        enrolled = enroll_here(
+            join, name, directory, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy, share_totals=answer
+        )
+        if not new_key:
+            print_answer(directory)
         if study:
             from murmur.commands.client.study import add_study
 
@@ -172,7 +179,7 @@ def ledger(
         show_ledger(directory, as_json=json_)
 
 
-for command in (site, stop, resume, approve, deny, confirm, receipt, backup, restore):
+for command in (site, stop, resume, approve, deny, confirm, totals, receipt, backup, restore):
     client.command()(command)
 client.command()(check)
 client.command()(plan)

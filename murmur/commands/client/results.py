@@ -34,7 +34,7 @@ def results(
             runs = own_results(record, link, run)
         if release:
             # Only the results of an evaluation name a model.
-            if not (run and runs[0].model and settings.policy.share_results == "ask"):
+            if not (run and runs[0].model and settings.share_results == "ask"):
                 fail('--release needs the run of an evaluation, and share_results = "ask" in the policy', USAGE)
             record.release(runs[0].model)  # lets later evaluations of this model name the site's metrics
         if json_:

@@ -20,6 +20,7 @@ from murmur.clients.site.run_requests import request_in_words
 from murmur.clients.site.stop_switch import FILE as STOPPED
 from murmur.clients.site.stop_switch import Switch
 from murmur.clients.site.study_assessment import assessment
+from murmur.clients.site.totals_question import describe_answer
 from murmur.commands.client.check_report import show_finding
 from murmur.commands.output import FAILED, out, plain, print_json, print_table
 from murmur.engine.task.check_result import CheckResult, Report, green, red, yellow
@@ -72,6 +73,7 @@ def show_policy(directory: Path, *, as_json: bool) -> None:
         origin = "" if name in policy.model_fields_set else "default"
         rows.append((name, _format_setting(getattr(policy, name)), origin, field.description))
     print_table(f"Policy of {directory / FILE}", ("setting", "value", "", "meaning"), rows)
+    out.print(f"\n{plain(describe_answer(settings.share_totals))}", soft_wrap=True)
 
     for heading, text in assessment(settings):
         out.print(f"\n[bold]{plain(heading)}[/]\n{plain(text)}", soft_wrap=True)

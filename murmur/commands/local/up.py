@@ -173,7 +173,7 @@ def _start_run(federation: LocalFederation, entry: TaskEntry, recipe: Recipe, na
     divided = "the training data" if is_script(first_task) else "the data at random"
     out.print(f"Divided {divided} among {len(names)} sites; {names[0]} has {examples:,} training examples.")
 
-    with prepare_first_model(entry.reference, options, recipe, init=None) as (first_model, recipe):
+    with prepare_first_model(entry.reference, options, recipe, init=None) as (first_model, recipe, _):
         out.print(f"Training {many(recipe.rounds, 'round')}. Updates are {masking}.")
         print_training(optimizer, recipe.train)
         federation.wait_for_sites()

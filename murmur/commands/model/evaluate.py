@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from murmur.commands import completion
-from murmur.commands.connection import Data, connected
+from murmur.commands.connection import Data, connected, naming_data_in_remedy
 from murmur.commands.options import Json
 from murmur.commands.output import err, exit_on_error, out, plain, print_json, print_table
-from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur.web.paper.parts import Section
@@ -45,11 +44,11 @@ def evaluate(
     ] = False,
 ) -> None:
     """Measure a version or a file on the sites' test data, with intervals. It trains nothing and creates no version."""
-    from murmur.web.paper.evaluation import evaluation_section
+    from murmur.web.paper.evaluation import evaluation_section, notes_on_sites
     from murmur.web.paper.parts import Figure
 
     pooled_sites = () if only_external else site  # None lets the coordinator choose
-    with exit_on_error(), connected(data) as client:
+    with exit_on_error(), connected(data) as client, naming_data_in_remedy(data):
         run = client.start_evaluation(
             model,
             against=against,
@@ -60,8 +59,9 @@ def evaluate(
             specificities=specificity or (),
             any_code=any_code,
         )
-        watch_command = command_line("murmur", "run", "watch", run, data=data)
-        err.print(plain(f"Started {run}. If it waits for a site, `{watch_command}` says why."), soft_wrap=True)
+        err.print(f"Started {run}.")
+        for note in notes_on_sites(client.evaluation(run, wait=False)):
+            err.print(plain(note), soft_wrap=True)
         evaluation = client.evaluation(run)  # waits for the run to end
 
         if (alert_rate or specificity) and not evaluation.targets:

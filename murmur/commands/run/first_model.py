@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from murmur.commands.output import USAGE, err, fail, plain
 from murmur.engine.model.initial_weights import as_model_file
@@ -15,11 +15,26 @@ from murmur.protocol.flower_recipes import Adoption, adopt, chosen_values
 from murmur.protocol.recipe import Recipe, parse_recipe
 
 
+class FirstModel(NamedTuple):
+    """What a run starts with.
+
+    Attributes:
+        file: The model's file, which may be temporary; None if a site creates the model.
+        recipe: The run's recipe, with the task's defaults.
+        is_random: Whether the model is known to have only random weights.
+    """
+
+    file: Path | None
+    recipe: Recipe
+    is_random: bool = False
+
+
 @contextmanager
 def first_model(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[Path]:
     """Yield the initial model's file: `init`, or a new model of the task with the recipe's seed."""
-    with prepare_first_model(task, options, recipe, init, count_sites=None) as (path, _):
-        yield path
+    with prepare_first_model(task, options, recipe, init, count_sites=None) as prepared:
+        assert prepared.file
+        yield prepared.file
 
 
 @contextmanager
@@ -30,8 +45,8 @@ def prepare_first_model(
     init: Path | None,
     *,
     count_sites: Callable[[], int] | None = lambda: 0,
-) -> Generator[tuple[Path, Recipe]]:
-    """Yield a run's initial model as a file, which may be temporary, and its recipe with the task's defaults.
+) -> Generator[FirstModel]:
+    """Yield a run's initial model as a file, and its recipe with the task's defaults.
 
     The command exits if there is neither a task nor `init`.
 
@@ -48,10 +63,11 @@ def prepare_first_model(
 
     if init is not None and not task:
         with tempfile.TemporaryDirectory() as folder:
-            yield as_model_file(init, Path(folder) / "model.safetensors"), recipe
+            yield FirstModel(as_model_file(init, Path(folder) / "model.safetensors"), recipe)
         return
 
     from murmur.engine.model.files import initial_model
+    from murmur.engine.model.first_model import is_random
     from murmur.engine.model.layer_modes import log_mode_warnings
     from murmur.engine.task.check_result import Report, log_finding
     from murmur.engine.task.task import load_task, optional
@@ -71,13 +87,15 @@ def prepare_first_model(
             initial_model(loaded_task, recipe.seed, path, look=lambda module: log_mode_warnings(loaded_task, module))
         else:
             as_model_file(init, path, loaded_task)
+        # Only a masked run may need another first model.
+        has_random_weights = init is None and recipe.secure.on and is_random(loaded_task, recipe.seed, path)
 
         if is_script(loaded_task):
             with closing(loaded_task):
                 recipe = _fitted_to_script(recipe, loaded_task)
         elif not recipe.train.overrides:  # otherwise that has been done
             recipe, _ = complete_recipe(recipe, loaded_task, Report(log_finding))
-        yield path, recipe
+        yield FirstModel(path, recipe, has_random_weights)
 
 
 def print_adoption(adoption: Adoption) -> None:

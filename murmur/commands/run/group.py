@@ -37,6 +37,7 @@ Timeout = Annotated[
 
 @run.command("start")
 def start_run(
+    context: typer.Context,
     recipe: Annotated[Path, typer.Argument(help="recipe.toml")],
     task: Annotated[
         str, typer.Option(help="task whose model() is the first model: file.py:Class or module:Class")
@@ -60,8 +61,9 @@ def start_run(
     ] = None,
 ) -> None:
     """Start a run. One site creates its first model, unless --task, --offer or --init gives one."""
-    from murmur.commands.run.first_model import prepare_first_model, print_adoption
+    from murmur.commands.run.first_model import FirstModel, prepare_first_model, print_adoption
     from murmur.commands.run.offer import offered_copy, report_offer
+    from murmur.commands.run.other_start import suggesting_other_start
     from murmur.commands.run.report import warn_of_memory
     from murmur.engine.task.task_code import code_digest
     from murmur.protocol.flower_recipes import adopt_from_sites
@@ -101,18 +103,19 @@ def start_run(
                 count_sites = partial(_count_sites, run_recipe, data)
                 first_model = prepare_first_model(task, options, run_recipe, weights_file, count_sites=count_sites)
             else:
-                first_model = nullcontext((None, run_recipe))  # a site creates the model
+                first_model = nullcontext(FirstModel(None, run_recipe))  # a site creates the model
 
-            with first_model as (model_file, run_recipe), connected(data) as client:
+            with first_model as (model_file, run_recipe, is_random), connected(data) as client:
                 if not task or task.startswith(FLOWER):  # the coordinator takes what is missing from the sites' apps
                     print_adoption(adopt_from_sites(run_recipe, client.clients()))
                 warn_of_memory(run_recipe, model_file)  # if the coordinator will need much memory to aggregate
                 # The hash of the task's code goes into the versions' lineage. It is empty without --task.
                 code = client.offer(offered.offer) if offered else code_digest(task)
-                run_id = client.start_run(run_recipe, model_file, code=code)
+                with suggesting_other_start(context):
+                    run_id = client.start_run(run_recipe, model_file, code=code, is_random=is_random)
                 if offered and not json_:
                     report_offer(offered.offer)
-                _report_new_run(client, run_id, watch_=watch_, timeout=timeout, json_=json_)
+                _report_new_run(client, run_id, data, watch_=watch_, timeout=timeout, json_=json_)
 
 
 def _count_sites(recipe: Recipe, data: Path | None) -> int:
@@ -151,7 +154,9 @@ def _initial_weights(init: Path | None, data: Path | None) -> Generator[Path | N
         yield file
 
 
-def _report_new_run(client: Client, run_id: str, *, watch_: bool, timeout: float | None, json_: bool) -> None:
+def _report_new_run(
+    client: Client, run_id: str, data: Path | None, *, watch_: bool, timeout: float | None, json_: bool
+) -> None:
     """Print a new run's id and the warnings about its sites. With `watch_`, follow it and exit with its exit code."""
     from murmur.commands.run.report import warn
     from murmur.commands.run.watch import watch
@@ -164,7 +169,7 @@ def _report_new_run(client: Client, run_id: str, *, watch_: bool, timeout: float
     printed_warnings = warn(client.run(run_id, rounds=0))
 
     if watch_:
-        exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=True)
+        exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=True, data=data)
         if exit_code == 0:
             warn(client.run(run_id, rounds=0), already_printed=printed_warnings)  # those that arose during the run
         raise typer.Exit(exit_code)
@@ -172,17 +177,22 @@ def _report_new_run(client: Client, run_id: str, *, watch_: bool, timeout: float
 
 @run.command("clone")
 def clone_run(
+    context: typer.Context,
     run_id: RunId,
     set_: Set = None,
     watch_: Annotated[bool, typer.Option("--watch", help="follow the run")] = False,
     timeout: Timeout = None,
     data: Data = None,
     json_: Json = False,
+    init: Annotated[str, typer.Option(help="start from this version instead, such as heart@3")] = "",
 ) -> None:
     """Start a run with the recipe and first model of another. Masked runs get a new seed, unless --set has one."""
+    from murmur.commands.run.other_start import suggesting_other_start
+
     with exit_on_error(), connected(data) as client:
-        clone_id = client.clone_run(run_id, **parse_changes(set_))
-        _report_new_run(client, clone_id, watch_=watch_, timeout=timeout, json_=json_)
+        with suggesting_other_start(context):
+            clone_id = client.clone_run(run_id, init=init, **parse_changes(set_))
+        _report_new_run(client, clone_id, data, watch_=watch_, timeout=timeout, json_=json_)
 
 
 @run.command("list")
@@ -256,7 +266,7 @@ def show_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
         newest = next(iter(client.versions(run_id, limit=1)), None)
     if json_:
         return print_json(detail.model_dump(mode="json") | {"newest": newest and newest.model_dump(mode="json")})
-    show(with_data_option(detail, data), newest)
+    show(with_data_option(detail, data), newest, data)
 
 
 @run.command("watch")
@@ -265,7 +275,7 @@ def watch_run(run_id: RunId, timeout: Timeout = None, data: Data = None, json_: 
     from murmur.commands.run.watch import watch
 
     with connect_for_runs(data, run_id) as client:
-        raise typer.Exit(watch(client, run_id, as_json=json_, timeout_s=timeout))
+        raise typer.Exit(watch(client, run_id, as_json=json_, timeout_s=timeout, data=data))
 
 
 @run.command("logs")

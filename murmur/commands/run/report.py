@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from murmur.client import Client
 from murmur.commands.output import USAGE, err, fail, out, plain, print_json, print_table
+from murmur.commands.run.other_start import instead_of_waiting
 from murmur.commands.run.watch import describe_run_state, describe_updates
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.memory import WORKER_BYTES, whole_model_need, worker_bytes
@@ -79,10 +80,11 @@ def with_data_option(detail: RunDetail, data: Path | None) -> RunDetail:
     return detail.model_copy(update={"run": run.model_copy(update={"reason": why, "reason_data": why.data})})
 
 
-def show(detail: RunDetail, newest: VersionView | None) -> None:
+def show(detail: RunDetail, newest: VersionView | None, data: Path | None = None) -> None:
     """Print a run's state, best metric, privacy cost and rounds, and the contributors of its newest version.
 
-    `newest` is None while the run has no first model. Then only the state and the reason are printed.
+    `newest` is None while the run has no first model. Then only the state and the reason are printed. `data` is the
+    option --data, for the commands that are suggested.
     """
     run = detail.run
     has_planned_rounds = not run.recipe.run_kind.rules.rounds_are_limit
@@ -92,6 +94,8 @@ def show(detail: RunDetail, newest: VersionView | None) -> None:
     warn(detail)
     for line in wait_lines(detail.waits):
         out.print(f"waiting for {plain(line)}", soft_wrap=True)
+    if line := instead_of_waiting(detail, data):
+        out.print(plain(line), soft_wrap=True)
 
     if newest is None:
         round_waits_for = detail.current.why if detail.current else ""

@@ -8,6 +8,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from rich.console import Console, Group, RenderableType
@@ -17,6 +18,7 @@ from rich.table import Table
 
 from murmur.client import Client
 from murmur.commands.output import FAILED, out, plain, print_json
+from murmur.commands.run.other_start import instead_of_waiting
 from murmur.commands.run.round_lines import RoundLines
 from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.recipe_privacy import CLIPPED, clipped_tensors, coarse_tensors
@@ -39,7 +41,15 @@ SPARKLINE_BARS = "▁▂▃▄▅▆▇█"
 TONE_COLOURS = {"ok": "green", "bad": "red", "warn": "yellow", "live": "cyan"}
 
 
-def watch(client: Client, run_id: str, *, as_json: bool, timeout_s: float | None = None, started: bool = False) -> int:
+def watch(
+    client: Client,
+    run_id: str,
+    *,
+    as_json: bool,
+    timeout_s: float | None = None,
+    started: bool = False,
+    data: Path | None = None,
+) -> int:
     """Follow a run to its end, and print its progress and its outcome.
 
     Args:
@@ -48,6 +58,7 @@ def watch(client: Client, run_id: str, *, as_json: bool, timeout_s: float | None
         as_json: Print each event as a line of JSON instead.
         timeout_s: How long to follow the run; None for no limit.
         started: This command has started the run. A coordinator that does not answer at first is then waited for.
+        data: The option --data, for the commands that are suggested.
 
     Returns:
         The exit code: 0 if the run finished, and 1 if it ended in another way.
@@ -63,7 +74,7 @@ def watch(client: Client, run_id: str, *, as_json: bool, timeout_s: float | None
             print_json(event.model_dump(mode="json"))
             state = _state_after(event, state)
     else:
-        for _event, new_state in follow(client, detail, timeout_s=timeout_s):
+        for _event, new_state in follow(client, detail, timeout_s=timeout_s, data=data):
             state = new_state
         detail = _fetch_run_when_available(client, run_id)
         latest_metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(detail.run.latest.items()))
@@ -105,7 +116,12 @@ def describe_updates(run: RunView) -> str:
 
 
 def follow(
-    client: Client, detail: RunDetail, screen: Console = out, *, timeout_s: float | None = None
+    client: Client,
+    detail: RunDetail,
+    screen: Console = out,
+    *,
+    timeout_s: float | None = None,
+    data: Path | None = None,
 ) -> Generator[tuple[EventView, str]]:
     """Yield each event of a run with the run's state after it, and show the run's progress on `screen` meanwhile.
 
@@ -119,7 +135,7 @@ def follow(
     round_lines = RoundLines(partial(_fetch_run_when_available, client, run.id))
     # The rounds of an analysis have no metrics, so the live view says everything about them.
     prints_rounds = not (screen.is_terminal and run.recipe.run_kind.rules.rounds_are_limit)
-    with _live_view(client, detail, screen):
+    with _live_view(client, detail, screen, data):
         for event in client.watch(run.id, timeout_s=timeout_s):
             state = _state_after(event, state)
 
@@ -210,11 +226,12 @@ def log_line(event: EventView, rounds: int) -> str:
 
 
 @contextmanager
-def _live_view(client: Client, detail: RunDetail, screen: Console) -> Generator[None]:
+def _live_view(client: Client, detail: RunDetail, screen: Console, data: Path | None) -> Generator[None]:
     """Keep a run's status current while the block runs, from a thread that asks the coordinator every second.
 
     A terminal shows the board at its bottom. Any other screen gets a line for each site that is not working, once
-    per round and reason. Both get a line as soon as a site reports other columns or classes.
+    per round and reason. Both get a line as soon as a site reports other columns or classes, or if another
+    command would not have to wait.
     """
     ended = threading.Event()
     printed_waits = set[tuple[int, str]]()  # the round and the line
@@ -228,6 +245,9 @@ def _live_view(client: Client, detail: RunDetail, screen: Console) -> Generator[
                 if warning not in printed_warnings:
                     printed_warnings.add(warning)
                     screen.print(f"[yellow]warning[/]: {plain(warning)}", soft_wrap=True)
+            if (suggestion := instead_of_waiting(latest, data)) and suggestion not in printed_warnings:
+                printed_warnings.add(suggestion)
+                screen.print(plain(suggestion), soft_wrap=True)
             if live:
                 return live.update(board(latest, datetime.now(UTC)), refresh=True)
             for line in wait_lines(latest.waits):

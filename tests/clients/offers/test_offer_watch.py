@@ -14,6 +14,7 @@ from murmur.clients.offers.trainer import require_accepted
 from murmur.clients.settings import SitePolicy, parse_settings
 from murmur.clients.site.page_links import signed_link
 from murmur.clients.site.page_routes import site_app
+from murmur.coordinator.core.cohorts import CHECK_S
 from murmur.engine.task.check_result import green, red, yellow
 from murmur.protocol.errors import NotAllowed, NotFound
 from murmur.protocol.messages import TASK_TERMS, Failure, Poll
@@ -121,6 +122,32 @@ def test_code_runs_only_after_the_acceptance_of_its_own_hash(federation):
     assert federation.waits(federation.offer(SECOND))["a"] == waiting
     assert federation.may_run("a", FIRST) and not federation.may_run("a", SECOND)
     assert "start the run with --offer" in federation.waits(federation.world.start(**PLAIN))["a"]
+
+
+@pytest.mark.parametrize("ends_check", [True, False])
+def test_the_first_round_waits_a_while_for_a_site_that_is_checking(federation, ends_check: bool):
+    run = federation.offer(FIRST, cohort={"min": 2})
+    for name, state in (("a", "ready"), ("b", "ready"), ("c", "checking")):
+        federation.service.answer_offer(name, FIRST.sha256, OfferAnswer(state=state))
+    federation.world.tick()
+    assert federation.service.run(run).current.why == Why.CHECKS_AWAITED(clients="c")
+
+    if ends_check:
+        federation.service.answer_offer("c", FIRST.sha256, OfferAnswer(state="ready"))
+    else:
+        federation.world.now += CHECK_S
+        for name in "abc":
+            open_task = Poll(info=INFO.model_copy(update={"code": {"t": OPEN}}))
+            federation.world.conversation.poll(name, open_task, knows=(TASK_TERMS,))
+    federation.world.tick()
+    cohort = "".join(assignment.client for assignment in federation.service.run(run).current.assignments)
+    assert cohort == ("abc" if ends_check else "ab")
+
+
+def test_no_site_is_called_left_out_before_it_could_answer(federation):
+    run = federation.offer(FIRST)
+    federation.world.store.run_sites.review(run, federation.world.store.runs.recipe(run))
+    assert [*site_warnings(federation.service.run(run))] == ["d was left out: its task is not open to offered code."]
 
 
 def test_a_run_says_what_each_site_lacks_until_it_is_checked_again(federation):

@@ -278,6 +278,16 @@ def test_the_site_is_stopped_and_resumed_on_its_page(somebody, site):
     assert somebody.post("/resume", headers=OWN).status_code == 303 and site.switch.stopped() is None
 
 
+def test_the_first_page_asks_about_totals_until_the_staff_answer(somebody, site):
+    (site.settings.directory / "client.toml").write_text('name = "alpha"\ncoordinator = "http://127.0.0.1:1"\n')
+    assert 'action="/totals"' in somebody.get("/").text and 'name="totals_agreed"' in somebody.get("/policy").text
+    assert somebody.post("/totals", data={"answer": "yes"}, headers=OWN).status_code == 303
+
+    assert site.settings.share_totals == "yes" and 'action="/totals"' not in somebody.get("/").text
+    policy_page = somebody.get("/policy").text
+    assert 'value="yes" required checked' in policy_page and 'name="totals_agreed"' not in policy_page
+
+
 def test_a_run_that_waits_is_answered_as_it_was_shown(somebody, site):
     assert site.record.consent(A) == "waiting"
     assert f'action="/runs/r/approve/{terms_of(A)}"' in somebody.get("/").text

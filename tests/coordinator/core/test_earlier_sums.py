@@ -13,7 +13,7 @@ from murmur.coordinator.blobs.disk import Disk
 from murmur.coordinator.core import cleanup
 from murmur.coordinator.store.unmasked_sums import UnmaskedSums
 from murmur.protocol.errors import OperatorError, StorageDenied
-from murmur.protocol.messages import TOTALS_AGREED
+from murmur.protocol.messages import CREATE, TOTALS_AGREED
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec
@@ -234,6 +234,31 @@ def test_a_run_from_a_middle_version_needs_that_rounds_sites_and_one_from_the_ne
     second = service(world).start_run(recipe, newest, by="ada")
     play(world, sites[:3])
     assert world.store.runs.view(second).version == 1
+
+
+def test_a_remedy_names_the_end_of_a_chain_of_continuations(world: World, sites: list[Member]):
+    first = first_round(world, sites)
+    recipe = parse_recipe({"name": "t", "task": "t", "seed": 7} | MASKED)
+    second = service(world).start_run(recipe, world.store.runs.versions(first)[0].sha256, by="ada")
+    play(world, sites)
+    world.store.runs.stop(second, by="ada")
+    service(world).revoke("d", "ada")
+    with pytest.raises(OperatorError, match=f"a sum of run {first} .* the newest version of {second},"):
+        start(world, **MASKED)
+
+
+@pytest.mark.parametrize(
+    ("is_random", "min_sites", "is_replaced"), [(True, 3, True), (False, 3, False), (True, 4, False)]
+)
+def test_only_a_random_first_model_is_replaced(world: World, sites, is_random: bool, min_sites: int, is_replaced: bool):
+    first_model = world.store.runs.versions(first_round(world, sites))[-1].sha256
+    sites[0].agent.knows += (CREATE,)
+    sites[0].agent.poll()
+    service(world).suspend("d", "ada")
+
+    recipe = parse_recipe({"name": "t", "task": "t", "seed": 7, "cohort": {"min": min_sites}} | MASKED)
+    run = world.store.runs.view(service(world).start_run(recipe, first_model, by="ada", is_random=is_random))
+    assert (not run.has_model, run.recipe.seed != 7, "update of d" in run.why_model_replaced) == (is_replaced,) * 3
 
 
 def test_a_dropout_does_not_let_the_groups_reveal_a_site(world: World, tmp_path: Path):

@@ -93,7 +93,7 @@ def test_a_model_that_was_measured_without_a_usual_site_names_a_remedy(world: Wo
     usual = Request(model=console.versions(other)[0].sha256, sites=[*"abcd"])
     finish(world, console.evaluate(usual, by="admin"), pooled=SCORES)
     for sites in ("abc", "abcd"):
-        with pytest.raises(Conflict, match=r"measured at a, b, c, .* would reveal those of d\. Train one round"):
+        with pytest.raises(Conflict, match=r"would reveal th.* of d: ask d to agree with `murmur client totals"):
             start(console, sites=[*sites])
 
 

@@ -17,6 +17,7 @@ from operator import eq
 from typing import Any, NamedTuple
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from sqlalchemy import delete, event, insert, select, text, update
 
 from murmur.coordinator.core.rounds import State
@@ -36,6 +37,7 @@ from murmur.protocol.offers import Offer, OfferAnswer
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.system.delivery import Webhook
+from murmur.protocol.totals_answers import SignedAnswer
 from murmur.protocol.views import PrivacyView
 from murmur.protocol.views.accounts import Profile, SignInPolicy
 from murmur.protocol.views.notifications import Subscription
@@ -52,6 +54,7 @@ READY, WORKING, KEYS, OPEN = (Key(run, 1, 1) for run in ("ready", "working", "ke
 MADE = Outcome(sha256="1" * 64, bytes=1, optimizer=None, metrics={}, facts={}, manifest="{}")
 EPSILON = PrivacyView(value=1.0, delta=1e-5, unit="client", accountant="pld")
 SIMULATED = StoredVersion(sha256="2" * 64, bytes=1, optimizer=None, contributors=["v"])
+KEY_OF_A = Ed25519PrivateKey.from_private_bytes(bytes(32))
 DAY_S = 86_400.0
 TOKEN = "token" * 4
 HOOK = Subscription(topics=("failed",), destination=Webhook(url="https://chat.example"), dashboard="")
@@ -69,7 +72,8 @@ def prepare(store: Store) -> None:
     store.second_factors.add("ada", "secret", 1, [], session="adas")
     for n, name in enumerate(("a", "b", "c", "late")):
         store.clients.invite(name, f"invited-{name}", by="ada", lifetime_s=DAY_S)
-        store.clients.enrol(name, f"invited-{name}", bytes([n]) * 32, {})
+        public_key = KEY_OF_A.public_key().public_bytes_raw() if name == "a" else bytes([n]) * 32
+        store.clients.enrol(name, f"invited-{name}", public_key, {})
         if name != "late":
             store.clients.decide(name, "active", by="ada")
     store.clients.invite("new", "invited-new", by="ada", lifetime_s=DAY_S)
@@ -191,6 +195,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "run_sites.review": lambda s: s.run_sites.review("open", PLAIN.model_copy(update={"task_sha256": "a" * 12})),
     "run_sites.record_columns": lambda s: s.run_sites.record_columns("open", PLAIN),
     "run_sites.add_test_only": lambda s: s.run_sites.add_test_only("open", "a"),
+    "totals_answers.add": lambda s: s.totals_answers.add("a", SignedAnswer.sign("a", "yes", 1, KEY_OF_A)),
     "offers.add": lambda s: s.offers.add(OFFER, by="ada"),
     "offers.answer": lambda s: s.offers.answer(OFFER.sha256, "a", OfferAnswer(state="ready")),
     "run_sites.add_code": lambda s: s.run_sites.add_code("open", "a", 1, "a" * 64 + ":Task"),

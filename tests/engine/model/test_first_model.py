@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from murmur import lora
-from murmur.engine.model.first_model import create_first_model
+from murmur.engine.model.first_model import create_first_model, is_random
 from murmur.engine.model.local_state import load_model
 from murmur.engine.task.error_text import public_text
 from murmur.protocol.errors import OperatorError
@@ -37,6 +37,13 @@ def test_a_statistic_of_the_data_stays_at_the_site(tmp_path: Path):
 def test_a_random_or_allowed_model_is_written(tmp_path: Path, mean_age: float, random_only: bool):
     create_first_model(task(mean_age), 0, tmp_path / "model", random_only=random_only)
     assert load_file(tmp_path / "model")["0.running_mean"].item() == mean_age
+
+
+@pytest.mark.parametrize("mean_age", [0.0, 54.3])
+def test_only_a_model_without_fixed_weights_is_random(tmp_path: Path, mean_age: float):
+    create_first_model(task(mean_age), 0, tmp_path / "model", random_only=False)
+    assert is_random(task(mean_age), 0, tmp_path / "model") == (mean_age == 0)
+    assert [path.name for path in tmp_path.iterdir()] == ["model"]
 
 
 def test_a_missing_value_does_not_pass_as_random(tmp_path: Path):

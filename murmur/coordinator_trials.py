@@ -1,0 +1,178 @@
+"""Runs the trials of `murmur.tune` on a coordinator, also if its sites change meanwhile."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from murmur.client import Client
+from murmur.privacy.dp.plan import event_of
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.flower_recipes import Adoption, adopt_from_sites
+from murmur.protocol.messages import OF_TRAINING
+from murmur.protocol.reasons import Reason, Why, read
+from murmur.protocol.recipe import Recipe
+from murmur.protocol.views import OVER, RunDetail
+from murmur.run_waits import watch_aloud
+from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent
+from murmur.simulation.search.search import Pruned, RunningTrial
+
+log = logging.getLogger(__name__)
+
+MAX_NEW_MODELS = 5  # for one trial; a resumed search may have to pass those of its earlier trials
+_NEEDS_OTHER_SITES = (Why.EARLIER_CLIENTS_NEEDED, Why.NO_SUM_ACCEPTED)
+
+
+class CoordinatorTrials:
+    """A search's backend that runs trials one after the other on a coordinator, and stops pruned ones.
+
+    If a search is interrupted, its run continues, and is found again when the search resumes.
+
+    All trials start from the same model. If a site goes away, the others can't train from that model any more, because
+    the difference between the sums would reveal its update. Further trials then get a model from another seed.
+    """
+
+    def __init__(
+        self, client: Client, first_model: Callable[[Recipe], AbstractContextManager[Path]], search_name: str
+    ) -> None:
+        self._client = client
+        self._first_model = first_model
+        self._search_name = search_name
+        self._seed_offset = 0  # of the first model's seed from the recipe's
+        self._last_sites: tuple[str, ...] = ()  # those that measured the previous trial
+
+    def adoption(self, recipe: Recipe) -> Adoption:
+        """Return what a trial takes from the sites' Flower app; nothing for other tasks."""
+        return adopt_from_sites(recipe, self._client.clients())
+
+    def cost(self, recipe: Recipe) -> Spent:
+        """Return a run's cost in client-level privacy. With dp.mode = "local", only the sites' own ledgers know it."""
+        return {ALL_CLIENTS: (event_of(recipe.dp),) * recipe.rounds} if recipe.dp.of_clients else {}
+
+    def run(self, attempt: RunningTrial) -> Mapping[str, float]:
+        """Start a trial's run or find it again, follow it to its end, and return the metrics of its final version.
+
+        Raises:
+            Pruned: The reported metrics show that the trial should end early. Its run has been stopped.
+            OperatorError: The run failed, or someone else stopped it.
+        """
+        run = attempt.get_attribute("run") or self._start(attempt)
+        try:
+            while new_run := self._follow(attempt, run):
+                run = new_run
+        except Pruned:
+            self._client.stop_run(run)
+            self._record_cost(attempt, self._client.run(run))
+            raise
+
+        detail = self._client.run(run)
+        self._record_cost(attempt, detail)
+        if detail.run.state != "finished":
+            raise OperatorError(f"run {run} is {detail.run.state}: {detail.run.reason}")
+        self._warn_of_other_sites(attempt, detail)
+        return _metrics_of_version(detail, detail.run.version)
+
+    def _follow(self, attempt: RunningTrial, run: str) -> str:
+        """Follow a trial's run to its end and return "", or replace it by one from a new model and return its id."""
+        attempt.set_attribute("run", run)  # stored with the trial, so that a resumed search finds the run
+        for event in watch_aloud(self._client, run):
+            is_commit = event.kind == "phase" and event.data.get("state") == "committed"
+            # A "model" event announces a new version.
+            if event.kind == "model" or is_commit:
+                self._report_progress(attempt, self._client.run(run))
+            elif event.why.code in _NEEDS_OTHER_SITES and self._replaces_model_of(attempt, run):
+                self._client.stop_run(run)
+                return self._start(attempt)
+        return ""
+
+    def _replaces_model_of(self, attempt: RunningTrial, run: str) -> bool:
+        """Choose a new first model and return True, if a run still waits for its first round and has spent nothing."""
+        detail = self._client.run(run, rounds=1)
+        has_spent = detail.run.privacy and detail.run.privacy.spent
+        if detail.run.round or has_spent or not detail.current:
+            return False
+        return self._choose_new_model(attempt, detail.current.why)
+
+    def _choose_new_model(self, attempt: RunningTrial, why: Reason) -> bool:
+        """Move on to the next seed and return True, if that is a remedy for this reason."""
+        if why.code not in _NEEDS_OTHER_SITES or not self._has_random_model(attempt):
+            return False
+
+        self._seed_offset += 1
+        log.warning(
+            "trial %d and later ones start from new random weights, because a sum from the earlier ones with other "
+            "sites could reveal the update of %s",
+            attempt.n,
+            why.values["clients"],
+        )
+        return True
+
+    def _has_random_model(self, attempt: RunningTrial) -> bool:
+        """Return whether the next seed changes all weights. From pretrained ones, the updates would still be alike."""
+        from murmur.engine.model.first_model import are_independent
+
+        current, following = (self._recipe_of(attempt, self._seed_offset + step) for step in (0, 1))
+        with self._first_model(current) as path, self._first_model(following) as other_path:
+            return are_independent(path, other_path)
+
+    def _warn_of_other_sites(self, attempt: RunningTrial, detail: RunDetail) -> None:
+        """Log a warning if a trial's value is from other test data than that of the trial before it."""
+        sites = next((point.sites for point in reversed(detail.metrics) if point.name not in OF_TRAINING), ())
+        if sites and self._last_sites and sites != self._last_sites and not attempt.recipe.cohort.size:
+            log.warning(
+                "trial %d was measured at %s, and the one before at %s: their values may differ for that reason",
+                attempt.n,
+                ", ".join(sites),
+                ", ".join(self._last_sites),
+            )
+        self._last_sites = sites
+
+    def _start(self, attempt: RunningTrial) -> str:
+        """Start the trial's run, or find the one that was started just before this search was killed; return its id."""
+        for _ in range(MAX_NEW_MODELS):
+            try:
+                return self._start_from_current_model(attempt)
+            except OperatorError as error:
+                if not self._choose_new_model(attempt, read(error.detail, error.facts.get("reason_data"))):
+                    raise
+        return self._start_from_current_model(attempt)
+
+    def _start_from_current_model(self, attempt: RunningTrial) -> str:
+        recipe = self._recipe_of(attempt, self._seed_offset)
+        same_runs = (run for run in self._client.runs(name=recipe.name) if run.recipe == recipe)
+        if active_id := next((run.id for run in same_runs if run.state not in OVER), None):
+            return active_id
+        with self._first_model(recipe) as path:
+            return self._client.start_run(recipe, path)
+
+    def _recipe_of(self, attempt: RunningTrial, seed_offset: int) -> Recipe:
+        """Return the recipe of a trial's run, as the coordinator stores it."""
+        name = f"{attempt.recipe.name[:30]}.{_slugify(self._search_name)[:24]}.{attempt.n}"
+        # Setting the seed explicitly keeps it the same in all trials; otherwise the coordinator may choose one.
+        recipe = attempt.recipe.model_copy(update={"name": name, "seed": attempt.recipe.seed + seed_offset})
+        return self.adoption(recipe).complete(recipe)
+
+    def _report_progress(self, attempt: RunningTrial, detail: RunDetail) -> None:
+        """Give the trial its privacy cost and the metrics of all trained versions, which may raise `Pruned`."""
+        self._record_cost(attempt, detail)
+        trained_versions = {point.version for point in detail.metrics} - {0}
+        for version in sorted(trained_versions):
+            attempt.report(version, _metrics_of_version(detail, version))
+
+    @staticmethod
+    def _record_cost(attempt: RunningTrial, detail: RunDetail) -> None:
+        """Store the run's cost in client-level privacy with the trial: one event for each round that it has spent."""
+        if detail.run.privacy and attempt.recipe.dp.of_clients and detail.run.privacy.spent:
+            attempt.spend({ALL_CLIENTS: (event_of(attempt.recipe.dp),) * detail.run.privacy.spent})
+
+
+def _metrics_of_version(detail: RunDetail, version: int) -> dict[str, float]:
+    return {point.name: point.value for point in detail.metrics if point.version == version}
+
+
+def _slugify(text: str) -> str:
+    """Return the text in lower case, with "-" for each character that a run's name can't have; "search" if empty."""
+    slug = "".join(char if char.isascii() and (char.isalnum() or char in "_.-") else "-" for char in text.lower())
+    return slug or "search"

@@ -1,0 +1,42 @@
+"""Follows a run for a caller that shows no progress, and logs why the run waits."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from murmur.protocol.views import EventView, RunDetail
+
+if TYPE_CHECKING:
+    from murmur.client import Client
+
+log = logging.getLogger(__name__)
+
+
+def watch_aloud(client: Client, run: str, *, timeout_s: float | None = None) -> Iterator[EventView]:
+    """Yield a run's events like `Client.watch`, and log a warning once for each reason why it waits."""
+    logged_lines = set[str]()
+    for event in client.watch(run, timeout_s=timeout_s):
+        if event.data.get("reason") or event.data.get("state") == "paused":
+            # The event may be an old one, so only what still holds is logged.
+            for line in _wait_lines(client.run(run, rounds=1)):
+                if line not in logged_lines:
+                    logged_lines.add(line)
+                    log.warning("%s", line)
+        yield event
+
+
+def _wait_lines(detail: RunDetail) -> Iterator[str]:
+    from murmur.web.run.attention import describe_run_state
+    from murmur.web.text.reasons import translate_reason
+    from murmur.web.text.waits import wait_lines
+
+    run = detail.run
+    current = detail.current
+    if run.state == "paused":
+        yield f"{run.id} is {describe_run_state(run)}"
+    elif not run.over and current and current.state in ("selecting", "revealing") and current.reason:
+        yield f"{run.id} waits: {translate_reason(current.why)}"
+    for line in wait_lines(detail.waits):
+        yield f"waiting for {line}"
