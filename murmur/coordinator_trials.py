@@ -71,7 +71,7 @@ class CoordinatorTrials:
         self._record_cost(attempt, detail)
         if detail.run.state != "finished":
             raise OperatorError(f"run {run} is {detail.run.state}: {detail.run.reason}")
-        self._warn_of_other_sites(attempt, detail)
+        self._record_sites(attempt, detail)
         return _metrics_of_version(detail, detail.run.version)
 
     def _follow(self, attempt: RunningTrial, run: str) -> str:
@@ -117,10 +117,14 @@ class CoordinatorTrials:
         with self._first_model(current) as path, self._first_model(following) as other_path:
             return are_independent(path, other_path)
 
-    def _warn_of_other_sites(self, attempt: RunningTrial, detail: RunDetail) -> None:
-        """Log a warning if a trial's value is from other test data than that of the trial before it."""
+    def _record_sites(self, attempt: RunningTrial, detail: RunDetail) -> None:
+        """Store with a trial whose test data its value is from, and log a warning if the one before it had other."""
+        if attempt.recipe.cohort.size:  # each round has other sites anyway
+            return
+
         sites = next((point.sites for point in reversed(detail.metrics) if point.name not in OF_TRAINING), ())
-        if sites and self._last_sites and sites != self._last_sites and not attempt.recipe.cohort.size:
+        attempt.set_attribute("sites", [*sites])
+        if sites and self._last_sites and sites != self._last_sites:
             log.warning(
                 "trial %d was measured at %s, and the one before at %s: their values may differ for that reason",
                 attempt.n,

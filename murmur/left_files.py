@@ -10,9 +10,9 @@ from pathlib import Path
 
 from murmur.protocol.offers import Offer
 
-from .offering import python_trees
+from .offering import ONLY_SETTINGS_SUFFIXES, python_trees
 
-SETTINGS_SUFFIXES = (".cfg", ".conf", ".ini", ".json", ".toml", ".yaml", ".yml")
+SETTINGS_SUFFIXES = (*ONLY_SETTINGS_SUFFIXES, ".json")
 # What most projects have, and no task reads.
 _PROJECT_FILES = (
     *(".*", "__pycache__", "*.egg-info", "*.ipynb", "*.lock", "*.log", "*.md", "*.rst"),

@@ -19,6 +19,8 @@ from murmur.protocol.offers import MAX_BYTES, Offer
 from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.task_references import split_reference
 
+ONLY_SETTINGS_SUFFIXES = (".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml")  # not JSON, which often holds data
+
 
 def make_offer(task: str, reference: str, requirements: Sequence[str] = (), include: Sequence[Path] = ()) -> Offer:
     """Return the offer of a task's file and of the files that it imports from its folder. Nothing is imported.
@@ -27,7 +29,7 @@ def make_offer(task: str, reference: str, requirements: Sequence[str] = (), incl
         task: The name of the open task at the sites.
         reference: "path/to/file.py:Class", or a script's file.
         requirements: Such as "monai>=1.4". Other packages that the files import are required in any version.
-        include: Further text files below the task's folder. Of a folder, only the Python files are taken, so that no
+        include: Further text files below the task's folder. Of a folder, only code and settings are taken, so that no
             data is sent by accident.
 
     Raises:
@@ -72,10 +74,10 @@ def _included_files(path: Path) -> list[Path]:
     if not path.is_dir():
         raise OperatorError(f"there is no file or folder {path} to include")
 
-    python_files = [*_python_files(path.resolve())]
-    if not python_files:
-        raise OperatorError(f"the folder {path} has no Python files: include each other file by its own name")
-    return python_files
+    files = [*_code_and_settings(path.resolve())]
+    if not files:
+        raise OperatorError(f"the folder {path} has no code or settings: include each other file by its own name")
+    return files
 
 
 def _name_of(path: Path, folder: Path) -> str:
@@ -84,10 +86,11 @@ def _name_of(path: Path, folder: Path) -> str:
     return path.relative_to(folder).as_posix()
 
 
-def _python_files(folder: Path) -> Iterator[Path]:
-    """Yield the Python files below a folder, without hidden ones such as a notebook's checkpoints."""
-    for file in folder.rglob("*.py"):
-        if not any(part.startswith(".") for part in file.relative_to(folder).parts):
+def _code_and_settings(folder: Path) -> Iterator[Path]:
+    """Yield the code and settings below a folder, without hidden files such as a notebook's checkpoints."""
+    for file in folder.rglob("*"):
+        is_hidden = any(part.startswith(".") for part in file.relative_to(folder).parts)
+        if file.suffix in (".py", *ONLY_SETTINGS_SUFFIXES) and file.is_file() and not is_hidden:
             yield file
 
 

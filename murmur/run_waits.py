@@ -18,13 +18,13 @@ def watch_aloud(client: Client, run: str, *, timeout_s: float | None = None) -> 
     """Yield a run's events like `Client.watch`, and log a warning once for each reason why it waits."""
     logged_lines = set[str]()
     for event in client.watch(run, timeout_s=timeout_s):
+        yield event  # first, because the caller may end the wait itself
         if event.data.get("reason") or event.data.get("state") == "paused":
             # The event may be an old one, so only what still holds is logged.
             for line in _wait_lines(client.run(run, rounds=1)):
                 if line not in logged_lines:
                     logged_lines.add(line)
                     log.warning("%s", line)
-        yield event
 
 
 def _wait_lines(detail: RunDetail) -> Iterator[str]:

@@ -487,14 +487,21 @@ def _confusion_masks(predictions: Predictions) -> Iterator[Array]:
 def _sites_to_name(question: Question, willing: list[str], min_sites: int, kind: Kind) -> list[str]:
     """Return all willing sites, unless subtracting their results would reveal a group of too few silent sites.
 
-    Then only those are named whose results are known already, or that are in none of the model's pooled figures.
+    Then the external ones are tried alone. At least those are named whose results are known already, or that are in
+    none of the model's pooled figures.
     """
     ever_pooled = {*chain(question.sites or (), *question.groups)}
+    harmless = [site for site in willing if site in question.named or site not in ever_pooled]
+
     # However many sites are silent, a finding may be labelled by only one of them.
-    may_reveal_finding = kind == "findings" and not ever_pooled <= {*willing, *question.named, *question.exposed}
-    if not (may_reveal_finding or revealed_by_evaluation(question, willing, min_sites)):
-        return willing
-    return [site for site in willing if site in question.named or site not in ever_pooled]
+    if kind == "findings" and not ever_pooled <= {*willing, *question.named, *question.exposed}:
+        return harmless
+
+    with_external = [site for site in willing if site in harmless or site not in (question.sites or ())]
+    for sites in (willing, with_external):
+        if not revealed_by_evaluation(question, sites, min_sites):
+            return sites
+    return harmless
 
 
 def _named_sites(question: Question, model: Tensors) -> list[str]:

@@ -26,7 +26,10 @@ def question() -> str:
 
 
 def reassurance() -> str:
-    return _("With any answer, this site's updates stay masked, and results hide small groups of people.")
+    return _(
+        "With any answer, this site's updates stay masked, and results hide small groups of people. But the metrics of "
+        "training runs can show its number of examples, and roughly its own metrics."
+    )
 
 
 def choices() -> dict[Answer, Choice]:
@@ -49,10 +52,7 @@ def choices() -> dict[Answer, Choice]:
         ),
         "no": Choice(
             _("Nobody"),
-            _(
-                "This site can neither join nor leave a task's evaluations after the first one. In training, the "
-                "coordinator can still work out its number of examples, and estimate its metrics."
-            ),
+            _("This site can neither join nor leave a task's evaluations after the first one."),
         ),
     }
 

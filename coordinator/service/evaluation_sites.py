@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection
 from typing import NamedTuple
 
@@ -193,30 +194,49 @@ class EvaluationSites:
             cause = f"subtracting this task's earlier evaluations would reveal the totals of {_joined(sites)}"
 
         earlier_pools = map(set, (*self._histories[-1].groups, *self._task_pools[:1]))
+        # Asking is no remedy if a site has left, or has already said no.
+        can_be_asked = all(name in self._sites and self._answers.get(name) != "no" for name in sites)
+        new_pool = self._pool_for_new_model(pool)
+
         if usable_pool := next(filter(self._is_allowed, earlier_pools), None):
-            remedy = f"pool the same sites as before ({_joined(usable_pool)}), and name other sites with --external"
+            remedy = f"pool the same sites as before ({_joined(usable_pool)}){self._how_to_add(pool - usable_pool)}"
         elif protected and protected <= known_to_coordinator(self._answers):
             remedy = f"upgrade the agents of {_joined(refusers)}, which can't read the sites' answers about totals"
+        elif origin and new_pool and not can_be_asked:
+            command = _one_more_round(origin, new_pool)
+            remedy = f"train one more round with {_joined(new_pool)}, and evaluate that run: `{command}`"
+            return Conflict(f"{cause}: {remedy}", command=command)
         elif sites <= self._sites.keys():
-            command = command_line("murmur", "client", "totals", "yes" if exposed else "coordinator")
-            remedy = f"ask {_joined(sites)} to agree with `{command}`"
+            remedy = _ask_to_agree(sites, "yes" if exposed else "coordinator")
         elif protected:
             remedy = f"if {_joined(protected)} agrees, add it to policy.totals_agreed at each site"
-        elif origin:
-            command = _one_more_round(origin, len(pool))
-            remedy = f"train one more round with the remaining sites, and evaluate that run: `{command}`"
-            return Conflict(f"{cause}: {remedy}", command=command)
         else:
             remedy = "evaluate a model that only the remaining sites have measured"
         return Conflict(f"{cause}: {remedy}")
 
+    def _pool_for_new_model(self, pool: set[str]) -> set[str]:
+        """Return those of these sites that could evaluate a model that only they have measured; empty if too few."""
+        remaining = pool & self._sites.keys()
+        remaining -= set[str]().union(*self._unagreed_totals(remaining).values())
+        return remaining if len(remaining) >= MIN_SITES and not self._unagreed_totals(remaining) else set()
 
-def _one_more_round(origin: LineageView, site_count: int) -> str:
-    """Return the command for a run of one round from the newest version of a version's run."""
+    def _how_to_add(self, names: set[str]) -> str:
+        """Return the end of a remedy, which says how to get the results of sites that can't be pooled."""
+        if silent := (names & self._sites.keys()) - known_to_readers(self._answers):
+            return f", or {_ask_to_agree(silent, 'yes')}"
+        return ", and name other sites with --external" if names else ""
+
+
+def _ask_to_agree(sites: Collection[str], answer: Answer) -> str:
+    return f"ask {_joined(sites)} to agree with `{command_line('murmur', 'client', 'totals', answer)}`"
+
+
+def _one_more_round(origin: LineageView, sites: Collection[str]) -> str:
+    """Return the command for a run of one round with these sites, from the newest version of a version's run."""
     run = origin.run
-    changes = ["--set", "rounds=1"]
-    if run.recipe.cohort.min > site_count:
-        changes += ["--set", f"cohort.min={site_count}"]
+    changes = ["--set", "rounds=1", "--set", f"cohort.clients={json.dumps(sorted(sites), separators=(',', ':'))}"]
+    if run.recipe.cohort.min > len(sites):
+        changes += ["--set", f"cohort.min={len(sites)}"]
     return command_line("murmur", "run", "clone", run.id, *changes, init=f"{run.id}@{run.version}")
 
 

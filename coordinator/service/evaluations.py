@@ -156,7 +156,7 @@ def _require_training_code(question: Question, code_by_site: Mapping[str, str]) 
     if not sites:
         return
 
-    needed = sorted({short_hash(trained.at(sites[0])) for trained in question.codes})
+    needed = [*dict.fromkeys(short_hash(trained.at(sites[0])) for trained in question.codes)]
     if len(needed) > 1:
         raise OperatorError(
             f"{question.name} was trained with other code than {question.against_name} ({' and '.join(needed)}), "

@@ -138,6 +138,7 @@ def _show_search(search: Search, folder: Path) -> None:
     from murmur.simulation.search.privacy_cost import ALL_CLIENTS
 
     _show_trials(search)
+    _show_changes_of_sites(search)
 
     # There is one epsilon for all clients, or one for each client, or none without differential privacy.
     if search.epsilons:
@@ -179,6 +180,20 @@ def _show_trials(search: Search) -> None:
     visible_rows = [[row[column] for column in visible] for row in rows]
     # The "d" turns the direction into "minimized" or "maximized".
     print_table(f"{search.metric}, {search.direction}d", [columns[column] for column in visible], visible_rows)
+
+
+def _show_changes_of_sites(search: Search) -> None:
+    """Say which sites measured which trials, unless all values are from the same test data."""
+    trials_by_sites: dict[tuple[str, ...], list[str]] = {}
+    for trial in search.trials:
+        if trial.sites:
+            trials_by_sites.setdefault(trial.sites, []).append(str(trial.n))
+    if len(trials_by_sites) < 2:
+        return
+
+    out.print("[yellow]the values are from different test data[/], so compare only trials with the same sites:")
+    for sites, numbers in trials_by_sites.items():
+        out.print(plain(f"  {', '.join(sites)}: trial {', '.join(numbers)}"), soft_wrap=True)
 
 
 def _format_value(trial: Trial) -> str:

@@ -72,6 +72,7 @@ class Trial:
         version: The number of that version.
         reason: Why it was pruned or failed.
         run: Its id on a coordinator.
+        sites: The sites that measured its value there; empty if each round samples some.
     """
 
     n: int
@@ -82,6 +83,7 @@ class Trial:
     seconds: float
     reason: str = ""
     run: str = ""
+    sites: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -359,6 +361,7 @@ def _summarize_trial(frozen: optuna.trial.FrozenTrial) -> Trial:
         seconds=attributes.get("seconds", 0.0),
         reason=reason.removeprefix(_FAILED),
         run=attributes.get("run", ""),  # its id on a coordinator, if the backend stored one
+        sites=tuple(attributes.get("sites", ())),
     )
 
 

@@ -185,6 +185,8 @@ def test_only_actions_that_would_reveal_an_update_are_stopped(week: Week, caplog
     assert (search.metric, [trial.state for trial in search.trials]) == ("loss", ["complete", "complete"])
     assert "trial 2 and later ones start from new random weights" in caplog.text
     assert "trial 2 was measured at a, b, c, and the one before at a, b, c, e" in caplog.text
+    assert ["".join(trial.sites) for trial in search.trials] == ["abce", "abc"]
+    assert "To continue without waiting" not in caplog.text
 
     assert len(week.stopped) == 3
     assert all("subtract" in reason for reason in week.stopped)

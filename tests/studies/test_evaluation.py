@@ -97,6 +97,11 @@ def test_silent_sites_are_none_or_at_least_three(sharing: str, earlier: str, nam
     assert ([*findings.by_site], findings.withheld) == ([*named], sorted({*sharing} - {*named}))
 
 
+def test_an_external_site_is_named_although_pooled_ones_are_withheld():
+    findings = evaluate(sites(), external=["d"], sharing="abd", groups=[[*"abc"], [*"abcd"]])
+    assert ([*findings.by_site], findings.withheld) == (["d"], ["a", "b"])
+
+
 def test_earlier_means_count_too():
     question = Question(model="a" * 64, sites=[*"abcd"], groups=[[*"abc"]])
     assert revealed_by_evaluation(question) == ["d"] and revealed_by_evaluation(question, "d") == []

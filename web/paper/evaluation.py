@@ -495,7 +495,7 @@ def _missing_site_warnings(evaluation: Evaluation, names: Mapping[str, str]) -> 
         warnings.append(
             _(
                 "No results from {sites}. An external site needs ten people in its test data, and must release its "
-                "results: see share_results in its policy.",
+                "results, for example with murmur client totals yes.",
                 sites=_join_sites(silent_sites, names),
             )
         )

@@ -107,7 +107,26 @@ def test_the_model_of_a_site_that_left_needs_one_more_round(sites: Consortium):
     sites.console.revoke("d", "ada")
     with pytest.raises(Conflict) as refusal:
         sites.pool(run)
-    assert f"`murmur run clone {run} --set rounds=1 --set cohort.min=3 --init {run}@0`" in refusal.value.detail
+    changes = """--set rounds=1 --set 'cohort.clients=["a","b","c"]' --set cohort.min=3"""
+    assert f"`murmur run clone {run} {changes} --init {run}@0`" in refusal.value.detail
+
+
+@pytest.mark.parametrize("wanted", [{}, {"sites": [*"abc"]}])
+def test_a_late_site_that_said_no_is_not_asked_again(sites: Consortium, wanted: dict[str, Any]):
+    sites.pool(sites.model("abc"))
+    sites.answer("d", "no")
+    with pytest.raises(Conflict, match="train one more round with a, b, c, and evaluate that run"):
+        sites.pool(sites.model("abcd"), **wanted)
+    assert sites.pool(sites.model("abc")) == "abc"
+
+
+def test_a_site_that_shares_no_results_is_not_suggested_as_external(sites: Consortium):
+    sites.answer("d", "coordinator")
+    of_three = sites.model("abc")
+    with pytest.raises(Conflict, match=r"before \(a, b, c\), or ask d to agree with `murmur client totals yes`$"):
+        sites.pool(of_three, sites=[*"abcd"])
+    sites.answer("d", "yes")
+    assert sites.pool(of_three, sites=[*"abcd"]) == "abcd"
 
 
 @pytest.mark.parametrize(("answer", "pool"), [("yes", "abc"), ("coordinator", "abcd"), ("no", "abcd")])

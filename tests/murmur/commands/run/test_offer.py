@@ -23,7 +23,7 @@ def offers(tmp_path, monkeypatch) -> list[Offer]:
 
     @contextmanager
     def connected(data):
-        yield SimpleNamespace(runs=lambda task: [], offer=received.append, start_run=lambda *_, code: "run")
+        yield SimpleNamespace(runs=lambda task: [], offer=received.append, start_run=lambda *_, **options: "run")
 
     monkeypatch.setattr(group, "connected", connected)
     monkeypatch.setattr(group, "_report_new_run", lambda *_, **options: None)
@@ -89,9 +89,15 @@ def test_what_the_offer_lacks_is_one_line_with_a_remedy(offers, task, missing, i
     ids=range(5),
 )
 def test_what_cannot_be_included_is_refused(offers, path, problem):
-    write({"task.py": TASK, "conf/a.yaml": ""})
+    write({"task.py": TASK, "conf/a.json": ""})
     Path("weights.bin").write_bytes(b"\xff\xfe")
     assert problem in " ".join(start("--include", path).err.split()) and not offers
+
+
+def test_a_folder_of_settings_is_included_without_what_may_be_data(offers):
+    write({"task.py": TASK, "conf/a.yaml": "lr: 1", "conf/patients.json": ""})
+    assert "not offered: conf/patients.json;" in start("--include", "conf").err
+    assert [*offers[0].files] == ["conf/a.yaml", "task.py"]
 
 
 def test_an_export_recognizes_code_with_included_files(offers):
