@@ -50,10 +50,13 @@ def main(rendezvous: str = "") -> int:
                 "confined ranks have no network between them: let the launcher start one process with all GPUs"
             ).without_data()
         if opening["folder"]:
-            os.chdir(_require_shared(opening["folder"]))
+            _require_shared(opening["folder"])
         if opening["sandbox"]:
+            # Only bubblewrap enters the folder: this process could load a program that confined code has left there.
             python_code = f"from {__name__} import serve_request; exit(serve_request(data={opening['data']!r}))"
             Sandbox(**opening["sandbox"]).enter(python_code, opening["folder"])
+        if opening["folder"]:
+            os.chdir(opening["folder"])
     except EOFError:
         return 1
     except MurmurError as error:

@@ -182,7 +182,7 @@ class OfferWatch:
 
 def _log_machine_problems(trial: Trial) -> None:
     for finding in trial.site_faults:
-        log.error("offered code was not checked", extra={"why": finding.said, "remedy": finding.todo})
+        log.error("this machine can't run offered code", extra={"why": finding.said, "remedy": finding.todo})
     if finding := trial.unused_gpus:
         log.warning("the GPUs stay unused", extra={"why": finding.said, "remedy": finding.todo})
 

@@ -66,7 +66,7 @@ from .memory_estimate import footprint
 LOSS_EXAMPLES = 512  # number of examples for testing the loss
 LARGEST_BATCH = 64  # examples for testing the loss or the metrics at once
 MAX_SHOWN_LABELS = 12  # maximum number of labels to show if they are not counted from 0
-EXIT_S = 3.0  # for the task's own cleanup after the inspection
+EXIT_S = 2.0  # for the task's own cleanup after the inspection
 NO_MEMORY_REMEDY = "lower train.micro_batch, end other programs on the GPU, or split the model with parallel.shard"
 T = TypeVar("T")
 

@@ -47,8 +47,9 @@ def offered_copy(
             cause = error.__cause__ if isinstance(error, OperatorError) else error
             if not isinstance(cause, FileNotFoundError | ImportError):
                 raise
+            problem = error.detail if isinstance(error, OperatorError) else headline(error)
             raise OperatorError(
-                f"{headline(error)}. The offer has only {', '.join(offer.files)}: add a file or a package of your "
+                f"{problem}. The offer has only {', '.join(offer.files)}: add a file or a package of your "
                 "folder with --include"
             ) from None
 

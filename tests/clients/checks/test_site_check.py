@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -181,14 +180,6 @@ def test_a_task_that_kills_its_process_leaves_the_lines_before_it(tmp_path: Path
     )
     assert [(f.subject, f.level) for f in report.findings] == [("task", "green"), ("code", "green"), ("task", "red")]
     assert "ended by signal 9" in report.findings[-1].said
-
-
-def test_the_inspection_does_not_wait_for_what_a_task_leaves_running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(checking, "INSPECTION_S", 60.0)
-    (tmp_path / "task.py").write_text("import threading\nthreading.Thread(target=threading.Event().wait).start()")
-    began = time.monotonic()
-    inspect(SiteUnderCheck(entry=TaskEntry(reference=f"{tmp_path}/task.py:Task"), recipe=recipe()), Report(), tmp_path)
-    assert time.monotonic() - began < 60
 
 
 def trained(folder: Path, fault: str = "", **tables: Any) -> Report:

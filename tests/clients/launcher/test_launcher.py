@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from murmur.clients.checks.site_check import SiteUnderCheck, check
+from murmur.clients.checks.site_check import SiteUnderCheck, check, train
 from murmur.clients.launcher.launcher import Launcher
 from murmur.clients.settings import TaskEntry, parse_settings
 from murmur.clients.trainer.trainer import Trainer
@@ -81,6 +81,14 @@ def test_a_queued_launcher_ends_with_a_killed_agent(tmp_path):
         pid = wait_until(lambda: pid_file.exists() and pid_file.read_text(), 20, "the launcher")
         agent.kill()
     wait_until(lambda: not is_running(pid), 5, "the launcher's end")
+
+
+def test_a_launcher_that_fails_in_the_checks_training_is_not_the_tasks_fault(tmp_path):
+    settings = parse_settings(SITE | {"trainer": {"launcher": shell("exit 1")}}, tmp_path)
+    recipe = parse_recipe({"name": "t", "task": "t"})
+    report = Report(facts={"train_examples": 8, "test_examples": 8})
+    train(SiteUnderCheck(entry=TaskEntry(reference=ROWS), recipe=recipe, settings=settings), report, tmp_path)
+    assert [(finding.subject, finding.level) for finding in report.findings] == [("launcher", "red")]
 
 
 def test_a_launcher_replaces_nodes(tmp_path):

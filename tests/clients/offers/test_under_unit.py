@@ -21,6 +21,9 @@ READS_ITS_FILES = """
         from pathlib import Path
         beside_code = Path(__file__).with_name("config.json")
         assert Path(data).read_text() == "rows" and beside_code.read_text() == Path("config.json").read_text() == "1"
+
+import threading
+threading.Thread(target=threading.Event().wait).start()  # the check must not wait for it
 """
 OFFER = Offer(task="t", reference="task.py:Line", files={"task.py": TASK + READS_ITS_FILES, "config.json": "1"})
 SETTINGS = """
@@ -73,6 +76,7 @@ def test_offered_code_trains_with_data_below_home_and_a_workdir_elsewhere(tmp_pa
 
     mounts = mounts_of(murmur("client", "service", "--dir", site).out, str(tmp_path / "homes"))
     command = ["bwrap", *mounts, "--chdir", site, sys.executable, "-m", "murmur", "client", "check", "--dir", site]
-    done = subprocess.run(command, env=os.environ | {"HOME": "/home/agent"}, capture_output=True, text=True)
+    environment = os.environ | {"HOME": "/home/agent"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300)
     results = [line.split()[:2] for line in done.stdout.splitlines()]
     assert ["ok", "sandbox"] in results and ["ok", "training"] in results, done.stdout + done.stderr
