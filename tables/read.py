@@ -349,7 +349,13 @@ def _make_table(path: Path, grid: Grid, header_index: int | None, names: Sequenc
 
     notes = list(grid.notes)
     rows = _filled_rows(path, grid, header_index, notes)
-    rows = _align_rows(path, header, rows, notes)
+    header_cell_count = len(header) if header_index is None else len(grid.rows[header_index])
+    if header_cell_count > len(header):
+        rows = _drop_stray_cells(path, rows, len(header), header_cell_count, notes)
+    elif _has_row_names(rows, len(header)):
+        notes.append("the first column has no name: it was left out")
+        rows = [(number, row[1:]) for number, row in rows]
+    rows = _align_rows(path, header, rows)
 
     if grid.header is None:  # formats with a fixed header, such as Parquet, have no totals
         summary_count = _count_summary_rows(rows, grid.summaries)
@@ -422,11 +428,45 @@ def _count_filled_cells(row: Row) -> int:
     return sum(bool(cell.strip()) for cell in row)
 
 
-def _align_rows(path: Path, header: Row, rows: list[NumberedRow], notes: list[str]) -> list[NumberedRow]:
-    """Return the rows with exactly as many cells as the header.
+def _has_row_names(rows: list[NumberedRow], width: int) -> bool:
+    """Return whether each row begins with a name of its own that the header has no cell for, as R writes it.
 
-    If every row has one more cell, and some of the last cells are filled, the first is a row name as R writes it. It
-    is dropped, and `notes` gets a line. Otherwise empty cells beyond the header are dropped.
+    Rows that end with a separator also have one more cell, but it is usually empty.
+    """
+    if any(len(row) != width + 1 for _, row in rows):
+        return False
+    are_first_cells_distinct = len({row[0] for _, row in rows}) == len(rows)
+    filled_last_cells = sum(bool(row[-1].strip()) for _, row in rows)
+    return are_first_cells_distinct and filled_last_cells > len(rows) / 2
+
+
+def _drop_stray_cells(
+    path: Path, rows: list[NumberedRow], width: int, header_cell_count: int, notes: list[str]
+) -> list[NumberedRow]:
+    """Return the rows without the cells after the last named column, and add the rows that had some to `notes`.
+
+    For one such cell, a spreadsheet adds empty cells to the header and to all other rows. If the rows differ in length
+    instead, values may have moved, so they are returned as they are.
+
+    Raises:
+        OperatorError: Most rows have such a cell, so a column's name is missing.
+    """
+    stray_rows = [number for number, row in rows if not is_empty(row[width:])]
+    if not stray_rows or any(len(row) != header_cell_count for _, row in rows):
+        return rows
+    if len(stray_rows) > len(rows) / 2:
+        raise OperatorError(f"{path.name} has more columns than its {width} names: name each column, or delete it")
+
+    places = f"row {stray_rows[0]}"
+    if len(stray_rows) > 1:
+        places += f" and {len(stray_rows) - 1} more"
+    notes.append(f"cells after the last named column were left out: {places}")
+    return [(number, row[:width]) for number, row in rows]
+
+
+def _align_rows(path: Path, header: Row, rows: list[NumberedRow]) -> list[NumberedRow]:
+    """Return the rows with exactly as many cells as the header. Empty cells beyond the header are dropped.
+
     Short rows are padded only if at least half of the rows are short, as when a program omits empty cells at the end.
 
     Raises:
@@ -435,9 +475,6 @@ def _align_rows(path: Path, header: Row, rows: list[NumberedRow], notes: list[st
     width = len(header)
     if all(len(row) == width for _, row in rows):
         return rows
-    if all(len(row) == width + 1 for _, row in rows) and any(row[-1].strip() for _, row in rows):
-        notes.append("the first column has no name: it was left out")
-        return [(number, row[1:]) for number, row in rows]
 
     for number, row in rows:
         if not is_empty(row[width:]):

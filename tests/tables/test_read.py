@@ -149,3 +149,22 @@ class TestWorkbooks:
         assert len(read_table(book, ["age"], Format(sheet="Patients"))) == 2
         with pytest.raises(OperatorError, match="no sheet 'x'"):
             read_table(book, ["age"], Format(sheet="x"))
+
+
+def test_a_stray_cell_after_the_last_column_is_left_out_and_named(tmp_path: Path):
+    table = read(tmp_path, "age,chol,\n40,200,\n41,201,0\n42,202,\n", [])
+    assert table.columns == {"age": ["40", "41", "42"], "chol": ["200", "201", "202"]}
+    assert table.notes == ["cells after the last named column were left out: row 3"]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("age,chol\n40,200,\n41,201,0\n42,202,\n", "row 3 has 3 cells"),
+        ("age,chol\n40,200,1\n40,201,0\n42,202,1\n", "row 2 has 3 cells"),
+        ("age,chol,\n40,200,1\n41,201,0\n42,202,1\n", "more columns than its 2 names"),
+    ],
+)
+def test_a_further_cell_is_not_taken_for_a_row_name_without_evidence(tmp_path: Path, text: str, message: str):
+    with pytest.raises(OperatorError, match=message):
+        read(tmp_path, text, ["age", "chol"])
