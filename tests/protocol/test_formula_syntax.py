@@ -73,3 +73,17 @@ def test_the_request_of_a_cox_regression_names_its_time(formula: str, columns: s
     options = {"family": "cox", "formula": formula, "dictionary": json.dumps(dictionary)}
     expected = f"Cox regression of died, {request_text}, with the formula {formula}"
     assert question_text("study.regression", options) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "request_text"),
+    [
+        ({"family": "logistic", "formula": "ill ~ lab"}, "Logistic regression of ill on lab"),
+        ({"family": "logistic", "formula": "ill ~ lab + age"}, "Logistic regression of ill on lab, age"),
+        ({"columns": '["lab"]', "by": "ill"}, "Counts, means and quartiles of lab, by ill"),
+    ],
+)
+def test_a_request_lists_the_column_of_a_filter_only_if_it_is_analysed(options: dict[str, str], request_text: str):
+    dictionary = json.dumps({"columns": {"lab": {}, "age": {}, "ill": {}}})
+    text = question_text("study.table", options | {"where": "age >= 60", "dictionary": dictionary})
+    assert text == f"{request_text}, for the rows with age >= 60"

@@ -211,6 +211,6 @@ def test_a_question_without_a_right_answer_is_refused(study: Federation, formula
 def test_sites_read_the_formula_the_weights_and_the_filter(study: Federation):
     analysis = plan.regression(study.study, "Surv(time, ill) ~ log(crp)", weights="w", where="age > 50")
     assert question_text("study.regression", vars(analysis)) == (
-        "Cox regression of ill, with the time time, on w, crp, age, with the formula Surv(time, ill) ~ log(crp), "
+        "Cox regression of ill, with the time time, on crp, with the formula Surv(time, ill) ~ log(crp), "
         "weighted by w, for the rows with age > 50"
     )
