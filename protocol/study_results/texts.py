@@ -41,6 +41,8 @@ NOTES = {
     "sites_errors": "Standard errors are robust, and clustered by site.",
     "scaled_errors": "Standard errors allow for overdispersion (Pearson's estimate).",
     "hazards": "Hazard ratios may change with time (p < 0.05 in the test of proportional hazards): {terms}.",
+    "hazards_global": "Hazard ratios may change with time: the global test of proportional hazards has p < 0.05, "
+    "although no single term has.",
     "performance": "The apparent area under the ROC curve (AUC), pooled over sites, is {auc} ({low} to {high}).",
     "performance_within": "The apparent area under the ROC curve (AUC) within sites is {auc} ({low} to {high}).",
     "auc_error": "Rounding of the risks changes this AUC by less than {error}.",
@@ -121,7 +123,7 @@ INTERNAL_WARNINGS = ("near", "near_question")  # a paper must not tell its reade
 # The notes that need someone's action.
 WARNINGS = (
     *("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", "worse_than_guessing"),
-    *("no_site_check", "missing_as_unlisted", "people"),
+    *("hazards_global", "no_site_check", "missing_as_unlisted", "people"),
     *HISTORY_WARNINGS,
 )
 HIDDEN_COLUMNS = {  # why a column has no statistics

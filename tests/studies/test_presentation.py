@@ -151,7 +151,7 @@ def test_a_wide_table_of_the_word_file_gets_smaller_text_instead_of_broken_numbe
 
 
 def test_each_figure_of_the_word_file_has_a_bitmap_with_its_text(study: Federation):
-    word = zipfile.ZipFile(io.BytesIO(report_files("heart", [study.fit("lab ~ sex")])["report.docx"]))
+    word = zipfile.ZipFile(io.BytesIO(report_files("heart", [study.fit("lab ~ sex + ill")])["report.docx"]))
     relationships = ElementTree.fromstring(word.read("word/_rels/document.xml.rels"))
     targets = {relationship.get("Id"): relationship.get("Target") for relationship in relationships}
     (blip,) = ElementTree.fromstring(word.read("word/document.xml")).iterfind(".//{*}blip")

@@ -14,7 +14,7 @@ from itertools import product
 from typing import Any
 
 from murmur.protocol.formula_syntax import Node, read, split_formula
-from murmur.protocol.study_results import Estimate, Fit, Result
+from murmur.protocol.study_results import Estimate, Fit
 
 from .wording import effects
 
@@ -74,7 +74,7 @@ class ReportedFit:
         return self.fit.references.get(column), levels
 
 
-def reported_fits(results: Sequence[Result]) -> list[ReportedFit]:
+def reported_fits(results: Sequence[object]) -> list[ReportedFit]:
     """Return the regressions among a report's results, except those without an intercept, whose terms differ."""
     fits: list[ReportedFit] = []
     for number, fit in enumerate(results, 1):

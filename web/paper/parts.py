@@ -51,6 +51,7 @@ class Section:
         notes: Sentences that explain the result.
         warnings: Sentences that a reader must not miss.
         internal_warnings: Those of the warnings that are for the study's lead and its sites, and not for a paper.
+        attachments: Further tables and figures, which a report has only as files.
     """
 
     title: str
@@ -59,6 +60,7 @@ class Section:
     notes: Sequence[str]
     warnings: Sequence[str]
     internal_warnings: Sequence[str] = ()
+    attachments: Sequence[Table | Figure] = ()
 
     @property
     def paper_warnings(self) -> list[str]:

@@ -22,13 +22,18 @@ from ..text.language import ENGLISH, use_language
 from .adjusted import adjusted_sections
 from .combined import results_text
 from .comparable import reported_fits
+from .crude import CrudeEstimates, crude_section
 from .files import LazyFiles, zip_files
 from .parts import INDENT, Figure, Section, Table
 from .questions import question_of, questions_text
 from .sections import section
+from .shortening import shortened
 from .subgroups import subgroup_sections
+from .unanswered import Unanswered, unanswered_section
 from .word import word_file
 from .wording import effect_labels, enumeration
+
+Entry = Result | CrudeEstimates  # what has a number in a report
 
 # Sentences for the methods of a paper: one for every report, the others for what its results contain.
 METHODS = {
@@ -54,6 +59,8 @@ METHODS = {
     "log_rank": "The log-rank test used exact times and was stratified by site.",
     "performance": "Intervals of the area under the ROC curve (AUC) follow DeLong's method.",
     "heterogeneity": "Random-effects estimates over sites follow DerSimonian and Laird's method.",
+    "crude": "We estimated crude {effect}s for {outcome} by a separate {family} regression on each variable, fitted to "
+    "the rows that have its value. {method} These estimates are not adjusted for multiple comparisons.",
     "adjusted": "Crude and adjusted estimates are from separate models, each fitted to its own complete cases.",
     "subgroups": "We fitted the model separately in each subgroup, and compared subgroups by the Wald test of an "
     "interaction in one model for all of them. These tests are not adjusted for multiple comparisons.",
@@ -70,13 +77,16 @@ def section_html(content: Section) -> Markup:
     return Markup(_render("result.html", section=content))
 
 
-def report_files(study: str, results: Sequence[Result], *, day: date | None = None) -> LazyFiles:
+def report_files(
+    study: str, results: Sequence[Entry], *, day: date | None = None, unanswered: Sequence[Unanswered] = ()
+) -> LazyFiles:
     """Return the files of a report in English.
 
     Args:
         study: The study's name.
         results: One or more results, in the order in which to show them.
         day: The report's date; by default today, in UTC. Only the line below the title depends on it.
+        unanswered: What could not be computed, for a last section.
 
     Returns:
         The contents by file name: report.html, report.docx, and questions.toml, which repeats the analyses. Each result
@@ -88,13 +98,16 @@ def report_files(study: str, results: Sequence[Result], *, day: date | None = No
     texts = dict[str, str]()
     for number, content in enumerate(sections, 1):
         texts[f"{number}-values.csv"] = records_csv(content)
-        for part in content.parts:
+        for part in (*content.parts, *content.attachments):
             if isinstance(part, Figure):
                 texts[f"{number}-{part.name}.svg"] = part.svg
             else:
                 texts[f"{number}-{part.name}.csv"] = table_csv(part, content)
 
-    texts["questions.toml"] = questions_text(study, results)
+    if unanswered:
+        sections.append(unanswered_section(unanswered))
+
+    texts["questions.toml"] = questions_text(study, [result for entry in results for result in _results_in(entry)])
     with use_language(ENGLISH):
         methods_text = methods(results)
     day = day or datetime.now(UTC).date()
@@ -111,7 +124,7 @@ def report_files(study: str, results: Sequence[Result], *, day: date | None = No
     return LazyFiles({**files, "report.docx": make_word_file})
 
 
-def report_sections(results: Sequence[Result]) -> list[Section]:
+def report_sections(results: Sequence[Entry]) -> list[Section]:
     """Return a report's sections in English: one for each result, then those that combine its regressions."""
     fits = reported_fits(results)
     with use_language(ENGLISH):
@@ -124,16 +137,17 @@ def report_zip(study: str, results: Sequence[Result]) -> bytes:
     return zip_files(report_files(study, results))
 
 
-def methods(results: Sequence[Result]) -> str:
+def methods(results: Sequence[Entry]) -> str:
     """Return a paper's methods for these results: paragraphs on the data, the descriptions and the regressions.
 
     It states the largest number of sites and the largest minimum cell size of any result.
     """
-    limit = max(result.min_people for result in results)
+    all_results = [result for entry in results for result in _results_in(entry)]
+    limit = max(result.min_people for result in all_results)
     # Count the sites without usable rows too, unless the result lacks their names.
-    site_count = max(len(result.site_names) or result.sites for result in results)
+    site_count = max(len(result.site_names) or result.sites for result in all_results)
 
-    padded = [number for number, result in enumerate(results, 1) if result.padded]
+    padded = [number for number, entry in enumerate(results, 1) if any(result.padded for result in _results_in(entry))]
 
     general_topics = ["all", "padded"] if padded else ["all"]
     general = [
@@ -155,7 +169,8 @@ def methods(results: Sequence[Result]) -> str:
     descriptions = [METHODS[topic].format(limit=limit) for topic in topics]
 
     regressions = [result for result in results if isinstance(result, Fit)]
-    models = [*_regression_methods(regressions)]
+    models = [_crude_method(entry.fits[0]) for entry in results if isinstance(entry, CrudeEstimates) and entry.fits]
+    models += _regression_methods(regressions)
     if any(fit.performance for fit in regressions):
         models.append(METHODS["performance"])
     if any(fit.heterogeneity for fit in regressions):
@@ -184,6 +199,15 @@ def records_csv(content: Section) -> str:
     return _csv_text(rows)
 
 
+def _results_in(entry: Entry) -> Sequence[Result]:
+    return entry.fits if isinstance(entry, CrudeEstimates) else [entry]
+
+
+def _crude_method(fit: Fit) -> str:
+    values = {"effect": fit.effect, "outcome": fit.outcome_text, "family": fit.family_title, "method": fit.method}
+    return METHODS["crude"].format(**values)
+
+
 def _regression_methods(fits: Sequence[Fit]) -> Iterator[str]:
     """Yield a sentence for each outcome and method, with the terms of all its models, and then the method's details."""
     terms_by_analysis = dict[tuple[str, str], list[str]]()
@@ -205,10 +229,18 @@ def _csv_text(rows: Iterable[Sequence[Any]]) -> str:
     return buffer.getvalue()
 
 
-def _sections_with_distinct_titles(results: Sequence[Result]) -> Iterator[Section]:
+def _report_section(entry: Entry) -> Section:
+    if isinstance(entry, CrudeEstimates):
+        return crude_section(entry)
+    if isinstance(entry, Fit):
+        return shortened(section(entry), entry)
+    return section(entry)
+
+
+def _sections_with_distinct_titles(results: Sequence[Entry]) -> Iterator[Section]:
     """Yield each result's section. If several have one title, add to it the fields in which their questions differ."""
-    sections = [section(result) for result in results]
-    questions = [question_of(result).model_dump() for result in results]
+    sections = [_report_section(entry) for entry in results]
+    questions = [question_of(entry).model_dump() if isinstance(entry, Result) else {} for entry in results]
     for content, question in zip(sections, questions, strict=True):
         namesakes = [other for twin, other in zip(sections, questions, strict=True) if twin.title == content.title]
 

@@ -31,8 +31,14 @@ class SubgroupRow(NamedTuple):
     estimate: Estimate | None
 
 
-def subgroup_plot(header: Sequence[str], rows: Sequence[SubgroupRow]) -> Markup:
-    """Draw the rows below a header with the four columns' names. The last row is the overall estimate, as a diamond."""
+def subgroup_plot(
+    header: Sequence[str],
+    rows: Sequence[SubgroupRow],
+    *,
+    title: str = "Forest plot of subgroups",
+    has_overall: bool = True,
+) -> Markup:
+    """Draw the rows below a header with the four columns' names. With `has_overall`, the last row has a diamond."""
     columns = zip(header, *(row.cells for row in rows), strict=True)
     name_width, counts_width, effect_width, p_width = (CHARACTER_WIDTH * max(map(len, cells)) for cells in columns)
     counts_right = MARGIN + name_width + GAP + counts_width
@@ -59,8 +65,8 @@ def subgroup_plot(header: Sequence[str], rows: Sequence[SubgroupRow]) -> Markup:
         middle = HEADER_BOTTOM + ROW_HEIGHT * number - 8
         parts += texts(row.cells, middle + 4)
         if row.estimate:
-            parts += _draw_estimate(row.estimate, effect_axis, middle, is_overall=number == len(rows))
-    return svg_file("Forest plot of subgroups", p_right + MARGIN, bottom + AXIS_HEIGHT, parts)
+            parts += _draw_estimate(row.estimate, effect_axis, middle, is_overall=has_overall and number == len(rows))
+    return svg_file(title, p_right + MARGIN, bottom + AXIS_HEIGHT, parts)
 
 
 def _draw_axis(effect_axis: EffectAxis, y: int) -> list[Markup]:

@@ -28,7 +28,7 @@ def effect_labels(fit: Fit) -> dict[str, str]:
 
 def term_labels(fit: Fit) -> dict[str, str]:
     """Return a label for each `term` that a regression's estimates and tests can have."""
-    labels = {"all terms": _("All terms")}
+    labels = {"all terms": _("Global test")}
     for column, label in effect_labels(fit).items():
         labels[column] = label
         labels[column + NONLINEAR] = _("{term}, nonlinear part", term=label)
