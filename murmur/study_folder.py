@@ -4,27 +4,28 @@ from __future__ import annotations
 
 import filecmp
 import itertools
-import shutil
-import tempfile
-from collections.abc import Sequence
-from dataclasses import dataclass
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.formula_syntax import formula_of, quoted, split_formula
+from murmur.protocol.formula_syntax import Roles, quoted, split_formula
 from murmur.protocol.questions import FitQuestion, Question, StatsQuestion
 from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.system import toml
-from murmur.study import LocalStudy
 from murmur.study_results import StudyResult
+from murmur.tables.columns import event_of
 from murmur.tables.dictionaries import Imported, import_dictionary
-from murmur.tables.grid import find
-from murmur.tables.joint_dictionary import propose_jointly
+from murmur.tables.grid import find, loosen_name
+from murmur.tables.joint_dictionary import MOST_CODES, propose_jointly
 from murmur.tables.matches import TableMatches, match_tables
 from murmur.tables.read import Table, read_table
 from murmur.tables.study import (
     Mapping,
     Study,
+    change_column,
     change_mapping,
     confirm,
     load_mapping,
@@ -37,10 +38,13 @@ from murmur.tables.study import (
 )
 from murmur.tables.suggest import write_proposal
 
+if TYPE_CHECKING:
+    from murmur.study.first_report import Answers
+
 DICTIONARY_FILE = "study.toml"
 QUESTIONS_FILE = "questions.toml"
 REPORT_FOLDER = "report"
-_REPORT_LIST = ".files"  # in the report's folder: the names of its files, one on each line
+_FOLLOW_UP_NAME = re.compile(r"((fu|surv|survival|event|follow ?up) ?)?(time|days|months)|follow ?up")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -58,6 +62,11 @@ class LocalSite:
     map: Path
     is_new: bool
     columns: TableMatches
+
+    @property
+    def name(self) -> str:
+        """The site's name in results."""
+        return self.map.stem
 
     @property
     def unconfirmed(self) -> list[str]:
@@ -86,86 +95,167 @@ class StudyFolder:
         """The report's HTML file."""
         return self.path / REPORT_FOLDER / "report.html"
 
-    def check(self) -> None:
-        """Raise OperatorError if a column is red, or if a table lacks the outcome or the people's identifier."""
-        dictionary_file = self.path / DICTIONARY_FILE
+    @property
+    def dictionary_file(self) -> Path:
+        """The path of study.toml."""
+        return self.path / DICTIONARY_FILE
+
+    def check(self, columns: Collection[str] | None = None) -> None:
+        """Raise OperatorError if a column is red, or if a table lacks the outcome or the people's identifier.
+
+        Args:
+            columns: The only columns to check. Every table must have these too.
+        """
         for site in self.sites:
-            if red := [match for match in site.columns.matches if match.error]:
-                errors = "".join(f"\n  {match.error}" for match in red)
+            matches = [match for match in site.columns.matches if columns is None or match.name in columns]
+            if errors := "".join(f"\n  {match.error}" for match in matches if match.error):
                 raise OperatorError(
                     f"{site.table} doesn't fit the dictionary:{errors}\nCorrect the table, {site.map} or "
-                    f"{dictionary_file}, and repeat the command."
+                    f"{self.dictionary_file}, and repeat the command."
                 )
-        self._require_columns([self.dictionary.outcome])
-        self._require_columns([self.dictionary.person], f", or remove person = … from {dictionary_file}")
+        self._require_columns([self.dictionary.person], f", or remove person = … from {self.dictionary_file}")
+        self._require_columns([self.dictionary.outcome, *(columns or ())])
 
         for first, second in itertools.permutations(self.sites, 2):
             if first.columns.is_contained_in(second.columns):
                 raise OperatorError(f"most rows of {first.table} are also in {second.table}: give each patient once")
 
-    def confirm(self) -> None:
-        """Record in the maps that a person has checked the guesses and doubts."""
+    def confirm(self, columns: Collection[str] | None = None) -> None:
+        """Record in the maps that a person has checked the guesses and doubts about these columns, or about all."""
         for site in self.sites:
-            if site.unconfirmed:
-                confirm(site.map, site.unconfirmed)
+            if names := [name for name in site.unconfirmed if columns is None or name in columns]:
+                confirm(site.map, names)
+
+    def with_event(self, outcome: str, event: str) -> StudyFolder:
+        """Record in the dictionary which of an outcome's two categories is the event, and return the changed study."""
+        change_column(self.dictionary_file, outcome, {"event": event})
+        return replace(self, dictionary=load_study(self.dictionary_file))
+
+    def with_unit(self, name: str, unit: str) -> StudyFolder:
+        """Record a column's unit in the dictionary and in all maps, and return the changed study."""
+        change_column(self.dictionary_file, name, {"unit": unit})
+        for site in self.sites:
+            mapping = load_mapping(site.map)
+            source = mapping.columns.get(name)
+            if source and not source.unit and source.times == 1:
+                sources = mapping.columns | {name: source.model_copy(update={"unit": unit})}
+                change_mapping(site.map, {"columns": sources})
+        return replace(self, dictionary=load_study(self.dictionary_file))
 
     def report(self, formulas: Sequence[str] = (), *, event: str = "", where: str = "") -> list[StudyResult]:
+        """Do what `write_report` does, and return the results without the crude estimates."""
+        return self.write_report(formulas, event=event, where=where).results
+
+    def write_report(self, formulas: Sequence[str] = (), *, event: str = "", where: str = "") -> Answers:
         """Answer the questions in questions.toml, and replace the report in the subfolder `report`.
 
-        A new questions.toml begins with Table 1, by outcome if that has categories. A regression is added to the file
-        once it has been fitted.
+        A new questions.toml begins with Table 1, by outcome if that has categories. For a question or a column that
+        can't be analysed, the report gives the reason. A regression is added to the file once it has been fitted.
 
         Args:
-            formulas: Regressions to add. Without them, and if the file has only statistics, the outcome is regressed
-                on all columns that every table has.
-            event: The outcome's category that these regressions model; by default the dictionary's.
+            formulas: Regressions to add. Without them, the report has a crude estimate for each column,
+                and if the file has only statistics, a regression on all columns that have such an estimate.
+            event: The outcome's category that these regressions model; by default the dictionary's, or the likely one.
             where: A filter for the rows of these regressions.
 
         Returns:
-            The results, in the order of the questions.
+            The `results` in the order of the questions, the `crude` estimates, and what is `unanswered`.
 
         Raises:
-            OperatorError: `check` fails, or a question is invalid or refused.
+            OperatorError: `check` fails for the `needed_columns`, one of the formulas is invalid or refused, or
+                nothing can be computed.
         """
+        from murmur.study.first_report import FirstReport, replace_report
         from murmur.web.paper.questions import read_questions
+        from murmur.web.paper.unanswered import Unanswered, reason_sentences
 
-        self.check()
+        self.check(self.needed_columns(formulas))
         self._record_doubts()
-        study = LocalStudy(self.path / DICTIONARY_FILE, [site.map for site in self.sites])
         questions_file = self.path / QUESTIONS_FILE
         if not questions_file.exists():
             _append_question(questions_file, self._table_one())
         questions = read_questions(questions_file)
+
+        has_only_statistics = all(isinstance(question, StatsQuestion) for question in questions)
+        if not formulas and not self.dictionary.outcome and (has_only_statistics or event or where):
+            raise OperatorError(f"set outcome = … in {self.dictionary_file}, or give a model with --formula")
+
+        unusable = self.unusable_columns()
+        report = FirstReport(self.dictionary_file, [site.map for site in self.sites], unusable, self._coded_columns())
+        answers = report.answers
 
         # The new regressions come first, so that a mistake in a formula is found without a wait.
         new_questions = self._new_regressions(questions, formulas, event, where)
         new_results: list[StudyResult] = []
         for question in new_questions:
             try:
-                new_results.append(self._ask(study, question))
+                new_results.append(report.ask(question))
             except OperatorError as error:
-                if formulas:
-                    raise OperatorError(f"{question.formula}: {error.detail}") from None
-                raise OperatorError(
-                    f"the regression on all columns: {error.detail}\nTo choose the terms, add --formula "
-                    f"'{quoted(self.dictionary.outcome)} ~ … + …'"
-                ) from None
+                raise OperatorError(f"{question.formula}: {error.detail}") from None
 
-        results: list[StudyResult] = []
         for number, question in enumerate(questions, 1):
-            try:
-                results.append(self._ask(study, question))
-            except OperatorError as error:
-                message = f"question {number} of {questions_file}: {error.detail}"
-                if isinstance(question, StatsQuestion) and question.by:
-                    message += "\nIf a group is too small, remove the line by = … there to describe all rows."
-                raise OperatorError(message) from None
-        results += new_results
+            is_table_one = number == 1 and isinstance(question, StatsQuestion)
+            report.add(question, "Table 1" if is_table_one else f"Question {number} of {QUESTIONS_FILE}")
+        answers.results += new_results
+
+        if not formulas and self.dictionary.outcome:
+            on_all_columns = report.add_crude_estimates(event=event, where=where)
+            if on_all_columns and has_only_statistics:
+                is_fitted = report.add(on_all_columns, "The regression on all columns that have a crude estimate")
+                is_event_guessed = not event and self.outcomes_without_event()
+                if is_fitted and not is_event_guessed:  # the next call may correct a guess
+                    new_questions.append(on_all_columns)
+        else:
+            answers.unanswered += [Unanswered(name, reason) for name, reason in unusable.items()]
+        if not answers.results and not (answers.crude and answers.crude.fits):
+            raise OperatorError("\n  ".join(["nothing can be computed:", *reason_sentences(answers.unanswered)]))
 
         for question in new_questions:
             _append_question(questions_file, question)
-        _replace_report(self.report_file.parent, study, results)
-        return results
+        replace_report(self.report_file.parent, self.dictionary.name, answers)
+        return answers
+
+    def needed_columns(self, formulas: Sequence[str] = ()) -> list[str]:
+        """Return the columns without which there is no report: the person, the outcome, and those of the formulas."""
+        names = {self.dictionary.person, self.dictionary.outcome}
+        for roles in self._split(formulas):
+            for node in filter(None, (roles.outcome, roles.time, roles.entry, *roles.terms)):
+                names |= node.names
+        return [name for name in self.dictionary.columns if name in names]
+
+    def used_columns(self, formulas: Sequence[str] = ()) -> list[str]:
+        """Return the columns that the default questions or the formulas use."""
+        unused = {*self.undescribed_columns()} - {*self.needed_columns(formulas)}
+        return [name for name in self.dictionary.columns if name not in unused]
+
+    def unusable_columns(self) -> dict[str, str]:
+        """Return why each column that a table lacks, or that is red, is left out. The reasons quote no values."""
+        reasons: dict[str, str] = {}
+        for name in self.used_columns():
+            lacking = [site.name for site in self.sites if name in site.columns.unmatched]
+            red = [site.name for site in self.sites if (match := site.columns.match(name)) and match.error]
+            if lacking:
+                reasons[name] = f"no column matches it at {', '.join(lacking)}"
+            elif red:
+                reasons[name] = f"its values don't fit the dictionary at {', '.join(red)}"
+        return reasons
+
+    def outcomes_without_event(self, formulas: Sequence[str] = ()) -> list[str]:
+        """Return the outcomes of the formulas, or else the study's, of which the dictionary doesn't tell the event."""
+        columns = self.dictionary.columns
+        names = [self.dictionary.outcome]
+        if formulas:  # a formula needs two categories
+            outcomes = dict.fromkeys(roles.outcome.value for roles in self._split(formulas) if not roles.outcome.parts)
+            names = [name for name in outcomes if name in columns and len(columns[name].categories) == 2]
+        return [name for name in names if name and columns[name].categories and not event_of(columns[name])]
+
+    def times_without_unit(self, formulas: Sequence[str] = ()) -> list[str]:
+        """Return the follow-up times without a unit: those of the formulas, and in a new dictionary also by name."""
+        columns = self.dictionary.columns
+        names = {roles.time.value for roles in self._split(formulas) if roles.time and roles.time.kind == "name"}
+        if self.imported:
+            names |= {self.dictionary.time, *(name for name in columns if _FOLLOW_UP_NAME.fullmatch(loosen_name(name)))}
+        return [name for name, column in columns.items() if name in names and column.range and not column.unit]
 
     def undescribed_columns(self) -> list[str]:
         """Return the columns that the default questions skip, because they have neither a range nor categories."""
@@ -193,38 +283,29 @@ class StudyFolder:
         self, questions: Sequence[Question], formulas: Sequence[str], event: str, where: str
     ) -> list[FitQuestion]:
         """Return the regressions that are to be added to `questions`."""
-        if not formulas and all(isinstance(question, StatsQuestion) for question in questions):
-            formulas = [self._full_formula()]
+        from murmur.study.first_report import with_likely_event
 
         regressions = [question for question in questions if isinstance(question, FitQuestion)]
         known_formulas = {
             question.formula for question in regressions if event in ("", question.event) and question.where == where
         }
-        if (event or where) and not formulas and not known_formulas:
-            raise OperatorError(
-                f"--event and --where apply to new regressions: add --formula, or edit {QUESTIONS_FILE}"
-            )
         new_formulas = [formula for formula in dict.fromkeys(formulas) if formula not in known_formulas]
-        return [FitQuestion(formula=formula, event=event, where=where) for formula in new_formulas]
+        new_questions = [FitQuestion(formula=formula, event=event, where=where) for formula in new_formulas]
+        return [with_likely_event(self.dictionary, question) for question in new_questions]
 
-    def _full_formula(self) -> str:
-        """Return the formula that explains the outcome by all columns that every table has."""
-        from murmur.studies.plan import describable
+    def _split(self, formulas: Sequence[str]) -> list[Roles]:
+        return [split_formula(formula, self.dictionary.columns) for formula in formulas]
 
-        study = self.dictionary
-        if not study.outcome:
-            raise OperatorError(f"set outcome = … in {self.path / DICTIONARY_FILE}, or give a model with --formula")
-        unmatched = {name for site in self.sites for name in site.columns.unmatched}
-        left_out = {study.outcome, study.time, study.event, *unmatched}
-        return formula_of(study.outcome, [name for name in describable(study) if name not in left_out])
-
-    def _ask(self, study: LocalStudy, question: Question) -> StudyResult:
-        from murmur.studies.plan import analysis_of
-
-        unmatched = {name for site in self.sites for name in site.columns.unmatched}
-        analysis = analysis_of(self.dictionary, question, unmatched)
-        self._require_columns([*analysis.parsed_dictionary.columns])
-        return study.run(analysis)
+    def _coded_columns(self) -> list[str]:
+        """Return the whole numbers without a unit that have so few values in all tables that they may be codes."""
+        names: list[str] = []
+        for name, column in self.dictionary.columns.items():
+            matches = [match for site in self.sites if (match := site.columns.match(name))]
+            values = {value for match in matches for value in match.few_values}
+            has_few_values = all(match.few_values or match.median is None for match in matches)
+            if column.type == "whole" and not column.unit and has_few_values and 2 < len(values) <= MOST_CODES:
+                names.append(name)
+        return names
 
     def _require_columns(self, names: Sequence[str], other_remedy: str = "") -> None:
         for site, name in itertools.product(self.sites, names):
@@ -261,7 +342,7 @@ def prepare_study(
     Example:
         ```python
         study = prepare_study(["london.xlsx", "berlin.csv", "lyon.csv"], "heart", outcome="ill")
-        table_one, fit = study.report()
+        table_one, fit = study.report(["ill ~ age + sex"])
         ```
     """
     folder = Path(folder)
@@ -370,7 +451,7 @@ def _create_dictionary(
         tables = {table: _read_site_table(path) for table, path in maps.items()}
         first_table = next(iter(tables.values()))
         outcome = _find_outcome(outcome, formulas, [*first_table.columns])
-        imported = propose_jointly(tables, outcome)
+        imported = propose_jointly(tables, outcome, has_formula=bool(formulas))
 
     if not outcome and not formulas:
         raise OperatorError(f"name the outcome with --outcome; the columns are {', '.join(imported.columns)}")
@@ -404,21 +485,3 @@ def _append_question(file: Path, question: Question) -> None:
     fields = {"ask": question.ask} | question.model_dump(exclude_defaults=True)
     earlier_text = toml.decode(file.read_bytes()).rstrip() + "\n\n" if file.exists() else ""
     file.write_text(f"{earlier_text}[[question]]\n{toml.document(fields)}", encoding="utf-8")
-
-
-def _replace_report(folder: Path, study: LocalStudy, results: Sequence[StudyResult]) -> None:
-    """Write the report, and delete the tables and figures of an earlier one. Other files in its folder stay."""
-    with tempfile.TemporaryDirectory() as new_report:
-        study.report(new_report, results)
-
-        folder.mkdir(exist_ok=True)
-        list_file = folder / _REPORT_LIST
-        earlier_names = list_file.read_text("utf-8").splitlines() if list_file.exists() else []
-        for file in folder.iterdir():
-            if file.name in earlier_names:
-                file.unlink()
-
-        new_files = sorted(Path(new_report).iterdir())
-        list_file.write_text("".join(f"{file.name}\n" for file in new_files), "utf-8")
-        for file in new_files:
-            shutil.copyfile(file, folder / file.name)

@@ -15,7 +15,7 @@ from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import MIN_PEOPLE, SiteStatus
 from murmur.studies.disclosure.memory import PEOPLE, RELEASE, ROW_IDS, Memory, Snapshot, changed_people
-from murmur.tables.check import Level, check_site, check_table, refuse_red_columns
+from murmur.tables.check import ColumnCheck, Level, check_site, check_table, refuse_red_columns
 from murmur.tables.clean_table import number_people, person_keys
 from murmur.tables.study import Mapping as TableMapping
 from murmur.tables.study import Study, load_mapping_and_dictionary, read_columns
@@ -75,7 +75,7 @@ class StudyTable(Dataset[Any]):
         """Whether the site or the dictionary that it has accepted demands padding."""
         if self._require_padding:
             return True
-        _, dictionary = load_mapping_and_dictionary(self._path)
+        _, dictionary = self._load_files()
         return dictionary.differences == "pad"
 
     def rows(
@@ -103,7 +103,7 @@ class StudyTable(Dataset[Any]):
             OperatorError: The site has accepted another dictionary, one of the columns does not fit it, or reading a
                 corrected column would also take in changes that wait for a release.
         """
-        mapping, dictionary = load_mapping_and_dictionary(self._path)
+        mapping, dictionary = self._load_files()
         _check_dictionary(run_dictionary, sha256, dictionary)
         keys = {name: _column_key(name, dictionary, mapping) for name in run_dictionary.columns}
 
@@ -138,11 +138,7 @@ class StudyTable(Dataset[Any]):
             OperatorError: A named column, or the one that identifies people, does not fit the study (is "red").
         """
         needed = [*names, dictionary.person] if dictionary.person else names
-        if self.memory:
-            checks = check_site(mapping, dictionary)[1]
-        else:
-            checks = check_table(read_columns(mapping.table, mapping, needed), dictionary.part(needed), mapping)
-
+        checks = self._check_columns(needed, mapping, dictionary)
         needed_checks = [check for check in checks if check.name in needed]
         refuse_red_columns(needed_checks, self._path)
 
@@ -158,13 +154,50 @@ class StudyTable(Dataset[Any]):
                 table[_column_key(name, dictionary, mapping)] = encode_column(column, values)
         return table
 
+    def _load_files(self) -> tuple[TableMapping, Study]:
+        return load_mapping_and_dictionary(self._path)
+
+    def _check_columns(self, needed: Sequence[str], mapping: TableMapping, dictionary: Study) -> list[ColumnCheck]:
+        if self.memory:
+            return check_site(mapping, dictionary)[1]
+        return check_table(read_columns(mapping.table, mapping, needed), dictionary.part(needed), mapping)
+
+
+class UnchangingSite(StudySite):
+    """A site on this machine that reads its files once, for many analyses in a row.
+
+    Raises:
+        OperatorError: The table can't be read.
+    """
+
+    def __init__(self, mapping: Path) -> None:
+        table = _UnchangingTable(mapping)
+        self._table = table
+        self.status = _status_of(mapping, table.checks)
+
+
+class _UnchangingTable(StudyTable):
+    def __init__(self, mapping: Path) -> None:
+        super().__init__(mapping)
+        self._files = load_mapping_and_dictionary(mapping)
+        _, self.checks = check_site(*self._files)
+
+    def _load_files(self) -> tuple[TableMapping, Study]:
+        return self._files
+
+    def _check_columns(self, needed: Sequence[str], mapping: TableMapping, dictionary: Study) -> list[ColumnCheck]:
+        return [check for check in self.checks if check.name in needed]
+
 
 def site_status(path: Path) -> SiteStatus:
     """Return how the table of a map.toml on this machine fits its study. Raise OperatorError if it can't be read."""
-    mapping, dictionary = load_mapping_and_dictionary(path)
-    _, checks = check_site(mapping, dictionary)
+    _, checks = check_site(*load_mapping_and_dictionary(path))
+    return _status_of(path, checks)
+
+
+def _status_of(path: Path, checks: Sequence[ColumnCheck]) -> SiteStatus:
     red = tuple(check.name for check in checks if check.level == Level.RED)
-    yellow = tuple(check.name for check in checks if check.level == Level.YELLOW)
+    yellow = tuple(check.name for check in checks if check.level == Level.YELLOW and not check.private)
     return SiteStatus(site=str(path), online=True, red=red, yellow=yellow)
 
 

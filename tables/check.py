@@ -401,7 +401,8 @@ def _unit_doubt(name: str, column: Column, source: Source, table: Table, values:
         message = f"the median is {site_median:.4g} {column.unit}, outside the usual {low:g} to {high:g}"
         return _with_unit_hints(message, name, column, source, table)
 
-    if states_unit(name, source, table):
+    header_unit = unit_in_name(source.from_ or name)
+    if states_unit(name, source, table) or (header_unit and header_unit == column.unit):
         return ""
 
     may_be_fractions = column.unit == "%" and max(map(abs, numbers)) <= 1

@@ -22,6 +22,8 @@ Kind = Literal["number", "whole", "category", "yes/no", "date", "text"]
 YES_NO = {"0": "no", "1": "yes", "n": "no", "y": "yes", "false": "no", "true": "yes", "nein": "no", "ja": "yes",
           "non": "no", "oui": "yes", "sí": "yes", "si": "yes", "unchecked": "no", "checked": "yes", "no": "no",
           "yes": "yes"}  # fmt: skip
+SEX_BY_WORD = {"f": "f", "w": "f", "female": "f", "weiblich": "f", "femme": "f", "mujer": "f", "m": "m", "male": "m",
+               "männlich": "m", "homme": "m", "hombre": "m"}  # fmt: skip
 _EVENTS = {"dead", "died", "death", "deceased", "event", "positive", "present", "ill", "sick", "case", "relapse"}
 _NO_EVENTS = {"alive", "living", "survived", "censored", "negative", "absent", "healthy", "well", "control", "none"}
 _NOT_KNOWN = re.compile(
@@ -140,6 +142,20 @@ def event_of(column: Column) -> str | None:
     if labels[0] in _NO_EVENTS and labels[1] in _EVENTS:
         return column.categories[1]
     return None
+
+
+def likely_events(column: Column) -> list[str]:
+    """Return the categories that most likely count as the event, for an outcome about which `event_of` is in doubt.
+
+    Words such as dead and alive decide. Otherwise, every category but the first is an event, as in R's `glm`.
+    """
+    words = {code: (column.labels.get(code) or code).strip().casefold() for code in column.categories}
+    named_events = [code for code, word in words.items() if word in _EVENTS]
+    possible_events = [code for code, word in words.items() if word not in (*_NO_EVENTS, "no", "never")]
+    for events in (named_events, possible_events):
+        if 0 < len(events) < len(words):
+            return events
+    return [*column.categories[1:]]
 
 
 def contradicts_answer(label: str, answer: str, name: str) -> bool:

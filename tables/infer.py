@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Iterable
 from contextlib import suppress
 from math import ceil, log10
 from typing import Any
@@ -21,7 +22,9 @@ from .values import DASHES, MISSING, category_codes, convert
 _PEOPLE = "patient|pat|pt|participant|person|subject|subj|usubj|record"
 _PERSON = re.compile(rf"({_PEOPLE}) ?(id|no|nr|num|number|code)|patient|participant|person|subject|record|mrn|pid|id")
 PERSONAL = re.compile(r"((first|last|sur|patient) ?)?name|address|e ?mail|phone")
-MAX_CATEGORIES = 20  # text with more distinct values is free text
+FEW_CATEGORIES = 20  # text with more distinct values is free text, unless each value has many rows
+MAX_CATEGORIES = 64  # the most that a study can describe
+ROWS_PER_CATEGORY = 5  # on average, if there are more than a few categories
 _LENIENT_SOURCE = Source(missing=(*DASHES, *MISSING_CODES))  # reads dashes and REDCap's codes as missing values
 
 
@@ -59,8 +62,7 @@ def infer_column(name: str, table: Table) -> dict[str, Any] | str:
     cells = table.columns[name]
     labels = table.labels.get(name, {})  # the file's label for each code
     title = table.titles.get(name, "")  # its label for the whole column
-    markers = {*MISSING, *_LENIENT_SOURCE.missing}
-    known_cells = [cell for cell in map(clean, cells) if cell.casefold() not in markers]
+    known_cells = without_missing(cells)
     if not known_cells:
         return "it has no values"
 
@@ -84,6 +86,12 @@ def infer_column(name: str, table: Table) -> dict[str, Any] | str:
     high = _round_up(largest) if largest > 0 else 1
     has_fractions = any(number % 1 for number in numbers)
     return {"label": title, "type": "number" if has_fractions else "whole", "unit": unit, "range": [low, high]}
+
+
+def without_missing(cells: Iterable[str]) -> list[str]:
+    """Return the cleaned cells, without those that usually mean "not known"."""
+    markers = {*MISSING, *_LENIENT_SOURCE.missing}
+    return [cell for cell in map(clean, cells) if cell.casefold() not in markers]
 
 
 def declared_missing(name: str, table: Table, column: Column) -> tuple[list[str], list[str]]:
@@ -153,9 +161,11 @@ def _infer_non_numeric(known_cells: list[str], title: str, number_error: str) ->
         return {"label": title, "type": "date"}
 
     mostly_numbers = sum(map(is_number, known_cells)) > len(known_cells) / 2
-    if mostly_numbers and len(distinct_cells) > MAX_CATEGORIES / 2:
+    if mostly_numbers and len(distinct_cells) > FEW_CATEGORIES / 2:
         return number_error
-    if len(distinct_cells) > min(MAX_CATEGORIES, max(2, len(known_cells) / 2)):
+    are_few = len(distinct_cells) <= min(FEW_CATEGORIES, max(2, len(known_cells) / 2))
+    are_repeated = len(distinct_cells) <= min(MAX_CATEGORIES, len(known_cells) / ROWS_PER_CATEGORY)
+    if not are_few and not are_repeated:
         return "it is free text"
 
     first_spellings = {cell.casefold(): cell for cell in reversed(known_cells)}

@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
-from murmur.protocol.system import toml
-
-from .columns import Column
+from .columns import SEX_BY_WORD, Column
 from .dictionaries import Imported, propose_columns
-from .grid import clean, find
-from .infer import choose_person, known_numbers, names_identifier, names_person, value_notes
+from .grid import find, fold_name, is_number, loosen_name
+from .infer import (
+    FEW_CATEGORIES,
+    PERSONAL,
+    ROWS_PER_CATEGORY,
+    choose_person,
+    infer_column,
+    known_numbers,
+    names_identifier,
+    names_person,
+    value_notes,
+    without_missing,
+)
 from .read import Table
+from .redcap_export import STRUCTURE_NAMES
 
 MOST_CODES = 5  # whole numbers with no more distinct values may be the codes of categories
-MIN_SERIAL_NUMBERS = 30  # with fewer rows, a measurement can differ in every row by chance
+MIN_PEOPLE_IN_STUDY = 30  # no sum has fewer; and with fewer rows, a measurement can differ in every row by chance
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _SiteColumn:
     """A column in one site's table, with the proposal from that table alone; None if there is none."""
 
@@ -28,15 +40,20 @@ class _SiteColumn:
     proposal: Column | None
 
     @property
-    def distinct_count(self) -> int:
-        return len({clean(cell) for cell in self.table.columns[self.header]} - {""})
+    def cells(self) -> list[str]:
+        return self.table.columns[self.header]
+
+    @cached_property
+    def distinct_cells(self) -> set[str]:
+        return set(without_missing(set(self.cells)))
 
 
-def propose_jointly(tables: Mapping[Path, Table], outcome: str = "") -> Imported:
+def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_formula: bool = False) -> Imported:
     """Propose the columns of the first table, with types, ranges and categories that cover all tables.
 
     A column that is constant within each table names the site, and is left out. One identifier is taken for the
-    person. Whole numbers with two distinct values become categories.
+    person. Whole numbers with two distinct values become categories. So does an outcome with a few, such as a status
+    of 0, 1 or 2, unless a formula says how to model it.
     """
     proposals = {file: propose_columns(table) for file, table in tables.items()}
     first_file = next(iter(tables))
@@ -46,19 +63,32 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "") -> Imported
     sites_by_name = {name: _site_columns(name, tables, proposals) for name in names}
 
     joint = Imported(person=_find_person(sites_by_name, outcome))
+    possibly_coded: list[str] = []
     for name, sites in sites_by_name.items():
+        is_personal = PERSONAL.fullmatch(loosen_name(name)) or loosen_name(name) in STRUCTURE_NAMES
         if name == joint.person:
             joint.columns[name] = Column(type="text")
             joint.notes.append(f"{name} is taken to identify people")
         elif name != outcome and _is_constant(sites):
             joint.left_out[name] = "it is constant within each table"
-        elif names_identifier(name):
+        elif is_personal or (names_identifier(name) and not _has_shared_codes(sites)):
             joint.left_out[name] = "it looks like an identifier"
-        elif any(site.proposal for site in sites):
-            _add_column(joint, name, sites)
+        elif isinstance(column := _joint_column(name, sites), str):
+            joint.left_out[name] = column
         else:
-            joint.left_out[name] = proposals[first_file].left_out[name]
+            codes = _distinct_numbers(sites) if column.type == "whole" else []
+            most_codes = MOST_CODES if name == outcome and not has_formula else 2
+            if 2 <= len(codes) <= most_codes:
+                categories = tuple(map(str, codes))
+                column = Column(type="category", categories=categories, label=column.label, missing=column.missing)
+            elif 2 < len(codes) <= MOST_CODES:
+                column = column.model_copy(update={"range": (codes[0], codes[-1])})  # the levels of factor()
+                possibly_coded.append(name)
+            joint.add(name, column.model_dump(exclude_defaults=True))
+            joint.notes += _value_notes(name, sites)
 
+    if possibly_coded:
+        joint.notes.append(f"may be codes, for which a formula needs factor(): {', '.join(possibly_coded)}")
     if joint.person not in filter(names_person, names):
         joint.notes.append('If people have several rows, set person = "…" in the dictionary to their identifier')
     return joint
@@ -69,14 +99,26 @@ def _find_person(sites_by_name: Mapping[str, Sequence[_SiteColumn]], outcome: st
     distinct_counts: dict[str, int] = {}
     for position, (name, sites) in enumerate(sites_by_name.items()):
         is_identifier = names_identifier(name) or (position == 0 and _is_serial_number(sites))
-        if is_identifier and name != outcome and not _is_constant(sites):
-            distinct_counts[name] = sum(site.distinct_count for site in sites)
+        if not is_identifier or name == outcome or _is_constant(sites):
+            continue
+        # Each site may number its people from 1, so only a name like patient_id tells a few people from a few codes.
+        distinct_count = sum(len(site.distinct_cells) for site in sites)
+        if distinct_count >= MIN_PEOPLE_IN_STUDY and (names_person(name) or not _has_shared_codes(sites)):
+            distinct_counts[name] = distinct_count
 
     return choose_person(distinct_counts)
 
 
 def _is_constant(sites: Sequence[_SiteColumn]) -> bool:
-    return all(site.distinct_count <= 1 for site in sites)
+    return all(len(site.distinct_cells) <= 1 for site in sites)
+
+
+def _has_shared_codes(sites: Sequence[_SiteColumn]) -> bool:
+    """Return whether a few values fill a column, most of them in several tables, as in admission_type_id."""
+    table_counts = Counter(cell for site in sites for cell in site.distinct_cells)
+    row_count = sum(len(site.table) for site in sites)
+    are_few = len(table_counts) <= min(FEW_CATEGORIES, row_count / (ROWS_PER_CATEGORY * len(sites)))
+    return are_few and sum(count > 1 for count in table_counts.values()) > len(table_counts) / 2
 
 
 def _site_columns(name: str, tables: Mapping[Path, Table], proposals: Mapping[Path, Imported]) -> list[_SiteColumn]:
@@ -93,24 +135,76 @@ def _site_columns(name: str, tables: Mapping[Path, Table], proposals: Mapping[Pa
 def _is_serial_number(sites: Sequence[_SiteColumn]) -> bool:
     """Return whether a column has another whole number in each row of a table."""
     is_whole = all(site.proposal and site.proposal.type == "whole" for site in sites)
-    is_unique = all(site.distinct_count == len(site.table) for site in sites)
-    return is_whole and is_unique and sum(len(site.table) for site in sites) >= MIN_SERIAL_NUMBERS
+    is_unique = all(len(site.distinct_cells) == len(site.table) for site in sites)
+    return is_whole and is_unique and sum(len(site.table) for site in sites) >= MIN_PEOPLE_IN_STUDY
 
 
-def _add_column(joint: Imported, name: str, sites: Sequence[_SiteColumn]) -> None:
-    """Add the column that covers the sites' proposals, with notes on what a person has to decide."""
-    column = _widest([site.proposal for site in sites if site.proposal])
-    codes = _distinct_numbers(sites) if column.type == "whole" else []
-    if len(codes) == 2:
-        column = Column(type="category", categories=tuple(map(str, codes)), label=column.label, missing=column.missing)
-    elif 2 < len(codes) <= MOST_CODES:
-        remedy = toml.value({"categories": codes})
-        joint.notes.append(f"{name} is taken as continuous. If it has codes, set {toml.key(name)} = {remedy}")
-    joint.add(name, column.model_dump(exclude_defaults=True))
+def _joint_column(name: str, sites: Sequence[_SiteColumn]) -> Column | str:
+    """Return the column that covers all tables, or why there is none."""
+    proposals = [site.proposal for site in sites if site.proposal]
+    widest = _widest(proposals) if proposals else None
+    if widest and (widest.type != "category" or widest.labels):
+        return widest
 
+    # A small table may have one category, or so many that they look like free text. So their cells count together.
+    text_sites = [site for site in sites if not site.proposal or site.proposal.type == "category"]
+    keys = infer_column(name, _pooled_table(name, text_sites))
+    if isinstance(keys, str):
+        return keys
+
+    categories: list[str] = keys.get("categories", [])
+    if names_identifier(name):
+        codes = {cell for site in sites for cell in site.distinct_cells}
+        categories = sorted(codes, key=lambda code: (len(code) if is_number(code) else 0, code))
+    if not categories:
+        return Column.model_validate(keys)
+
+    categories = _with_one_spelling_of_each_sex(categories, text_sites)
+    if len({category.casefold() for category in categories}) != len(categories) or len(categories) < 2:
+        return "it has no distinct categories"
+    return (widest or Column()).model_copy(update={"type": "category", "categories": tuple(categories), "event": ""})
+
+
+def _pooled_table(name: str, sites: Sequence[_SiteColumn]) -> Table:
+    cells = [cell for site in sites for cell in site.cells]
+    rows = [row for site in sites for row in site.table.rows]
+    return Table(columns={name: cells}, rows=rows, described="all tables")
+
+
+def _with_one_spelling_of_each_sex(categories: Sequence[str], sites: Sequence[_SiteColumn]) -> list[str]:
+    """Return the categories with only the longest word for each sex, if some tables write F and M, and others words."""
+    spellings: dict[str, list[str]] = {"f": [], "m": []}
+    for category in categories:
+        if sex := SEX_BY_WORD.get(fold_name(category)):
+            spellings[sex].append(category)
+    if not all(spellings.values()):
+        return [*categories]
+
+    other_spellings = set[str]()
+    for words in spellings.values():
+        folded_words = {*map(fold_name, words)}
+        # Two words in one table, such as F and W, have different meanings.
+        if any(len(folded_words & {*map(fold_name, site.distinct_cells)}) > 1 for site in sites):
+            return [*categories]
+        other_spellings |= {*words} - {max(words, key=len)}
+    return [category for category in categories if category not in other_spellings]
+
+
+def _value_notes(name: str, sites: Sequence[_SiteColumn]) -> list[str]:
+    """Return what a person has to decide about a column's values: about a file's own codes, or about all tables."""
+    notes: list[str] = []
+    plain_sites: list[_SiteColumn] = []
     for site in sites:
-        if site.proposal:
-            joint.notes += [f"{site.file.name}, {note}" for note in value_notes(site.header, site.table, site.proposal)]
+        has_own_codes = site.table.missing.get(site.header) or site.table.labels.get(site.header)
+        if site.proposal and has_own_codes:
+            notes += [f"{site.file.name}, {note}" for note in value_notes(site.header, site.table, site.proposal)]
+        elif site.proposal and site.proposal.categories:
+            plain_sites.append(site)
+
+    # R writes NA in most columns. Where it may be a category, the check of each table doubts it.
+    expected_cells = {"NA", *(cell for site in plain_sites for cell in site.distinct_cells)}
+    as_written = Column.model_construct(type="category", categories=tuple(expected_cells))
+    return notes + value_notes(name, _pooled_table(name, plain_sites), as_written)
 
 
 def _distinct_numbers(sites: Sequence[_SiteColumn]) -> list[int]:

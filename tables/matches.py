@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from statistics import median
+from statistics import median, quantiles
+from typing import NamedTuple
 
 from murmur.protocol.system import toml
 
 from .check import CLEAR_UNITS, ColumnCheck, Level, check_site, states_unit
 from .columns import Column, Source
-from .grid import find
+from .grid import clean, find
 from .joint_dictionary import MOST_CODES
 from .read import Table
 from .study import Mapping, Study
 from .suspicions import isolated_codes, repetition_notes, value_doubts
 from .units import unit_in_name
+from .values import Value
 
 SUSPICIOUS_RATIO = 2.0  # between two tables' medians; pounds and kilograms differ by 2.2
+MIN_COMPARED_VALUES = 10  # with fewer, tables differ by chance
+COMMON_SHARE = 0.2  # a rarer code can be absent from a table by chance
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -27,14 +32,16 @@ class Match:
     Attributes:
         name: The column's name in the study.
         header: Its name in the table.
-        changes: The conversions of units and codes, such as "w → f".
+        changes: The conversions of units and codes, such as "w → f", without usual words for no and yes.
         doubts: What a person should check, apart from the match itself.
         error: Why the column can't be used, with the remedy; otherwise empty.
-        lacks_values: Whether all its values are equal, or a category never occurs.
+        is_plain: Whether the map needs no setting for it, as for 0 and 1 in a yes/no column of the same name.
         is_guess: Whether Murmur guessed the column, its unit or its codes.
         is_confirmed: Whether a person has checked it.
         median: The median in the study's unit; None unless the column has numbers. If it is 0, that of the others.
+        usual_range: The 20th and 80th percentile of its numbers other than 0; None if there are too few.
         few_values: Its distinct values if they are so few that they may be codes; otherwise empty.
+        common_values: Those of the few values that many rows have.
     """
 
     name: str
@@ -42,21 +49,17 @@ class Match:
     changes: tuple[str, ...] = ()
     doubts: tuple[str, ...] = ()
     error: str = ""
-    lacks_values: bool = False
+    is_plain: bool = False
     is_guess: bool = False
     is_confirmed: bool = False
     median: float | None = None
+    usual_range: tuple[float, float] | None = None
     few_values: frozenset[str] = frozenset()
-
-    @property
-    def is_verbatim(self) -> bool:
-        """Whether the table has the column with the study's name, unit and codes."""
-        return self.header == self.name and not self.changes and not self.is_guess
+    common_values: frozenset[str] = frozenset()
 
     @property
     def needs_confirmation(self) -> bool:
-        is_in_doubt = bool(self.doubts) or self.lacks_values
-        return self.is_guess or (is_in_doubt and not self.is_confirmed)
+        return self.is_guess or (bool(self.doubts) and not self.is_confirmed)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -79,15 +82,33 @@ class TableMatches:
     notes: list[str]
     row_hashes: frozenset[int]
 
+    def match(self, name: str) -> Match | None:
+        """Return the match of one of the study's columns, or None if the table lacks it."""
+        return next((match for match in self.matches if match.name == name), None)
+
     def is_contained_in(self, other: TableMatches) -> bool:
         """Return whether most of its rows are also in the other table. Rows of a few codes are equal by chance."""
         are_rows_distinct = all(len(table.row_hashes) >= 0.9 * table.rows for table in (self, other))
         return are_rows_distinct and len(self.row_hashes & other.row_hashes) > self.rows / 2
 
 
+class _CheckedTable(NamedTuple):
+    table: Table
+    checks: list[ColumnCheck]
+
+
 def match_tables(study: Study, mappings: Sequence[Mapping]) -> list[TableMatches]:
-    """Check each table as `match_table` does, and also doubt columns whose units or codes seem to differ among them."""
-    tables = [match_table(study, mapping) for mapping in mappings]
+    """Return how each table matches the study, with doubts about units or codes that seem to differ among them.
+
+    Raises:
+        OperatorError: A table can't be read.
+    """
+    checked_tables = [_check_without_guesses(study, mapping) for mapping in mappings]
+    missing_codes = _codes_isolated_in_all(checked_tables)
+    tables = [
+        _match_table(study, mapping, checked, missing_codes)
+        for mapping, checked in zip(mappings, checked_tables, strict=True)
+    ]
 
     by_name: dict[str, list[Match]] = {}
     for table in tables:
@@ -98,18 +119,34 @@ def match_tables(study: Study, mappings: Sequence[Mapping]) -> list[TableMatches
     ]
 
 
-def match_table(study: Study, mapping: Mapping) -> TableMatches:
-    """Read a table, and return how it matches the study. Raises OperatorError if it can't be read."""
+def _check_without_guesses(study: Study, mapping: Mapping) -> _CheckedTable:
     # Without the guesses, a check's message has only the other doubts.
     sources = {name: source.model_copy(update={"guess": ""}) for name, source in mapping.columns.items()}
-    table, checks = check_site(mapping.model_copy(update={"columns": sources}), study)
+    return _CheckedTable(*check_site(mapping.model_copy(update={"columns": sources}), study))
 
+
+def _codes_isolated_in_all(checked_tables: Sequence[_CheckedTable]) -> dict[str, list[str]]:
+    """Return each column's likely codes for "not known". In one small table, a weight of 98 can look like one."""
+    cells: dict[str, list[str]] = {}
+    values: dict[str, list[Value]] = {}
+    for table, checks in checked_tables:
+        for check in checks:
+            if check.values:
+                cells.setdefault(check.name, []).extend(table.columns[check.name])
+                values.setdefault(check.name, []).extend(check.values)
+    return {name: isolated_codes(cells[name], values[name]) for name in cells}
+
+
+def _match_table(
+    study: Study, mapping: Mapping, checked: _CheckedTable, missing_codes: dict[str, list[str]]
+) -> TableMatches:
+    table, checks = checked
     matches: list[Match] = []
     unmatched: list[str] = []
     for check in checks:
         source = mapping.source(check.name)
         if check.name in table.columns or source.from_:
-            matches.append(_match(check, study.columns[check.name], source, table))
+            matches.append(_match(check, study.columns[check.name], source, table, missing_codes.get(check.name, [])))
         else:
             unmatched.append(check.name)
 
@@ -127,14 +164,14 @@ def match_table(study: Study, mapping: Mapping) -> TableMatches:
     )
 
 
-def _match(check: ColumnCheck, column: Column, source: Source, table: Table) -> Match:
+def _match(check: ColumnCheck, column: Column, source: Source, table: Table, missing_codes: Sequence[str]) -> Match:
     header = source.from_ or check.name
     if check.level == Level.RED:
         return Match(name=check.name, header=header, error=check.message)
 
     # A code that the map lists in `values` is meant to be a number.
-    cells = table.columns.get(check.name, ())
-    if codes := [code for code in isolated_codes(cells, check.values) if code not in source.values]:
+    cells = {*map(clean, set(table.columns.get(check.name, ())))}
+    if codes := [code for code in missing_codes if code in cells and code not in (*source.values, *source.missing)]:
         code = toml.value(codes[0])
         error = (
             f"{check.name}: {codes[0]} is far from the other values. If it means not known, set missing = "
@@ -142,8 +179,10 @@ def _match(check: ColumnCheck, column: Column, source: Source, table: Table) -> 
         )
         return Match(name=check.name, header=header, error=error)
 
-    distinct = {f"{value:g}" if isinstance(value, float) else str(value) for value in set(check.values) - {None}}
-    changes = sorted(check.changes)
+    counts = _count_few_values(check.values)
+    least_common_count = max(MIN_COMPARED_VALUES, COMMON_SHARE * counts.total())
+    has_usual_answers = column.type == "yes/no" and not source.values and not source.missing
+    changes = [] if has_usual_answers else sorted(check.changes)
     if source.pick:
         changes.append(f"of a record's values, {source.pick} is used")
     if source.empty_form:
@@ -160,17 +199,36 @@ def _match(check: ColumnCheck, column: Column, source: Source, table: Table) -> 
     if has_ambiguous_unit and table_median is not None and not doubts and not source.confirmed:
         doubts.append(f"assumed to be in {column.unit} (median {table_median:.3g})")
 
+    has_settings = bool(source.model_dump(exclude_defaults=True, exclude={"confirmed"}))
     return Match(
         name=check.name,
         header=header,
         changes=tuple(changes),
         doubts=tuple(doubts),
-        lacks_values=check.private,
+        is_plain=not has_settings,
         is_guess=bool(source.guess),
         is_confirmed=source.confirmed,
         median=table_median or _median_without_zeros(numbers),
-        few_values=frozenset(distinct if len(distinct) <= MOST_CODES else ()),
+        usual_range=_usual_range(numbers),
+        few_values=frozenset(counts),
+        common_values=frozenset(value for value, count in counts.items() if count >= least_common_count),
     )
+
+
+def _count_few_values(values: Sequence[Value]) -> Counter[str]:
+    """Return the number of rows with each value, or no counts if there are too many values for codes."""
+    counts = Counter(value for value in values if value is not None)
+    if len(counts) > MOST_CODES:
+        return Counter()
+    return Counter({f"{value:g}" if isinstance(value, float) else str(value): count for value, count in counts.items()})
+
+
+def _usual_range(numbers: Sequence[float]) -> tuple[float, float] | None:
+    nonzero = [number for number in numbers if number]
+    if len(nonzero) < MIN_COMPARED_VALUES:
+        return None
+    low, *_, high = quantiles(nonzero, n=5)
+    return low, high
 
 
 def _median_without_zeros(numbers: Sequence[float]) -> float | None:
@@ -181,26 +239,54 @@ def _median_without_zeros(numbers: Sequence[float]) -> float | None:
 def _compare(match: Match, in_all_tables: Sequence[Match]) -> Match:
     """Return the match with more doubts if its column differs from that of most other tables."""
     others = [other for other in in_all_tables if other is not match]
-    doubts = (_median_doubt(match, others), _codes_doubt(match, others))
+    doubts = (_range_doubt(match, others), _constant_doubt(match, others), _codes_doubt(match, others))
     return replace(match, doubts=(*match.doubts, *filter(None, doubts)))
 
 
-def _median_doubt(match: Match, others: Sequence[Match]) -> str:
-    """Compare the positive medians; only these have a meaningful ratio."""
-    own = match.median
-    if own is None or own <= 0:
+def _range_doubt(match: Match, others: Sequence[Match]) -> str:
+    """Doubt numbers whose range hardly overlaps with those of most other tables."""
+    if not _has_positive_range(match):
         return ""
-    medians = [other.median for other in others if other.median is not None and other.median > 0]
-    distant = [value for value in medians if max(own / value, value / own) > SUSPICIOUS_RATIO]
-    if not distant or len(distant) <= len(medians) / 2:
+    comparable = [other for other in others if _has_positive_range(other)]
+    distant = [other for other in comparable if _is_far_below(match, other) or _is_far_below(other, match)]
+    if len(distant) <= len(comparable) / 2:
         return ""
-    return f"median {own:.3g}, but {median(distant):.3g} in other tables: if the unit differs, set times = …"
+    return (
+        f"mostly {_range_text(match)}, but {_range_text(distant[0])} in another table: if the unit differs, set "
+        "times = …"
+    )
+
+
+def _has_positive_range(match: Match) -> bool:
+    """Return whether a column has enough numbers with a positive median; only these have a meaningful ratio."""
+    return match.usual_range is not None and match.median is not None and match.median > 0
+
+
+def _is_far_below(lower: Match, upper: Match) -> bool:
+    assert lower.median and lower.usual_range and upper.median and upper.usual_range
+    return upper.median / lower.median > SUSPICIOUS_RATIO and lower.usual_range[1] < upper.usual_range[0]
+
+
+def _range_text(match: Match) -> str:
+    return " to ".join(f"{float(f'{end:.3g}'):g}" for end in match.usual_range or ())
+
+
+def _constant_doubt(match: Match, others: Sequence[Match]) -> str:
+    """Doubt one value in all rows if most other tables have many different ones."""
+    is_constant = len(match.few_values) == 1 and match.common_values
+    measured = [other for other in others if other.usual_range and not other.few_values]
+    if not is_constant or len(measured) <= len(others) / 2:
+        return ""
+    (value,) = match.few_values
+    return f"all values are {value}: if that means not known, set missing = [{value}]"
 
 
 def _codes_doubt(match: Match, others: Sequence[Match]) -> str:
-    """Doubt a few values if most other tables have one that this table lacks, and lack one that it has."""
+    """Doubt a few values if most other tables have a common one that this table lacks, and the reverse."""
     own = match.few_values
-    differing = [other.few_values for other in others if own - other.few_values and other.few_values - own]
+    differing = [
+        other.few_values for other in others if match.common_values - other.few_values and other.common_values - own
+    ]
     if len(differing) <= len(others) / 2:
         return ""
     here, elsewhere = (" | ".join(sorted(values)) for values in (own, differing[0]))

@@ -153,6 +153,16 @@ def change_mapping(path: Path, changes: Dict[str, Any]) -> None:
         file.write(mapping_text(mapping, {}).encode())
 
 
+def change_column(path: Path, name: str, changes: Dict[str, str]) -> None:
+    """Set keys of one column in study.toml. The rest of the file stays as a person has written it."""
+    import tomlkit
+
+    document: Any = tomlkit.parse(toml.decode(path.read_bytes()))
+    document["columns"][name].update(changes)
+    _validate(document.unwrap(), Study, path.name)
+    path.write_text(document.as_string(), encoding="utf-8")
+
+
 def confirm(path: Path, names: Sequence[str] = ()) -> list[str]:
     """Record in map.toml that a person has checked these columns, or all guessed columns if there are no names.
 

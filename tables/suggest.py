@@ -15,7 +15,7 @@ from typing import NamedTuple
 from murmur.protocol.errors import OperatorError
 
 from .check import CLEAR_UNITS, conversion_examples, other_units
-from .columns import Column, Source
+from .columns import SEX_BY_WORD, Column, Source
 from .dates import PLACEHOLDER_DATES
 from .files.database import is_database
 from .grid import clean, find, fold_name
@@ -49,8 +49,6 @@ _SYNONYMS = (  # one set for each meaning: English, German, French, Spanish, Ita
     "diagnosis diagnose diagnostic diagnóstico diagnosi",
 )
 _STANDARD_WORD: dict[str, str] = {word: words.split()[0] for words in _SYNONYMS for word in words.split()}
-_SEX_BY_WORD = {"f": "f", "w": "f", "female": "f", "weiblich": "f", "femme": "f", "mujer": "f", "m": "m", "male": "m",
-                "männlich": "m", "homme": "m", "hombre": "m"}  # fmt: skip
 _BRACKETED = re.compile(r"[\[(].*?[\])]")  # in a name, usually the unit
 
 # Scores for how well a table's column matches a study's.
@@ -496,12 +494,12 @@ def _suggest_codes(
 
 def _category_of_sex(column: Column, text: str) -> str | None:
     """Return the category whose code or label names the same sex as `text`, in any known language, or None."""
-    sex = _SEX_BY_WORD.get(fold_name(text))
+    sex = SEX_BY_WORD.get(fold_name(text))
     if sex is None:
         return None
     for code in reversed(column.categories):  # if several name it, the last one wins
         spellings = (code, column.labels.get(code, ""))
-        if any(_SEX_BY_WORD.get(fold_name(spelling)) == sex for spelling in spellings):
+        if any(SEX_BY_WORD.get(fold_name(spelling)) == sex for spelling in spellings):
             return code
     return None
 

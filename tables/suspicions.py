@@ -14,6 +14,7 @@ from .values import Value
 
 _USUAL_CODE = re.compile(r"(-?9+|-?9+[5-8]|-?88+|-?77+|-[1-8])([.,]0+)?|99+[.,]9+")  # for "not known"
 _UNIT_RATIO = 20  # between neighbouring values; metres and centimetres differ by 100
+_SPREAD_IN_ONE_UNIT = 5  # the largest ratio of the values on one side of such a gap
 _LEAST_DISTANCE = 3  # of a code from other values, except on a short scale
 _REPEATED_ROWS = 10
 
@@ -52,8 +53,11 @@ def value_doubts(numbers: Sequence[float]) -> list[str]:
     if is_isolated_zero or (lowest in (-1, -9) and next_lowest >= 0):
         doubts.append(f"{lowest:g} is unlike the other values: if it means not known, set missing = [{lowest:g}]")
 
-    for below, above in pairwise(number for number in distinct if number > 0):
-        if lowest >= 0 and above > _UNIT_RATIO * below:
+    positives = [number for number in distinct if number > 0]
+    for below, above in pairwise(positives):
+        # Skewed values, such as times and costs, have gaps at their ends too, but spread widely beyond them.
+        spread = max(below / positives[0], positives[-1] / above)
+        if lowest >= 0 and above > _UNIT_RATIO * below and spread <= _SPREAD_IN_ONE_UNIT:
             doubts.append(f"has no values between {below:g} and {above:g}: check that all have the same unit")
     return doubts
 

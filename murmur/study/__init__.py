@@ -6,7 +6,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 from pydantic import PrivateAttr
 
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from murmur.protocol.study_results import RiskKind
     from murmur.protocol.views import RunView
     from murmur.studies.plan import Analysis
+    from murmur.studies.site import StudySite
     from murmur.tables.study import Study
 
 R = TypeVar("R", bound=StudyResult)
@@ -307,12 +308,18 @@ class LocalStudy(Analyses):
 
     def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> StudyResult:
         """Simulate an analysis with masked sums, and return its result. `name` and `timeout_s` are unused."""
-        from murmur.simulation import simulate
-        from murmur.studies.plan import most_sums
         from murmur.studies.site import StudySite
 
-        sites = {f"site-{number}": StudySite(path) for number, path in enumerate(self._maps, 1)}
-        history = simulate(sites, algorithm=analysis, rounds=most_sums(analysis), secure="real", progress=False)
+        return self._simulate(analysis, [*map(StudySite, self._maps)], secure="real")
+
+    def _simulate(
+        self, analysis: Analysis, sites: Sequence[StudySite], secure: Literal["real", "ideal"]
+    ) -> StudyResult:
+        from murmur.simulation import simulate
+        from murmur.studies.plan import most_sums
+
+        clients = {f"site-{number}": site for number, site in enumerate(sites, 1)}
+        history = simulate(clients, algorithm=analysis, rounds=most_sums(analysis), secure=secure, progress=False)
 
         # The result names each site after its map, with the folder if two maps have the same name.
         site_names = [path.stem for path in self._maps]

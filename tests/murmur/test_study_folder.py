@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from murmur.protocol.errors import OperatorError
+from murmur.study import LocalStudy
 from murmur.study_folder import prepare_study
 from murmur.tables.study import load_mapping
 
@@ -58,8 +59,8 @@ def change_column(table: str, position: int, change: Callable[[str], object]) ->
 @pytest.mark.integration
 def test_three_spreadsheets_become_a_report_after_one_confirmation():
     done = try_study(*HEART, answers="y\n")
-    assert done.code == 0 and done.out.count("[y/n]") == 1 and len(done.out.splitlines()) < 40
-    for match in ("= Cholesterol (mg/dL)", "g/L → mmol/L", "w → f", "assumed to be in mmol/L"):
+    assert done.code == 0 and done.out.count("[y/n]") == 1 and len(done.out.splitlines()) < 45
+    for match in ("london: Cholesterol (mg/dL)", "g/L → mmol/L", "w → f", "assumed to be in mmol/L"):
         assert match in done.out.partition("[y/n]")[0]
     assert "4.47" in done.out and "2.76 to 7.25" in done.out  # men, as statsmodels fits the pooled tables
     assert "confirm" not in Path("heart/report/report.html").read_text()
@@ -101,11 +102,51 @@ def test_a_continuous_outcome_gets_a_linear_regression_and_a_table_without_group
     assert (table_one.kind, fit.to_dict()["family"]) == ("statistics", "linear")
 
 
-def test_an_outcome_with_two_codes_is_binary_and_needs_its_event():
+def test_the_event_of_two_codes_is_stated_in_a_script_and_asked_once_at_a_terminal():
     for table in TABLES:
         change_column(table, 4, lambda ill: int(ill) + 1)
-    assert "Name it with --event" in try_study(*TABLES, "--outcome", "ill").err
-    assert "ill = 2: logistic regression" in try_study(*TABLES, "--outcome", "ill", "--event", "2").out
+    guessed = try_study(*TABLES, "--formula", "ill ~ age").out
+    assert "The event is taken to be ill = 2" in guessed and "ill = 2: logistic regression" in guessed
+
+    asked = try_study(*TABLES, "--formula", "ill ~ weight", answers="1\n").out
+    assert "Which value of ill is the event: 1, 2?" in asked and "ill = 1: logistic regression" in asked
+    assert prepare_study(TABLES, "heart").outcomes_without_event() == []
+
+
+def test_a_status_with_three_codes_is_not_regressed_linearly():
+    for table in TABLES:
+        change_column(table, 2, lambda age: int(age) % 3)
+        replace_in(table, "age", "status")
+    done = try_study(*TABLES, "--outcome", "status")
+    assert "taken to be status = 1 or 2" in done.out and "Crude odds ratios for status = 1 or 2" in done.out
+    assert "fit" not in Path("heart/questions.toml").read_text()  # so that --event can replace the guess
+
+
+def test_the_unit_of_a_follow_up_time_is_asked_once():
+    done = try_study(*TABLES, "--formula", "Surv(age, ill) ~ weight", answers="days\n")
+    assert done.code == 0 and "What is the unit of age" in done.out
+    study = prepare_study(TABLES, "heart")
+    assert study.dictionary.columns["age"].unit == "days" and not any(site.unconfirmed for site in study.sites)
+
+
+def test_crude_estimates_equal_single_regressions_and_codes_get_one_for_each_level():
+    for table in TABLES:
+        change_column(table, 3, lambda weight: 1 + int(float(weight)) % 3)
+    study = prepare_study(TABLES, "heart", outcome="ill")
+    crude = study.write_report().crude
+    assert crude and [fit.formula for fit in crude.fits] == ["ill ~ age", "ill ~ factor(weight)"]
+
+    alone = LocalStudy(study.dictionary_file, [site.map for site in study.sites]).fit("ill ~ age")
+    assert crude.fits[0].estimates == alone.estimates
+    assert {"2-crude.csv", "2-forest.svg"} <= {file.name for file in study.report_file.parent.iterdir()}
+
+
+def test_the_confirmation_has_one_line_for_each_column_that_needs_a_look():
+    for table, words in zip(TABLES, (("F", "M"), ("Female", "Male"), ("F", "M")), strict=True):
+        change_column(table, 3, lambda weight, words=words: words[float(weight) > 75])
+    replace_in("b.csv", "age", "AGE")
+    lines = try_study(*TABLES, "--outcome", "ill", answers="n\n").out.splitlines()
+    assert [line.strip() for line in lines if line.startswith(" ")] == ["weight  a, c: F → Female, M → Male"]
 
 
 def test_proposed_ranges_and_categories_cover_all_tables():
@@ -132,9 +173,13 @@ def test_a_table_in_another_unit_is_doubted_until_it_has_a_factor():
     assert not prepare_study(TABLES, "heart").sites[1].unconfirmed
 
 
-def test_a_red_column_is_refused_until_its_map_is_corrected():
+def test_a_red_column_refuses_only_a_formula_that_has_it_until_its_map_is_corrected():
     replace_in("berlin.csv", "B001;29;m", "B001;290;m")
-    refused = try_study(*HEART, "--yes")
+    assert try_study(*HEART, "--yes", "--formula", "ill ~ sex").code == 0
+    report = Path("heart/report/report.html").read_text()
+    assert "fit the dictionary at berlin" in report and "290" not in report.partition("Not computed")[2]
+
+    refused = try_study(*HEART, "--yes", "--formula", "ill ~ age")
     assert refused.code == 1 and "age, row 2" in refused.err and "heart/berlin.toml" in refused.err
     replace_in("heart/berlin.toml", 'from = "Alter"', 'from = "Alter", missing = [290]')
     study = prepare_study(HEART[:3], "heart")
@@ -147,7 +192,7 @@ def test_an_unmatched_column_is_named_and_left_out_until_the_map_has_it():
     change_column("c.csv", 2, lambda age: int(age) * 365)  # so that its values don't give it away
     replace_in("c.csv", "site,id,age,weight", "site,id,x1,weight")
     done = try_study(*TABLES, "--outcome", "ill")
-    assert done.code == 0 and "no match, so left out: age\n" in done.out
+    assert done.code == 0 and "age  left out. c: no match" in done.out
     assert 'add age = {from = "…"} to heart/c.toml' in try_study(*TABLES, "--formula", "ill ~ age").err
 
     replace_in("heart/c.toml", "[columns]", '[columns]\nage = {from = "x1", times = 0.00274}')
@@ -170,17 +215,23 @@ def test_a_second_run_keeps_edited_questions_and_replaces_the_report():
 
 
 @pytest.mark.integration
-def test_refused_default_questions_name_remedies():
+def test_refused_parts_get_their_reasons_and_leave_the_rest():
     for table in TABLES:  # only the 9 youngest at each site are ill, so age separates the outcomes
         rows = [
             f"0,{table}{person},{20 + person},{ord(table[0]) + person * 7 % 31},{int(person < 9)}"
             for person in range(60)
         ]
         Path(table).write_text("\n".join(["site,id,age,weight,ill", *rows]).replace("\n0,", f"\n{table},"))
-    assert "add --formula 'ill ~ … + …'" in try_study(*TABLES, "--outcome", "ill").err
-    assert "remove the line by = …" in try_study(*TABLES, "--formula", "ill ~ weight").err
-    replace_in("heart/questions.toml", 'by = "ill"', "")
-    assert try_study(*TABLES, "--formula", "ill ~ weight").code == 0
+    done = try_study(*TABLES, "--outcome", "ill")
+    assert done.code == 0 and "Table 1 by ill – too few" in done.out and "age – age separates" in done.out
+
+    report = Path("heart/report/report.html").read_text()
+    assert "1. Characteristics<" in report and "age – age separates" in report and "Table 1 by ill – " in report
+    crude_rows = [*csv.reader(Path("heart/report/2-crude.csv").read_text().splitlines())]
+    assert crude_rows[1] == ["age", "–", "–", "–"] and crude_rows[2][:2] == ["weight", "27/180"]
+
+    refused = murmur("study", "fit", "heart/study.toml", "ill ~ age", *(f"heart/{site}.toml" for site in "abc"))
+    assert "age separates" in refused.err and "interrupted_history" not in refused.err
 
 
 def test_tables_with_the_same_stem_get_separate_maps():
@@ -333,3 +384,50 @@ def test_a_confirmed_column_is_still_checked_after_its_table_has_changed():
 def test_a_filter_selects_the_rows_of_a_regression(pooled: np.ndarray):
     done = try_study(*TABLES, "--formula", "ill ~ weight", "--where", "age >= 50")
     assert f"{(pooled[:, 0] >= 50).sum()} complete rows from 3 sites, where age ≥ 50" in " ".join(done.out.split())
+
+
+def test_tables_whose_ranges_overlap_are_not_doubted_although_their_medians_differ():
+    for table, power in zip(TABLES, (1, 1.3, 1), strict=True):
+        change_column(table, 2, lambda age, power=power: round((int(age) - 19) ** power))
+    assert unconfirmed() == [[], [], []]
+
+
+def test_a_usual_code_that_is_near_the_values_of_other_tables_is_a_value():
+    change_column("a.csv", 3, lambda weight: round(float(weight) / 10 + 50, 1))
+    with Path("a.csv").open("a") as table:
+        table.write("\n0,60,50,98,1\n")
+    prepare_study(TABLES, "heart", outcome="ill").check()
+
+
+def test_one_value_in_all_rows_of_a_measurement_is_doubted():
+    change_column("b.csv", 3, lambda weight: 0)
+    assert unconfirmed() == [[], ["weight"], []]
+
+
+def test_an_identifier_with_seven_values_is_a_category_and_not_the_person():
+    for table in TABLES:
+        change_column(table, 1, lambda person: int(person) % 7)
+        replace_in(table, ",id,", ",ward_id,")
+    dictionary = prepare_study(TABLES, "heart", outcome="ill").dictionary
+    assert not dictionary.person and dictionary.columns["ward_id"].categories == tuple("0123456")
+
+
+def test_a_grade_with_35_levels_is_no_free_text():
+    for table in TABLES:
+        change_column(table, 1, lambda person: f"G{int(person) % 35}")
+        replace_in(table, ",id,", ",grade,")
+    assert len(prepare_study(TABLES, "heart", outcome="ill").dictionary.columns["grade"].categories) == 35
+
+
+def test_a_column_that_is_left_out_raises_no_doubts_and_is_not_confirmed():
+    change_column("b.csv", 3, lambda weight: round(float(weight) / 0.4536, 1))
+    change_column("c.csv", 3, lambda weight: "heavy")
+    done = try_study(*TABLES, "--formula", "ill ~ age", "--yes")
+    assert done.code == 0 and "weight  left out. c: " in done.out and "if the unit differs" not in done.out
+    assert not load_mapping(Path("heart/b.toml")).source("weight").confirmed
+
+
+def test_a_unit_in_the_name_of_a_column_is_not_doubted():
+    for table in TABLES:
+        replace_in(table, "weight", "Cholesterol (mg/dL)")
+    assert unconfirmed() == [[], [], []]

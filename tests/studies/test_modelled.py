@@ -128,7 +128,7 @@ def test_sites_and_people_are_counted_by_their_complete_rows():
     fit = made(dictionary, rows, rows, rows, ["id,x,y", "a,no,1", "b,no,0"], ["id,x,y", "a,,1", "b,,0"]).fit("y ~ x")
     assert (fit.rows, fit.people, fit.sites, fit.empty_sites) == (122, 62, 4, 1)
     assert "Sites without a complete row: 1 of 5." in fit.paragraph and "belong to 62 people" in fit.paragraph
-    assert fit.to_check == {"x": ["3.toml", "4.toml"]}
+    assert fit.to_check == {"x": ["4.toml"]}  # as on a coordinator, which isn't told that 3.toml has only one value
 
 
 @pytest.mark.parametrize(("reference", "other"), [("I", "III"), ("II", "IV")])

@@ -33,6 +33,7 @@ def test_only_usual_codes_far_from_all_other_values_are_isolated(numbers: list[i
         ([-1, *range(90)], "-1 is unlike"),
         ([1.6, 1.7, *range(150, 190)], "no values between 1.7 and 150"),
         ([*[0] * 50, *range(1, 30)], ""),
+        ([1, *range(86, 2600, 100)], ""),
         ([-2, -1, *range(10)], ""),
     ],
 )

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from murmur.commands.output import out, plain, print_json, print_table
 from murmur.protocol.families import LINEAR
 from murmur.protocol.study_results import RISK_TITLES, WARNINGS, Estimate, p_text
 from murmur.protocol.study_results.texts import SUPPRESSED
 from murmur.study_results import RegressionResult, RiskModelResult, StatisticsResult, StudyResult, SurvivalResult
+
+if TYPE_CHECKING:
+    from murmur.study.first_report import Answers
 
 BARS = "▁▂▃▄▅▆▇█"  # eight heights, for histograms and sparklines
 
@@ -37,22 +41,41 @@ def show_result(result: StudyResult, *, as_json: bool = False, as_paragraph: boo
             out.print(plain(note), soft_wrap=True, style="yellow" if subject in WARNINGS else None)
 
 
-def show_main_estimates(results: Sequence[StudyResult], formulas: Sequence[str] = ()) -> None:
-    """Print the effects of the regressions among a report's results, and each warning about them once.
+def show_answers(answers: Answers, formulas: Sequence[str] = ()) -> None:
+    """Print a report's crude estimates and the effects of its regressions, each warning once, and what it lacks.
 
-    If there are `formulas`, other regressions are skipped. So are warnings about the tables' columns.
+    If there are `formulas`, other regressions are skipped. So are the results' warnings about the tables' columns.
     """
-    for result in results:
+    from murmur.web.paper.crude import crude_section
+    from murmur.web.paper.parts import Table
+    from murmur.web.paper.unanswered import reason_sentences
+
+    unanswered = answers.unanswered
+    if answers.crude:
+        unanswered = [*answers.crude.unanswered, *unanswered]
+        crude = crude_section(answers.crude)
+        for table in (part for part in crude.parts if isinstance(part, Table)):
+            out.print()
+            print_table(plain(crude.title), [*map(plain, table.rows[0])], table.rows[1:])
+            for warning in crude.warnings:
+                out.print(plain(warning), soft_wrap=True, style="yellow")
+
+    for result in answers.results:
         if isinstance(result, RegressionResult) and (not formulas or result.formula in formulas):
             out.print()
             _print_effects(result)
 
     warnings: list[str] = []
-    for result in results:
+    for result in answers.results:
         notes = zip(result.notes, result.note_values(), strict=True)
         warnings += [note for note, (key, _) in notes if key in WARNINGS and key not in ("to_check", "unfit")]
     for warning in dict.fromkeys(warnings):
         out.print(plain(warning), soft_wrap=True, style="yellow")
+
+    if unanswered:
+        out.print("\n[bold]Not computed[/]")
+    for sentence in reason_sentences(unanswered):
+        out.print(plain(sentence), soft_wrap=True)
 
 
 def _print_report_tables(result: StudyResult) -> None:

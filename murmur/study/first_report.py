@@ -1,0 +1,209 @@
+"""The analyses of `murmur study try`. One that is refused leaves its reason, and the others are still computed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from murmur.protocol.category_names import in_quotes, spell_code
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.formula_syntax import formula_of, quoted, split_formula
+from murmur.protocol.questions import FitQuestion, Question, StatsQuestion
+from murmur.protocol.studies import SiteStatus
+from murmur.protocol.study_results import Fit
+from murmur.studies.formulas.arguments import MOST_CATEGORIES
+from murmur.studies.formulas.categories import find_category
+from murmur.studies.plan import Analysis, analysis_of, describable
+from murmur.studies.site import UnchangingSite
+from murmur.study import LocalStudy
+from murmur.study_results import StudyResult
+from murmur.tables.columns import Column, event_of, likely_events
+from murmur.tables.study import Study
+from murmur.web.paper.crude import CrudeEstimates
+from murmur.web.paper.report import report_files
+from murmur.web.paper.unanswered import Unanswered
+
+_REPORT_LIST = ".files"  # in the report's folder: the names of its files, one on each line
+
+
+@dataclass(kw_only=True, slots=True)
+class Answers:
+    """What a report has.
+
+    Attributes:
+        results: The answers to the questions, in their order.
+        crude: The crude estimates; None if there were formulas.
+        unanswered: The questions and columns without a result, apart from those in `crude`.
+    """
+
+    results: list[StudyResult] = field(default_factory=list[StudyResult])
+    crude: CrudeEstimates | None = None
+    unanswered: list[Unanswered] = field(default_factory=list[Unanswered])
+
+    @property
+    def in_report_order(self) -> list[StudyResult | CrudeEstimates]:
+        """The results, with the crude estimates after the first one, which is usually Table 1."""
+        return [*self.results[:1], *filter(None, [self.crude]), *self.results[1:]]
+
+
+class FirstReport:
+    """Collects the `answers` for a report on tables that don't change meanwhile.
+
+    Args:
+        dictionary_file: The path of study.toml.
+        maps: The path of each table's map.
+        unusable: Why each column that can't be analysed is left out.
+        coded: The numbers with so few values that they may be codes.
+    """
+
+    def __init__(
+        self, dictionary_file: Path, maps: Sequence[Path], unusable: Mapping[str, str], coded: Collection[str]
+    ) -> None:
+        self._tables = _UnchangingStudy(dictionary_file, maps)
+        self._study = self._tables.dictionary()
+        self._unusable = unusable
+        self._coded = coded
+        self.answers = Answers()
+
+    def ask(self, question: Question, *, masked: bool = True) -> StudyResult:
+        """Return a question's result, without adding it. Unless it is `masked`, it has the same sums sooner.
+
+        Raises:
+            OperatorError: The question is invalid or refused.
+        """
+        analysis = analysis_of(self._study, question, self._unusable)
+        for name in analysis.parsed_dictionary.columns:
+            if name in self._unusable:
+                raise OperatorError(f"{name} is left out: {self._unusable[name]}")
+        return self._tables.answer(analysis, masked=masked)
+
+    def add(self, question: Question, subject: str) -> bool:
+        """Add a question's result, or why it has none, and return whether it has one.
+
+        A table whose groups are refused describes all rows instead.
+        """
+        try:
+            self.answers.results.append(self.ask(question))
+        except OperatorError as error:
+            if isinstance(question, StatsQuestion) and question.by:
+                self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
+                return self.add(question.model_copy(update={"by": "", "tests": False}), subject)
+            self.answers.unanswered.append(Unanswered(subject, error.detail))
+            return False
+        return True
+
+    def add_crude_estimates(self, *, event: str, where: str) -> FitQuestion | None:
+        """Add a crude estimate for each column, and return the regression on all columns that have one, if any do.
+
+        Raises:
+            OperatorError: The event or the filter is invalid.
+        """
+        study = self._study
+        outcome, event = _outcome_and_event(study, event)
+
+        def regression_on(terms: Sequence[str]) -> FitQuestion:
+            return FitQuestion(formula=f"{outcome} ~ {' + '.join(terms)}", event=event, where=where)
+
+        names = [name for name in describable(study) if name not in (study.outcome, study.time, study.event)]
+        if event or where:  # a mistake in these would be the reason for every dash
+            analysis_of(study, regression_on([*map(quoted, names[:1])] or ["1"]))
+
+        columns: list[Fit | Unanswered] = []
+        estimated_terms: list[str] = []
+        for name in names:
+            term = f"factor({quoted(name)})" if self._is_coded(name) else quoted(name)
+            column = self._crude_estimate(name, regression_on([term]))
+            columns.append(column)
+            if isinstance(column, Fit):
+                estimated_terms.append(term)
+        self.answers.crude = CrudeEstimates(columns) if columns else None
+        return regression_on(estimated_terms) if estimated_terms else None
+
+    def _is_coded(self, name: str) -> bool:
+        low, high = self._study.columns[name].range or (0, MOST_CATEGORIES)
+        return name in self._coded and high - low < MOST_CATEGORIES
+
+    def _crude_estimate(self, name: str, question: FitQuestion) -> Fit | Unanswered:
+        label = self._study.columns[name].label or name
+        if name in self._unusable:
+            return Unanswered(label, self._unusable[name])
+        try:
+            fit = self.ask(question, masked=False)
+        except OperatorError as error:
+            return Unanswered(label, error.detail)
+        assert isinstance(fit, Fit)
+        return fit
+
+
+def replace_report(folder: Path, study: str, answers: Answers) -> None:
+    """Write the report, and delete the tables and figures of an earlier one. Other files in its folder stay."""
+    new_files = {**report_files(study, answers.in_report_order, unanswered=answers.unanswered)}
+
+    folder.mkdir(exist_ok=True)
+    list_file = folder / _REPORT_LIST
+    earlier_names = list_file.read_text("utf-8").splitlines() if list_file.exists() else []
+    for file in folder.iterdir():
+        if file.name in earlier_names:
+            file.unlink()
+
+    list_file.write_text("".join(f"{name}\n" for name in sorted(new_files)), "utf-8")
+    for name, content in new_files.items():
+        (folder / name).write_bytes(content)
+
+
+def with_likely_event(study: Study, question: FitQuestion) -> FitQuestion:
+    """Return a regression with the likely event, if its outcome has two categories and nothing else decides."""
+    outcome = split_formula(question.formula, study.columns).outcome
+    column = study.columns.get(outcome.value) if outcome.kind == "name" else None
+    if question.event or not column or len(column.categories) != 2 or event_of(column):
+        return question
+    return question.model_copy(update={"event": _spell(likely_events(column)[0], column)})
+
+
+class _UnchangingStudy(LocalStudy):
+    """Reads and checks its tables once instead of for each analysis, because that takes longer than a regression."""
+
+    def __init__(self, study: Path, maps: Sequence[Path]) -> None:
+        super().__init__(study, maps)
+        self._sites = [*map(UnchangingSite, maps)]
+
+    def status(self) -> list[SiteStatus]:
+        return [site.status for site in self._sites]
+
+    def answer(self, analysis: Analysis, *, masked: bool) -> StudyResult:
+        return self._simulate(analysis, self._sites, secure="real" if masked else "ideal")
+
+
+def _outcome_and_event(study: Study, event: str) -> tuple[str, str]:
+    """Return the left side of a formula for the study's outcome, and the question's event.
+
+    An outcome with more than two categories becomes the condition that it has the event.
+    """
+    column = study.columns[study.outcome]
+    name = quoted(study.outcome)
+    if len(column.categories) <= 2:
+        question = FitQuestion(formula=formula_of(study.outcome, []), event=event)
+        return name, with_likely_event(study, question).event
+
+    events = likely_events(column)
+    if event:
+        code = find_category(study.outcome, column, event)
+        if code is None:
+            raise OperatorError(f"{study.outcome} has no category {event!r}: use {', '.join(column.categories)}")
+        events = [code]
+
+    others = [code for code in column.categories if code not in events]
+    if len(others) == 1:
+        return f"I({name} != {_literal(others[0], column)})", ""
+    return f"I({' | '.join(f'{name} == {_literal(code, column)}' for code in events)})", ""
+
+
+def _spell(code: str, column: Column) -> str:
+    return spell_code(code, column.model_dump())
+
+
+def _literal(code: str, column: Column) -> str:
+    """Return a category as a formula writes it."""
+    spelling = _spell(code, column)
+    return in_quotes(code) if spelling == code else spelling
