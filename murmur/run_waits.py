@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from murmur.protocol.views import EventView, RunDetail
-
-if TYPE_CHECKING:
-    from murmur.client import Client
 
 log = logging.getLogger(__name__)
 
 
-def watch_aloud(client: Client, run: str, *, timeout_s: float | None = None) -> Iterator[EventView]:
+class Runs(Protocol):
+    """The methods of `murmur.Client` that follow a run."""
+
+    def watch(self, run: str, /, *, timeout_s: float | None = None) -> Iterator[EventView]: ...
+    def run(self, run: str, /, *, rounds: int) -> RunDetail: ...
+
+
+def watch_aloud(client: Runs, run: str, *, timeout_s: float | None = None) -> Iterator[EventView]:
     """Yield a run's events like `Client.watch`, and log a warning once for each reason why it waits."""
     logged_lines = set[str]()
     for event in client.watch(run, timeout_s=timeout_s):

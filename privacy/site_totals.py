@@ -6,6 +6,7 @@ these rules when it stores a result, so that they cover all results before it.
     What could be derived for a site                             Consequence
     its totals, and it has not agreed to that                    the result has no totals
     a small count of people, or of people with one outcome       the same
+    the few people that it has added or removed                  the same
     its counts of several findings, which may be small           the same
     its confusion matrix or calibration, for the same model      the result has neither
     the metrics of too few people, for the same model            the evaluation fails
@@ -69,6 +70,7 @@ def protect(findings: Findings, question: Question, published: Published) -> Fin
         return _without_totals(findings).model_copy(update={"totals_withheld_for": sorted(unagreed_sites)})
 
     may_reveal_small_count = bool(told_apart_sites) and _has_unlisted_counts(findings)
+    may_reveal_small_count |= _has_changed_by_few_people(pool, findings, earlier)
     if may_reveal_small_count or _reveals_small_count(pool, findings, earlier):
         return _without_totals(findings)
     return findings
@@ -163,6 +165,16 @@ def _reveals_small_count(pool: Sites, findings: Findings, earlier: Sequence[Resu
         if _small_groups(counts, limit) - _small_groups(before[name], limit):
             return True
     return False
+
+
+def _has_changed_by_few_people(pool: Sites, findings: Findings, earlier: Sequence[Result]) -> bool:
+    """Return whether an earlier result counts a few people more or fewer at the same sites."""
+    current = _counts([(pool, findings)])["people"]
+    return any(
+        0 < abs(people - current.get(sites, people)) < findings.min_people
+        for result in earlier
+        for sites, people in _counts([result])["people"].items()
+    )
 
 
 def _counts(results: Iterable[Result]) -> defaultdict[str, dict[Sites, float]]:

@@ -4,6 +4,7 @@ import json
 import re
 import runpy
 import shlex
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -228,3 +229,17 @@ def test_a_site_changes_its_answer_and_the_others_follow(week: Week, caplog: pyt
     week.client.revoke("d")
     (command,) = re.findall(r"`murmur run (.*)`", evaluate(of_four).err)
     assert "AUC" in evaluate(week.run(*shlex.split(command))).out
+
+
+def test_an_evaluation_continues_without_a_site_that_hangs(week: Week):
+    for name in "abcd":
+        week.add(name)
+    week.expect_present("abcd")
+    run = week.start()
+
+    week.sites.send_signal("d", signal.SIGSTOP)
+    try:
+        done = murmur("model", "evaluate", run, "--data", week.sites.data)
+    finally:
+        week.sites.send_signal("d", signal.SIGCONT)
+    assert "d went offline" in done.err and "d was left out" in done.err and "AUC" in done.out

@@ -57,6 +57,17 @@ class Task:
             return Predictions.of("binary", scores[:, 1] - scores[:, 0], labels)
         return Predictions.of("classes", scores, labels)
 
+    def add_people(self, site: str, count: int) -> None:
+        self._labels[site] = np.append(self._labels[site], np.arange(count) % 2)
+
+
+@pytest.mark.parametrize(("added", "has_totals"), [(0, True), (1, False), (4, False), (10, True)])
+def test_a_few_more_people_at_the_same_sites_withhold_the_totals(added: int, has_totals: bool):
+    task = Task()
+    task.evaluate("abc", model=1)
+    task.add_people("b", added)
+    assert task.evaluate("abc", model=1).pooled.has_totals == has_totals
+
 
 def test_another_pool_has_only_rounded_metrics_without_agreement():
     task = Task()

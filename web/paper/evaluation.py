@@ -482,8 +482,8 @@ def _missing_site_warnings(evaluation: Evaluation, names: Mapping[str, str]) -> 
     if evaluation.withheld:
         warnings.append(
             _(
-                "The results of {sites} are withheld: with the pooled figures, they would reveal those of the silent "
-                "sites.",
+                "The results of {sites} are withheld: with the pooled figures, they would reveal those of the sites "
+                "that share none. These can agree with murmur client totals yes.",
                 sites=_join_sites(evaluation.withheld, names),
             )
         )

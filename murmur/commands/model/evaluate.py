@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,6 +15,8 @@ from murmur.commands.options import Json
 from murmur.commands.output import err, exit_on_error, out, plain, print_json, print_table
 
 if TYPE_CHECKING:
+    from murmur.client import Client
+    from murmur.protocol.evaluation.results import Evaluation
     from murmur.web.paper.parts import Section
 
 
@@ -44,12 +48,13 @@ def evaluate(
     ] = False,
 ) -> None:
     """Measure a version or a file on the sites' test data, with intervals. It trains nothing and creates no version."""
-    from murmur.web.paper.evaluation import evaluation_section, notes_on_sites
+    from murmur.web.paper.evaluation import evaluation_section
     from murmur.web.paper.parts import Figure
 
     pooled_sites = () if only_external else site  # None lets the coordinator choose
     with exit_on_error(), connected(data) as client, naming_data_in_remedy(data):
-        run = client.start_evaluation(
+        start = partial(
+            client.start_evaluation,
             model,
             against=against,
             task=task,
@@ -59,10 +64,7 @@ def evaluate(
             specificities=specificity or (),
             any_code=any_code,
         )
-        err.print(f"Started {run}.")
-        for note in notes_on_sites(client.evaluation(run, wait=False)):
-            err.print(plain(note), soft_wrap=True)
-        evaluation = client.evaluation(run)  # waits for the run to end
+        evaluation = _evaluate(client, start, has_fixed_sites=pooled_sites is not None)
 
         if (alert_rate or specificity) and not evaluation.targets:
             err.print("This coordinator is too old to find thresholds: upgrade it.", style="yellow")
@@ -77,6 +79,30 @@ def evaluate(
         print_json(evaluation.model_dump(mode="json"))
     else:
         print_section(section)
+
+
+def _evaluate(client: Client, start: Callable[[], str], *, has_fixed_sites: bool) -> Evaluation:
+    """Start an evaluation and wait for its result. If a site goes away meanwhile, let the coordinator choose again."""
+    from murmur.run_waits import watch_aloud
+    from murmur.web.paper.evaluation import notes_on_sites
+
+    present = {site.id for site in client.clients() if site.online}
+    run = start()
+    err.print(f"Started {run}.")
+    evaluation = client.evaluation(run, wait=False)
+    for note in notes_on_sites(evaluation):
+        err.print(plain(note), soft_wrap=True)
+
+    replaceable = set[str]() if has_fixed_sites else present.intersection(evaluation.sites or ())
+    for event in watch_aloud(client, run):
+        if not event.data.get("reason"):
+            continue
+        gone = replaceable.difference(site.id for site in client.clients() if site.online)
+        if gone and not client.run(run, rounds=0).run.over:
+            err.print(f"{', '.join(sorted(gone))} went offline, so the sites are chosen again.")
+            client.stop_run(run)
+            return _evaluate(client, start, has_fixed_sites=False)
+    return client.evaluation(run)
 
 
 def print_section(section: Section) -> None:

@@ -48,6 +48,9 @@ def offered_copy(
             if not isinstance(cause, FileNotFoundError | ImportError):
                 raise
             problem = error.detail if isinstance(error, OperatorError) else headline(error)
+            if isinstance(cause, FileNotFoundError) and cause.filename and str(cause.filename) in offer.files:
+                remedy = f"run the command in {task_file(reference).parent}"
+                raise OperatorError(f"{problem}. The code opens this file by a relative path: {remedy}") from None
             raise OperatorError(
                 f"{problem}. The offer has only {', '.join(offer.files)}: add a file or a package of your "
                 "folder with --include"

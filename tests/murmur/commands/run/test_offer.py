@@ -94,6 +94,13 @@ def test_what_cannot_be_included_is_refused(offers, path, problem):
     assert problem in " ".join(start("--include", path).err.split()) and not offers
 
 
+def test_an_included_file_that_is_opened_by_a_relative_path_needs_its_folder(offers, monkeypatch):
+    write({"code/task.py": TASK + 'open("config.json").close()', "code/config.json": ""})
+    refused = murmur("run", "start", "recipe.toml", "--offer", "code/task.py:Line", "--include", "code/config.json")
+    monkeypatch.chdir(refused.err.split()[-1])
+    assert murmur("run", "start", "../recipe.toml", "--offer", "task.py:Line", "--include", "config.json").code == 0
+
+
 def test_a_folder_of_settings_is_included_without_what_may_be_data(offers):
     write({"task.py": TASK, "conf/a.yaml": "lr: 1", "conf/patients.json": ""})
     assert "not offered: conf/patients.json;" in start("--include", "conf").err
