@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import filecmp
 import itertools
-import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,7 +17,8 @@ from murmur.protocol.system import toml
 from murmur.study_results import StudyResult
 from murmur.tables.columns import event_of
 from murmur.tables.dictionaries import Imported, import_dictionary
-from murmur.tables.grid import find, loosen_name
+from murmur.tables.grid import find
+from murmur.tables.infer import names_follow_up
 from murmur.tables.joint_dictionary import MOST_CODES, propose_jointly
 from murmur.tables.matches import TableMatches, match_tables
 from murmur.tables.read import Table, read_table
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 DICTIONARY_FILE = "study.toml"
 QUESTIONS_FILE = "questions.toml"
 REPORT_FOLDER = "report"
-_FOLLOW_UP_NAME = re.compile(r"((fu|surv|survival|event|follow ?up) ?)?(time|days|months)|follow ?up")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -131,6 +130,17 @@ class StudyFolder:
         change_column(self.dictionary_file, outcome, {"event": event})
         return replace(self, dictionary=load_study(self.dictionary_file))
 
+    def with_named_event(self, formulas: Sequence[str], event: str) -> StudyFolder:
+        """Record the event of each outcome with two categories that has none yet, so that later commands know it."""
+        from murmur.studies.formulas.categories import find_category
+
+        study = self
+        for name in self.outcomes_without_event(formulas):
+            column = self.dictionary.columns[name]
+            if len(column.categories) == 2 and (code := find_category(name, column, event)):
+                study = study.with_event(name, code)
+        return study
+
     def with_unit(self, name: str, unit: str) -> StudyFolder:
         """Record a column's unit in the dictionary and in all maps, and return the changed study."""
         change_column(self.dictionary_file, name, {"unit": unit})
@@ -201,10 +211,10 @@ class StudyFolder:
         if not formulas and self.dictionary.outcome:
             on_all_columns = report.add_crude_estimates(event=event, where=where)
             if on_all_columns and has_only_statistics:
-                is_fitted = report.add(on_all_columns, "The regression on all columns that have a crude estimate")
+                fitted = report.add_with_usable_terms(on_all_columns)
                 is_event_guessed = not event and self.outcomes_without_event()
-                if is_fitted and not is_event_guessed:  # the next call may correct a guess
-                    new_questions.append(on_all_columns)
+                if fitted and not is_event_guessed:  # the next call may correct a guess
+                    new_questions.append(fitted)
         else:
             answers.unanswered += [Unanswered(name, reason) for name, reason in unusable.items()]
         if not answers.results and not (answers.crude and answers.crude.fits):
@@ -254,7 +264,7 @@ class StudyFolder:
         columns = self.dictionary.columns
         names = {roles.time.value for roles in self._split(formulas) if roles.time and roles.time.kind == "name"}
         if self.imported:
-            names |= {self.dictionary.time, *(name for name in columns if _FOLLOW_UP_NAME.fullmatch(loosen_name(name)))}
+            names |= {self.dictionary.time, *(name for name in columns if names_follow_up(name))}
         return [name for name, column in columns.items() if name in names and column.range and not column.unit]
 
     def undescribed_columns(self) -> list[str]:

@@ -240,14 +240,16 @@ class RegressionResult(SavedModel, Fit):
         self._write_csv(path, [*Estimate.model_fields, "reference"], rows, "people", "time", "effect")
 
     def plot(self, path: str | Path) -> None:
-        """Write a forest plot to an `.svg` file."""
+        """Write a forest plot to an `.svg` file: of the sites' own estimates if there are any, or else of the terms."""
         check_files(self.kind, plot=Path(path))
         Path(path).write_text(self._repr_svg_(), encoding="utf-8")
 
     def _repr_svg_(self) -> str:
         from murmur.web.charts.forest import forest
+        from murmur.web.paper.site_forest import site_forest
 
-        return str(forest(self))
+        has_site_estimates = any(site.estimates for site in self.site_fits)
+        return str(site_forest(self) if has_site_estimates else forest(self))
 
 
 class RiskModelResult(SavedModel, RiskFit):

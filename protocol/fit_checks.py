@@ -33,7 +33,7 @@ class Heterogeneity(_Values):
 
     Attributes:
         term: The estimate's `term`.
-        sites: The number of sites that can fit the model alone.
+        sites: The number of sites whose own estimates of this term count.
         q: Cochran's Q, with its `p`-value.
         i2: The share of the variation that is not due to chance, from 0 to 1.
         tau2: The variance of the coefficient between sites.
@@ -53,6 +53,42 @@ class Heterogeneity(_Values):
     random_error: float
     low: float
     high: float
+
+
+class SiteEstimate(_Values):
+    """A site's own estimate of a term.
+
+    Attributes:
+        term: The pooled estimate's `term`.
+        coefficient: The estimate, with its standard `error` and the normal 95 % interval from `low` to `high`.
+        fixed_weight: Its share of the fixed-effect estimate, from 0 to 1.
+        random_weight: Its share of the random-effects estimate.
+    """
+
+    term: str
+    coefficient: float
+    error: float
+    low: float
+    high: float
+    fixed_weight: float
+    random_weight: float
+
+
+class SiteFit(_Values):
+    """The regression of one site that shares its totals, fitted to its own rows.
+
+    Attributes:
+        site: The site's name.
+        rows: Its complete rows, and `events` those with the event; None if they are suppressed.
+        lacking: The variables in which it has no value. It has fitted the others, and is not in the pooled estimates.
+        estimates: The terms that it can estimate, as far as they are not suppressed.
+    """
+
+    site: str
+    rows: int | None
+    events: int | None
+    lacking: list[str] = []
+    estimates: list[SiteEstimate]
 
 
 class RiskGroup(_Values):

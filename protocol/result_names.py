@@ -61,7 +61,9 @@ def describe_analysis(run: RunView) -> str:
     for option, words in (("by", "by"), ("where", "where"), ("weights", "weighted by")):
         if value := options.get(option):
             parts.append(f"{words} {value}")
-    if options.get("site_effects"):
+    if options.get("by_site"):
+        parts.append("by site")
+    elif options.get("site_effects"):
         parts.append("with site effects")
     return ", ".join(parts)
 

@@ -25,6 +25,7 @@ from murmur.tables.values import Value
 from .families import Family
 from .formulas.expressions import parse_variable
 from .formulas.formula import MOST_TERMS, Effect, Formula, parse_formula
+from .formulas.merged import Merged, with_merged
 from .formulas.splines import Spline
 from .formulas.variables import Array as Array
 from .formulas.variables import Columns, Variable, indicator_as_condition, require_number
@@ -154,6 +155,11 @@ class Design:
     def without(self, unused: Mapping[str, Sequence[str]]) -> Design:
         """Return the design without these categories, which are listed by variable."""
         return replace(self, terms=_build_terms(self.formula, unused), unused=unused)
+
+    def with_merged(self, merged: Merged) -> Design:
+        """Return the design with one category for each of these groups. A variable with only one left has no term."""
+        formula = with_merged(self.formula, merged)
+        return replace(self, formula=formula, terms=_build_terms(formula, self.unused))
 
     def inputs(self, columns: Columns, rows: int) -> Array:
         """Return the (N, P) design matrix for encoded columns with this number of rows. Missing values are NaN."""

@@ -256,7 +256,7 @@ def _load_regression(result: Fit, study: Study, version: Mapping[str, Tensor]) -
     if not family.inverse_link:
         raise OperatorError(f"a {family.title} regression can't predict for new patients: fit a logistic regression")
 
-    design = parse_design(result.formula, study, family)
+    design = parse_design(result.formula, study, family).with_merged(result.merged_levels)
     inputs = (*design.formula.variables, *design.formula.offsets)
     needed_columns = tuple(dict.fromkeys(name for variable in inputs for name in variable.columns))
     if result.site_effects:

@@ -1,13 +1,15 @@
 """Regression on all rows of a study, from sums alone.
 
-    start            The first step of Newton's method, with further counts that disclosure control needs.
+    start            The first step of Newton's method, with a histogram of each number for disclosure control.
     fit              Further steps of Newton's method, with one masked sum each.
-    check            One sum at the estimate: robust errors, proportional hazards, performance, the sites' own fits,
-                     and the exceptions to relations between terms.
-    random effects   With site effects and enough sites, one more sum for the random-effects estimate.
+    check            One sum at the estimate: robust errors, proportional hazards, performance, the exceptions to
+                     relations between terms, and which sites have their own estimates.
+    fixed effects    With site effects and enough such sites, one sum over these estimates.
+    random effects   One more, for the random-effects estimate.
 
 Each phase has a `_declare_…` for what leaves a site, a `_sum_…` that computes it, and a `_step_…` for the server.
 The estimation is in `inference/fits.py`, and what is checked at the estimate in `inference/diagnostics.py`.
+`inference/meta_analysis.py` has the sites' own estimates.
 
 A run has one or two *fits*. `MAIN` is the model that was asked for. Next to a pooled model, `ADJUSTED` is the same with
 site effects, so that the result can warn if they would change a conclusion. The model has each fit's coefficients
@@ -16,6 +18,7 @@ under the fit's name. Between rounds, the server's state has:
     unused        the categories without rows, by variable
     places        the indices of the terms that remain without them, the intercept first; other coefficients stay 0
     facts         the result's numbers of rows, people, sites, empty sites and events
+    level_counts  the result's rows and events by level
     selection     the result's fields about the filter
     errors        the kind of standard errors, with "auto" resolved
     informative   the number of sites that have the outcomes for a fit within them
@@ -23,12 +26,14 @@ under the fit's name. Between rounds, the server's state has:
     steps         the number of Newton steps so far
     mean_weight   the mean weight of a row
     checks        the sums of the phase "check"
+    fixed         the sums of the phase "fixed effects"
+    lacking       for each named site, the terms in whose columns it has no value
     (each fit)    Newton's state, the terms' `spread`, the dispersion as `scale`, and after convergence `information`
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from enum import StrEnum, auto
 from functools import lru_cache
 from typing import Any
@@ -44,30 +49,34 @@ from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.study_results import Fit
 from murmur.studies import precise_sums, report
 from murmur.studies.design import Array, Design, parse_design
-from murmur.studies.disclosure.analysis import Census, limit_of
+from murmur.studies.disclosure import by_site
+from murmur.studies.disclosure.analysis import SITE_IDS, Census, limit_of
+from murmur.studies.disclosure.causes import Cause, refuse
 from murmur.studies.disclosure.cells import Counts, SiteData
+from murmur.studies.disclosure.levels import Levels
+from murmur.studies.disclosure.rare_levels import Merging
 from murmur.studies.families import family_named
 from murmur.studies.formulas.expressions import Variable, derived_columns
-from murmur.studies.formulas.selection import Filtered
+from murmur.studies.formulas.formula import Formula
+from murmur.studies.formulas.merged import mergeable_variables
 from murmur.studies.inference import (
-    corners,
+    comparisons,
     guards,
+    level_counts,
     missing_values,
+    own_fit,
     performance,
     relations,
-    sites,
-    term_values,
+    term_guards,
 )
 from murmur.studies.inference.covariance import sandwich_meat
 from murmur.studies.inference.diagnostics import (
     FOR_SITES,
-    POOLED,
     USED_TERMS,
     USES_SANDWICH,
     Diagnostics,
     cox_fields,
     cox_sums,
-    heterogeneity_of,
     relations_in,
 )
 from murmur.studies.inference.fits import (
@@ -79,6 +88,7 @@ from murmur.studies.inference.fits import (
     has_converged,
     likelihood_shapes,
 )
+from murmur.studies.inference.meta_analysis import MetaAnalysis
 from murmur.studies.likelihood import Sample
 from murmur.studies.newton import MOST_STEPS
 from murmur.studies.result import outcome_fields, read_dictionary
@@ -87,11 +97,13 @@ from murmur.studies.result import outcome_fields, read_dictionary
 
 MIN_CLUSTERS = 10  # sites, if errors are clustered by them
 COMPLETE = "complete"  # the row set: selected rows that have all values
+CROSS = "cross"  # the decision "cross.<index>": sites count this variable or interaction by outcome
 
 # Empty tensors in the model mark the end of each phase, because `declare` may only depend on names and shapes.
 STARTED = "started"
 FITTED = "fitted"
 CHECKED = "checked"
+AVERAGED = "averaged"
 
 
 class Phase(StrEnum):
@@ -100,13 +112,16 @@ class Phase(StrEnum):
     START = auto()
     FIT = auto()
     CHECK = auto()
+    FIXED_EFFECTS = auto()
     RANDOM_EFFECTS = auto()
 
 
 def phase_of(model: Mapping[str, Tensor]) -> Phase:
     """Return the phase of the round that starts from this model."""
-    if CHECKED in model:
+    if AVERAGED in model:
         return Phase.RANDOM_EFFECTS
+    if CHECKED in model:
+        return Phase.FIXED_EFFECTS
     if FITTED in model:
         return Phase.CHECK
     if STARTED in model:
@@ -114,7 +129,7 @@ def phase_of(model: Mapping[str, Tensor]) -> Phase:
     return Phase.START
 
 
-class Regression(Filtered):
+class Regression(Merging):
     """A generalized linear model with its usual link, or a Cox model. The options are those of `Analyses.fit`.
 
     Versions have the (P,) coefficients of the scaled columns as `weights`, the number of `complete_rows`, and
@@ -129,14 +144,24 @@ class Regression(Filtered):
     formula: str = ""
     family: str = "logistic"
     site_effects: bool = False
+    by_site: bool = False
     errors: str = "auto"
     weights: str = ""
     most: float = 2.0**46
 
     @property
+    def asked_design(self) -> Design:
+        """The design before any level is merged."""
+        return _parse_design(self.formula, self.dictionary, self.family, self.weights)
+
+    @property
+    def asked_formula(self) -> Formula:
+        return self.asked_design.formula
+
+    @property
     def design(self) -> Design:
         """The design with all terms, including those of categories that turn out to have no rows."""
-        return _parse_design(self.formula, self.dictionary, self.family, self.weights)
+        return self.asked_design.with_merged(self.merged) if self.merged else self.asked_design
 
     @property
     def variables(self) -> tuple[Variable, ...]:
@@ -144,7 +169,7 @@ class Regression(Filtered):
 
     @property
     def most_sums(self) -> int:
-        return MOST_STEPS + 2
+        return MOST_STEPS + 3
 
     def missing(self, model: Mapping[str, Tensor]) -> dict[str, int | None]:
         """Return the number of rows in which each column is missing, or a derived variable is not defined.
@@ -171,17 +196,45 @@ class Regression(Filtered):
         cells: dict[Hashable, list[Array]] = {key: [complete_rows & bool(mask.any())] for key, mask in invalid.items()}
 
         cells |= missing_values.cells(self.design, data, self.selected_rows(data), complete_rows)
-        cells |= guards.cells(self.design, data, complete_rows)
-        cells |= term_values.cells(self.design, data, complete_rows)
-        cells |= corners.cells(self.design, data, complete_rows)
-        cells |= self.exclusion_cells(data, complete_rows)
+        cells |= term_guards.cells(self.design, data, complete_rows, self._crossed())
+        cells |= comparisons.cells(self.design, data, complete_rows)
+        cells |= level_counts.cells(self.design, data, complete_rows, self._crossed())
+        cells |= self.exclusion_cells(data, complete_rows, self.design.formula.outcome)
+        if self.by_site:
+            cells |= by_site.silent_cell(data, complete_rows)
         return cells
+
+    @property
+    def names_sites(self) -> bool:
+        return self.by_site
+
+    def named_rows(self, data: SiteData) -> Array:
+        return own_fit.own_rows(self.design, data, self.selected_rows(data), data.rows[COMPLETE]).rows
+
+    def decide(self, census: Census) -> list[str]:
+        """Merge rare levels as long as a term remains, and count by outcome what has no small category."""
+        if COMPLETE not in census.used or guards.outcome_cause(self.design, census):
+            return []
+
+        crossings: list[str] = []
+        if guards.revealed_outcomes(self.design, self.blank()):
+            for index, name in enumerate(self._categorical_groups()):
+                if name not in self._crossed() and not census.cells["categories", name].small().any():
+                    crossings.append(f"{CROSS}.{index}")
+
+        merges: list[str] = []
+        for variable in mergeable_variables(self.design.formula) if self.merge_rare else ():
+            merges += self.merge(variable, self._levels(census, variable.name))
+
+        has_terms_left = len(self.with_decisions(merges).design.terms) > 1
+        return crossings + merges if has_terms_left else crossings
 
     def begin(self, server: Server, census: Census) -> None:
         """Refuse the regression if a group is small or a value invalid. Otherwise set up the state and the model."""
         full_design = self.design
         state = server.state
 
+        hint = missing_values.hint(full_design, census, census.rows[COMPLETE])
         remedy = "leave out terms that sites lack"
         if self.where:
             remedy += ", or widen the filter"
@@ -190,10 +243,11 @@ class Regression(Filtered):
         self._check_values(census)
         self.record_exclusions(server, census)
 
-        state["unused"] = guards.check_cells(full_design, census)
-        term_values.check_cells(census)
+        state["unused"] = guards.unused_categories(full_design, census, self.merged)
         design = full_design.without(state["unused"])
         state["places"] = [full_design.terms.index(term) for term in design.terms]
+        refuse(self._causes(census, design, state["places"]), hint)
+
         state["facts"] = {
             "rows": int(complete.rows),
             "people": int(complete.people),
@@ -202,23 +256,62 @@ class Regression(Filtered):
             "events": int(census.cells["events"].rows[0]) if design.binary else None,
         }
         state["errors"] = self._choose_errors(complete)
+        state["level_counts"] = level_counts.published(full_design, census)
 
         varying = census.cells["varying"][state["places"]]  # by term: the sites at which it can be estimated
         state["informative"] = int(varying.sites[0])
         state["small_table"] = guards.has_small_table(census)
-        if self._fits.has_site_intercepts(MAIN):
-            _check_variation_within_sites(design, varying, census)
-        corners.check_cells(census, within_sites=self._fits.has_site_intercepts(MAIN))
 
         missing_rows = missing_values.published_counts(
             census, has_flow_chart=bool(self.where), unused_rows=state["selection"].get("incomplete")
         )
         server.model |= self._first_model(state, complete, missing_rows)
+        if self.by_site and self.site_effects:
+            by_site.invite(server, census)
+
         has_intercept_and_terms = design.formula.has_intercept and design.formula.effects
         can_adjust = has_intercept_and_terms and (varying.sites >= MIN_SITES).all()
         # Adding its coefficients to the model starts the second fit, with site effects.
         if can_adjust and not self._fits.has_site_intercepts(MAIN):
             server.model[ADJUSTED] = torch.zeros_like(server.model[MAIN])
+
+    def _categorical_groups(self) -> list[str]:
+        """Return the names of the variables, inner conditions and interactions that have categories."""
+        blank = self.blank()
+        return [*guards.category_groups(self.design, blank, blank.known())]
+
+    def _crossed(self) -> list[str]:
+        """Return those of the `_categorical_groups` that sites count by outcome."""
+        decisions = self.decisions.split()
+        return [name for index, name in enumerate(self._categorical_groups()) if f"{CROSS}.{index}" in decisions]
+
+    def _levels(self, census: Census, name: str) -> Levels:
+        """Return a variable's levels, with those to merge next as the rare ones.
+
+        These are the small ones, or else those with a rare outcome, or else those that too few sites compare. In this
+        order, the merged groups agree with those that a table suppresses, and so reveal none of their counts.
+        """
+        levels = Levels.of(census.cells["categories", name])
+        awaits_outcomes = guards.revealed_outcomes(self.design, self.blank()) and name not in self._crossed()
+        if levels.is_rare.any() or awaits_outcomes:
+            return levels
+
+        levels = guards.levels_by_outcome(self.design, census, name)
+        if levels.is_rare.any() or not self._fits.has_site_intercepts(MAIN):
+            return levels
+        return levels._replace(is_rare=comparisons.levels_compared_at_few_sites(census, name))
+
+    def _causes(self, census: Census, design: Design, places: list[int]) -> Iterator[Cause]:
+        """Yield all causes for a refusal that the counts show. `design` has only the terms in `places`."""
+        if cause := guards.outcome_cause(self.design, census):  # it explains all others
+            yield cause
+            return
+
+        within_sites = self._fits.has_site_intercepts(MAIN)
+        yield from term_guards.causes(self.design, census, within_sites=within_sites)
+        yield from guards.separations(self.design, self.blank(), census)
+        if within_sites:
+            yield from comparisons.causes(design, places, census)
 
     def _complete_rows(self, data: SiteData) -> Array:
         has_value = (~np.isnan(variable.values(data.columns)) for variable in self.design.variables)
@@ -271,8 +364,8 @@ class Regression(Filtered):
                 return self._declare_fit(model)
             case Phase.CHECK:
                 return self._declare_check(model)
-            case Phase.RANDOM_EFFECTS:
-                return self._declare_random_effects(model)
+            case Phase.FIXED_EFFECTS | Phase.RANDOM_EFFECTS:
+                return precise_sums.declare(self._meta_analysis.fit_shapes(model), self.most)
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
         match phase_of(model):
@@ -282,8 +375,9 @@ class Regression(Filtered):
                 return self._sum_fit(model, data)
             case Phase.CHECK:
                 return self._sum_check(model, data)
-            case Phase.RANDOM_EFFECTS:
-                return self._sum_random_effects(model, data)
+            case Phase.FIXED_EFFECTS | Phase.RANDOM_EFFECTS:
+                sums = self._meta_analysis.fit_sums(model, data, self.selected_rows(data), data.rows[COMPLETE])
+                return precise_sums.whole_and_fraction(**sums)
 
     def advance(self, server: Server, total: Tensors) -> Fit | None:
         total = precise_sums.join(total)
@@ -295,39 +389,37 @@ class Regression(Filtered):
                 return self._step_fit(server, total, design)
             case Phase.CHECK:
                 return self._step_check(server, total, design)
+            case Phase.FIXED_EFFECTS:
+                self._meta_analysis.add_variance_between_sites(server, total)
+                server.model[AVERAGED] = torch.zeros(0)
+                return None
             case Phase.RANDOM_EFFECTS:
-                return self._step_random_effects(server, total, design)
+                return self._result(server, design, random_sums=total)
 
     # Phase.START
 
     def _declare_start(self, model: Tensors) -> dict[str, Sent]:
         blank = self.blank()
-        crossed = guards.crossed_cells(self.design, blank, blank.known())
         distances = guards.distances(self.design, blank, blank.known())
-        counts = {"crossed": Counts.sent(len(crossed)), "distances": Sent(tuple(distances.shape), performance.MOST)}
+        counts = {"distances": Sent(tuple(distances.shape), performance.MOST)}
         shapes = {"totals": (2,), **likelihood_shapes(model)}
         return precise_sums.declare(shapes, self.most) | counts
 
     def _sum_start(self, model: Tensors, data: SiteData) -> Tensors:
-        """Return a site's totals, its likelihoods at zero coefficients, and the counts for two more guards."""
+        """Return a site's totals, its likelihoods at zero coefficients, and the histograms of its numbers."""
         complete_rows = data.rows[COMPLETE]
         sample = self._sample(data)
         weight_sum = sample.row_weight.sum()
         outcome_sum = sample.row_weight @ sample.y
 
-        crossed = guards.crossed_cells(self.design, data, complete_rows)
-        counts = Tensors(
-            crossed=data.count(cell.rows for cell in crossed),
-            distances=guards.distances(self.design, data, complete_rows),
-        )
+        counts = Tensors(distances=guards.distances(self.design, data, complete_rows))
         totals = torch.stack([weight_sum, outcome_sum])
         return precise_sums.whole_and_fraction(totals=totals, **self._fits.likelihood_sums(model, sample)) | counts
 
     def _step_start(self, server: Server, total: Tensors, design: Design) -> None:
         """Apply the guards of this phase, then take the first step of each fit."""
         state = server.state
-        guards.check_crossed(design, self.blank(), self.counts(server, total, "crossed"))
-        guards.check_distances(design, self.blank(), total["distances"], limit_of(server.model))
+        refuse(guards.dominated_numbers(self.design, self.blank(), total["distances"], limit_of(server.model)))
         _check_sample_size(design, state["facts"], state["errors"])
 
         weight_sum, _ = total["totals"]
@@ -362,13 +454,15 @@ class Regression(Filtered):
         if all(has_converged(state[fit]) for fit in active_fits(model)):
             model[FITTED] = torch.zeros(0)
             self._diagnostics.prepare_check(server)
+            if self.site_effects:
+                self._meta_analysis.prepare(server)
 
     # Phase.CHECK
 
     def _declare_check(self, model: Tensors) -> dict[str, Sent]:
         """Declare the sums at the estimate. Which ones there are depends on the family and the options."""
         term_count = len(model[MAIN])
-        shapes = self._diagnostics.site_fit_shapes(model)
+        shapes = self._meta_analysis.status_shapes(model) if self.site_effects else {}
         if self.design.family.is_time_to_event:
             shapes |= {"trend": (term_count,), "times": (2,), "pairs": (2,)}
         for fit in active_fits(model):
@@ -384,7 +478,10 @@ class Regression(Filtered):
     def _sum_check(self, model: Tensors, data: SiteData) -> Tensors:
         """Return a site's sums at the estimate: for its own fit, the standard errors, and the checks of the model."""
         sample = self._sample(data)
-        sums = self._diagnostics.site_fit_sums(model, sample)
+        sums = Tensors()
+        if self.site_effects:
+            sums |= self._meta_analysis.status_sums(model, data, self.selected_rows(data), data.rows[COMPLETE])
+
         performance_sums = Tensors()
         for fit in active_fits(model):
             evaluation = self._fits.evaluate(model, sample, fit)
@@ -408,51 +505,32 @@ class Regression(Filtered):
         return precise_sums.whole_and_fraction(**sums) | performance_sums | Tensors(exceptions=exceptions)
 
     def _step_check(self, server: Server, total: Tensors, design: Design) -> Fit | None:
-        """Return the result, unless enough sites have their own fit: then send them tau² for one more sum."""
+        """Return the result, unless there are estimates of single sites to add up."""
         model = server.model
-        relations.check_exceptions(
+        related_terms = relations.causes(
             self.design,
             relations_in(model),
             self.counts(server, total, "exceptions"),
             rows=server.state["facts"]["rows"],
             within_sites=self._fits.has_site_intercepts(MAIN),
         )
+        refuse(related_terms)
 
         server.state["checks"] = {**total}
         model[CHECKED] = torch.zeros(0)
-        if not self.site_effects:
-            return self._result(server, design, random_sums=None)
-
-        # The sums over the sites' own fits, so far with tau² = 0. tau² is the variance of an estimate between sites.
-        fixed_sums = sites.FitSums(*total["fits"])
-        if fixed_sums.sites.max() < sites.MIN_SITE_FITS:
-            return self._result(server, design, random_sums=None)
-
-        _, tau2 = sites.between_sites(fixed_sums)
-        pooled = sites.PooledFit(*model[POOLED])._replace(tau2=tau2)
-        model[POOLED] = torch.stack([*pooled])
-        return None
-
-    # Phase.RANDOM_EFFECTS: the sites' own fits again, now weighted with the estimated tau²
-
-    def _declare_random_effects(self, model: Tensors) -> dict[str, Sent]:
-        return precise_sums.declare(self._diagnostics.site_fit_shapes(model), self.most)
-
-    def _sum_random_effects(self, model: Tensors, data: SiteData) -> Tensors:
-        return precise_sums.whole_and_fraction(**self._diagnostics.site_fit_sums(model, self._sample(data)))
-
-    def _step_random_effects(self, server: Server, total: Tensors, design: Design) -> Fit:
-        return self._result(server, design, random_sums=total["fits"])
+        if self.site_effects and self._meta_analysis.choose(server, total):
+            return None
+        return self._result(server, design, random_sums=None)
 
     # The result
 
-    def _result(self, server: Server, design: Design, random_sums: Tensor | None) -> Fit:
+    def _result(self, server: Server, design: Design, random_sums: Tensors | None) -> Fit:
         """Build the result, and overwrite with zeros the tensors in the model that must not be published.
 
         Args:
             server: The server after the phase "check".
             design: The design without its unused categories.
-            random_sums: (5, P) the sums of the phase "random effects", if the run had it.
+            random_sums: The sums of the phase "random effects", if the run had it.
         """
         model = server.model
         state = server.state
@@ -465,7 +543,11 @@ class Regression(Filtered):
             # The terms whose interval excludes 0 in only one of the two fits, or on different sides.
             check_fields["site_warning"] = report.changed_conclusions(without_intercept, fitted[ADJUSTED].estimates())
         if random_sums is not None:
-            check_fields["heterogeneity"] = heterogeneity_of(server, design, estimates, random_sums)
+            check_fields |= self._meta_analysis.result_fields(server, design, estimates, random_sums)
+        if self.by_site:
+            check_fields |= {"by_site": True, "few_silent_sites": SITE_IDS not in model}
+        if state["checks"].get("near", 0) > 0.5:
+            check_fields["near"] = True
         if design.family.is_time_to_event and not self.weights:
             check_fields |= cox_fields(state, estimates)
         check_fields |= self._diagnostics.published_performance(server, design)
@@ -482,7 +564,7 @@ class Regression(Filtered):
             kind=self.kind,
             study=self.study,
             dictionary=self.parsed_dictionary.values,
-            derived=derived_columns(design.variables),
+            derived=derived_columns(self.asked_design.variables),
             formula=self.formula,
             family=self.family,
             effect=RISK_DIFFERENCE if design.has_risk_differences else design.family.effect,
@@ -499,6 +581,8 @@ class Regression(Filtered):
             strata=[variable.name for variable in design.formula.strata],
             references=design.references,
             unused={name: [*codes] for name, codes in design.unused.items()},
+            **self.merged_fields,
+            level_counts=state["level_counts"],
             missing=self.missing(model),
             deviance=float(state[MAIN]["deviance"]) * design.outcome.width**2,
             estimates=estimates,
@@ -522,6 +606,10 @@ class Regression(Filtered):
     def _diagnostics(self) -> Diagnostics:
         return Diagnostics(fits=self._fits, errors=self.errors, weights=self.weights)
 
+    @property
+    def _meta_analysis(self) -> MetaAnalysis:
+        return MetaAnalysis(self._diagnostics)
+
     def _sample(self, data: SiteData) -> Sample:
         return self.design.sample(data.columns, data.people, data.rows[COMPLETE])
 
@@ -529,28 +617,6 @@ class Regression(Filtered):
 @lru_cache(maxsize=16)
 def _parse_design(formula: str, dictionary: str, family: str, weights: str) -> Design:
     return parse_design(formula, read_dictionary(dictionary), family_named(family), weights)
-
-
-def _check_variation_within_sites(design: Design, varying: Counts, census: Census) -> None:
-    """Raise OperatorError if comparing rows within sites would leave a term's estimate to too few sites or people."""
-    for index, term in enumerate(design.terms):
-        if not varying[index].small(MIN_SITES):
-            continue
-
-        name = term.name if index else "the outcome"
-        cause = f"{name} varies within fewer than {MIN_SITES} sites"
-        if not design.family.is_time_to_event:
-            raise OperatorError(f"{cause}: omit --site-effects")
-        if index and design.formula.strata:
-            cause = f"{name} varies within the strata of fewer than {MIN_SITES} sites"
-        remedy = "leave out this term" if index else "add sites that have events"
-        raise OperatorError(f"{cause}, and a Cox regression only compares rows within sites: {remedy}")
-
-    if names := guards.compared_at_few_sites(census):
-        raise OperatorError(
-            f"fewer than {MIN_SITES} sites, or too few people, compare some categories of {names[0]} with the "
-            "others within a site or stratum: leave out this term, merge categories, or filter them out"
-        )
 
 
 def _check_sample_size(design: Design, facts: Mapping[str, int], errors: str) -> None:

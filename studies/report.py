@@ -35,6 +35,9 @@ PAPER_NOTES = NOTES | {
     "missing_as_unlisted": "Rows in which {label} is missing were analysed as not having a listed value.",
     "near": "",
     "near_question": "",
+    "near_events": "",
+    "linear_rate": "",
+    "overdispersion": "The deviance was {ratio} times its degrees of freedom, which the intervals ignore.",
     "waiting": "",
     "unrecorded": "",
 }

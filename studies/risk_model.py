@@ -44,6 +44,7 @@ from .bins import (
 )
 from .design import Array
 from .disclosure.analysis import Analysis, Census, limit_of
+from .disclosure.causes import refuse
 from .disclosure.cells import WIDESPREAD_RULE, Counts, SiteData
 from .inference import performance
 from .result import modelled_event, outcome_fields
@@ -220,7 +221,7 @@ class RiskModel(Analysis):
         if training_outcomes.people.min() < min_people:
             raise OperatorError(f"the rarer outcome has fewer than {min_people} people, too few for a model")
         # This also refuses an outcome that only one site has.
-        training_outcomes.refuse_if_small("the rarer outcome", "use another outcome")
+        refuse(training_outcomes.cause_if_small("the outcome", "the rarer outcome", "use another outcome"))
 
         rows = int(training.rows)
         events = int(training_outcomes.rows[1])

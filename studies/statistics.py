@@ -31,6 +31,7 @@ from murmur.studies.describe import summarize_columns
 from murmur.studies.design import Array, scale_column
 from murmur.studies.disclosure.analysis import Analysis, Census
 from murmur.studies.disclosure.cells import Counts, SiteData, is_dominated, pairs
+from murmur.studies.disclosure.levels import Levels
 from murmur.tables.columns import Column
 
 # N = rows, K = columns, C = categories or cells of a column, O = categories of the outcome, Q = quartiles
@@ -161,6 +162,7 @@ class Statistics(Analysis):
             "lines": lines_KC,
             "known": known_K,
             "lacking": lacking,
+            "rare_levels": [name for name in self.crossed if census.cells[name].small()[:-1].any()],
             "tables": [name for name in self.crossed if f"crossed {name}" in census.used],
         }
         server.model |= Tensors(shown=(lines_KC != HIDDEN).long(), moments=moments_K, window=window_K2)
@@ -230,7 +232,9 @@ class Statistics(Analysis):
         for index, name in enumerate(self.crossed):
             if name in state["tables"] and self._has_tables(model):
                 table = self.counts(server, total, f"crossed/{index}")
-                state["by_outcome"][name] = _without_small_lines(table, self._published_categories(model, name))
+                published = self._published_categories(model, name)
+                has_rare_level = name in state["rare_levels"]
+                state["by_outcome"][name] = _without_small_lines(table, published, has_rare_level=has_rare_level)
 
         model[QUARTILE_CELLS] = _cells_at(state["first"]["coarse"], _quartile_ranks(state["known"]).near)
 
@@ -388,7 +392,7 @@ def _moments_divide_bars(census: Census, name: str, column: Column) -> bool:
 
 
 def _lines_to_suppress(census: Census, name: str, category_count: int) -> Tensor:
-    """Return the mask of a column's small lines and their complements.
+    """Return the mask of a column's small lines, the partners of its small categories, and their complements.
 
     If people have several rows, two categories that differ by too few people, such as two visits, are small too.
     """
@@ -398,6 +402,8 @@ def _lines_to_suppress(census: Census, name: str, category_count: int) -> Tensor
         compared_pairs = torch.tensor(pairs(category_count), dtype=torch.int64).reshape(-1, 2)
         too_similar = census.cells["apart", name].small()
         small[compared_pairs[too_similar]] = True
+    if category_count:
+        small[:-1] = Levels.of(lines[:-1])._replace(is_rare=small[:-1]).with_partners()
     return lines.with_complements(small)
 
 
@@ -426,16 +432,18 @@ def _quartile_window(known: Counts, lines: Counts) -> Tensor:
     return torch.stack([bars.min(), bars.max() + 1]) / BARS
 
 
-def _without_small_lines(table: Counts, published_C: Tensor) -> Tensor:
+def _without_small_lines(table: Counts, published_C: Tensor, *, has_rare_level: bool) -> Tensor:
     """Return the (C, O) rows by category and outcome, with `HIDDEN` in the lines that have or reveal a small count.
 
     Args:
         table: (C + 1, O + 1) the counts, with a last line and column for the rest of the published totals.
         published_C: Whether each category's own count is published.
+        has_rare_level: Whether some are suppressed as small. Their outcomes are not counted, and may be rare too.
     """
-    has_small_cell = table[:-1].small().any(1)
+    levels = Levels.of(table[:-1, :-1])
+    may_be_rare = table[:-1].small().any(1) | (~published_C & has_rare_level)
     rest_is_hidden = torch.tensor([True])
-    hidden = torch.cat([~published_C | has_small_cell, rest_is_hidden])
+    hidden = torch.cat([~published_C | levels._replace(is_rare=may_be_rare).with_partners(), rest_is_hidden])
     hidden = table.with_complements(hidden)
     return table.rows.masked_fill(hidden[:, None], HIDDEN)[:-1, :-1]
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -22,10 +23,13 @@ from murmur.protocol.survival import Curve, LogRank, Point
 from murmur.studies import precise_sums
 from murmur.studies.design import Array
 from murmur.studies.disclosure.analysis import Census, limit_of
+from murmur.studies.disclosure.causes import Cause, refuse
 from murmur.studies.disclosure.cells import MOST, SiteData
+from murmur.studies.disclosure.levels import Levels
+from murmur.studies.disclosure.rare_levels import Merging
 from murmur.studies.formulas.expressions import Variable, derived_columns
 from murmur.studies.formulas.formula import Formula, parse_formula
-from murmur.studies.formulas.selection import Filtered
+from murmur.studies.formulas.merged import with_merged
 from murmur.tables.columns import Column
 
 # N = rows, G = groups, T = times of the grid, E = distinct times of events
@@ -45,7 +49,7 @@ class _GridCounts(NamedTuple):
     censored_before: Array
 
 
-class Survival(Filtered):
+class Survival(Merging):
     """A survival curve for each group. No option changes the grid: two grids would reveal the events between them.
 
     Attributes:
@@ -60,8 +64,12 @@ class Survival(Filtered):
     times: str = "[]"
 
     @property
-    def parsed(self) -> Formula:
+    def asked_formula(self) -> Formula:
         return parse_formula(self.formula, self.parsed_dictionary)
+
+    @property
+    def parsed(self) -> Formula:
+        return with_merged(self.asked_formula, self.merged)
 
     @property
     def variables(self) -> tuple[Variable, ...]:
@@ -93,7 +101,21 @@ class Survival(Filtered):
             "events": [rows & events for rows in groups],
             "censored": [rows & ~events for rows in groups],
         }
-        return cells | self.exclusion_cells(data, data.rows[COMPLETE])
+        return cells | self.exclusion_cells(data, data.rows[COMPLETE], self.parsed.outcome)
+
+    def decide(self, census: Census) -> list[str]:
+        """Merge the groups that are small, and then those with few events or few without, as long as two remain."""
+        variables = self.parsed.variables
+        if not variables or not self.merge_rare:
+            return []
+
+        groups = census.cells["groups"]
+        levels = Levels.of(groups)
+        if not levels.is_rare.any():
+            by_outcome = torch.stack([census.cells[key].total for key in ("events", "censored")], 1)
+            levels = Levels.of(replace(groups, total=by_outcome))
+        remaining_groups = int((levels.has_people & ~levels.is_rare).sum())
+        return [*self.merge(variables[0], levels)] if remaining_groups >= 2 else []
 
     def begin(self, server: Server, census: Census) -> None:
         """Refuse repeated people and small groups. Otherwise keep each group's numbers of rows and events."""
@@ -101,11 +123,7 @@ class Survival(Filtered):
         if complete.rows > complete.people:
             raise OperatorError("a curve needs one row for each person: choose it with --where, or fit a regression")
 
-        remedy = "merge groups or use others"
-        for index, (_, label) in enumerate(self._codes_and_labels()):
-            census.cells["groups"][index].refuse_if_small(f"the group {label}", remedy)
-        for key in ("events", "censored"):
-            census.cells[key].refuse_if_small("a group, with or without the event,", remedy)
+        refuse(self._causes(census))
         if not census.cells["events"].rows.any():
             raise OperatorError("nobody has the event: check --event and --where")
 
@@ -113,6 +131,13 @@ class Survival(Filtered):
         server.state["groups"] = census.cells["groups"].rows
         server.state["events"] = census.cells["events"].rows
         server.state["sites"] = int(complete.sites)
+
+    def _causes(self, census: Census) -> Iterator[Cause]:
+        remedy = "write ~ 1 for one curve" if self.parsed.variables else "use a more common event"
+        for index, (code, label) in enumerate(self._codes_and_labels()):
+            yield from census.cells["groups"][index].cause_if_small(code, f"the group {label}", remedy)
+        for key in ("events", "censored"):
+            yield from census.cells[key].cause_if_small("events", "a group, with or without the event,", remedy)
 
     def declare(self, model: Tensors) -> dict[str, Sent]:
         group_count = len(self._codes_and_labels())
@@ -164,7 +189,8 @@ class Survival(Filtered):
             empty_sites=len(server.asked) - state["sites"],
             rows=int(state["groups"].sum()),
             formula=self.formula,
-            derived=derived_columns(formula.all_variables),
+            derived=derived_columns(self.asked_formula.all_variables),
+            **self.merged_fields,
             outcome=formula.outcome.name,
             event=self.event,
             event_label=formula.outcome.column.labels.get(self.event, self.event),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import combinations
 
@@ -16,17 +16,25 @@ import numpy as np
 import torch
 
 from murmur import Sent, Server, Tensors
+from murmur.protocol.category_names import in_quotes
 from murmur.protocol.study_results import HIDDEN_COLUMNS, ColumnSummary, Group, Summary
+from murmur.protocol.system.commands import command_line
+from murmur.studies import site_tables
 from murmur.studies.design import Array
-from murmur.studies.disclosure.analysis import Census
+from murmur.studies.disclosure import by_site
+from murmur.studies.disclosure.analysis import SITE_IDS, Census
+from murmur.studies.disclosure.causes import refuse
 from murmur.studies.disclosure.cells import SiteData
+from murmur.studies.disclosure.levels import Levels
 from murmur.studies.formulas.expressions import Variable, derived_columns, parse_variable
 from murmur.studies.formulas.selection import Filtered
 from murmur.studies.inference.group_tests import with_tests
 from murmur.studies.result import dictionary_text
 from murmur.studies.statistics import ALL, HIDDEN, Statistics
+from murmur.tables.columns import Column
 
 TOTAL = "all/"
+OF_SITES = "sites/"  # the prefix of the sums of `site_tables`
 
 
 class Table(Filtered):
@@ -36,12 +44,14 @@ class Table(Filtered):
         by: The variable whose categories are the groups, or empty for no groups.
         columns: The columns to describe, as a JSON list.
         tests: Whether to test each column for differences between the groups.
+        by_site: Whether the groups are the sites that share their totals; see `site_tables`.
     """
 
     kind = "table"
     by: str = ""
     columns: str = "[]"
     tests: bool = False
+    by_site: bool = False
 
     @property
     def grouping(self) -> Variable | None:
@@ -112,7 +122,16 @@ class Table(Filtered):
         for name in self.statistics.parsed_dictionary.columns:
             groups = [data.rows[f"{part}known {name}"] for part in self.group_codes]
             cells["apart", name] = data.differing(groups, data.columns[name])
+        if self.by_site:
+            cells |= by_site.silent_cell(data, data.rows[TOTAL + ALL])
         return cells
+
+    @property
+    def names_sites(self) -> bool:
+        return self.by_site
+
+    def named_rows(self, data: SiteData) -> Array:
+        return data.rows[TOTAL + ALL]
 
     def begin(self, server: Server, census: Census) -> None:
         """Refuse a small group. Otherwise begin the statistics of each part that has people.
@@ -124,13 +143,7 @@ class Table(Filtered):
         server.state["sites"] = int(census.rows[TOTAL + ALL].sites)
 
         parts = [part for part in self.parts if census.rows[part + ALL].people]
-        for part, code in self.group_codes.items():
-            if part in parts:
-                census.require(part + ALL, f"{self.by} = {code}", "merge groups, or leave this one out with --where")
-        census.cells["apart"].refuse_if_small(
-            f"two groups of {self.by} have nearly the same people. The group of the others",
-            "leave one of these groups out with --where",
-        )
+        self._check_groups(census)
 
         cell_keys = [*self.statistics.cells(_data_of_part(self.blank(), TOTAL))]
         for part, part_server in _part_servers(server, parts):
@@ -141,19 +154,46 @@ class Table(Filtered):
                 used=frozenset(name.removeprefix(part) for name in census.used),
             )
             self.statistics.begin(part_server, part_census)
-        _hide_across_groups(server, census, parts, json.loads(self.columns))
+        _hide_across_groups(server, census, parts, self.statistics.parsed_dictionary.columns)
+        if self.by_site:
+            by_site.invite(server, census)
+
+    def _check_groups(self, census: Census) -> None:
+        """Raise OperatorError if a group has too few people, or nearly the same ones as another."""
+        counts = [census.rows[part + ALL] for part in self.group_codes]
+        has_people = torch.tensor([bool(group.people) for group in counts], dtype=torch.bool)
+        is_usable = torch.tensor([part + ALL in census.used for part in self.group_codes], dtype=torch.bool)
+
+        # Filtering a small group out would reveal it. So would setting its partner against all others.
+        is_safe = is_usable & ~Levels(has_people, has_people & ~is_usable, is_usable).with_partners()
+        safe_codes = [code for code, safe in zip(self.group_codes.values(), is_safe, strict=True) if safe]
+        remedy = "group by another column"
+        if safe_codes:
+            condition = f"{self.by} == {in_quotes(safe_codes[0])}"
+            remedy = f"compare one group with all others, as in {command_line(by=condition)}"
+
+        for (part, code), group in zip(self.group_codes.items(), counts, strict=True):
+            if group.people:
+                census.require(part + ALL, f"{self.by} = {code}", remedy)
+        others = f"two groups of {self.by} have nearly the same people. The group of the others"
+        refuse(census.cells["apart"].cause_if_small(self.by, others, "choose one of these groups with --where"))
 
     def declare(self, model: Tensors) -> dict[str, Sent]:
         declaration: dict[str, Sent] = {}
         for part in self._parts_with_rows(model):
             part_declaration = self.statistics.declare(model.under(part))
             declaration |= {part + name: sent for name, sent in part_declaration.items()}
+        if SITE_IDS in model:
+            of_sites = site_tables.declare(model, len(json.loads(self.columns)))
+            declaration |= {OF_SITES + name: sent for name, sent in of_sites.items()}
         return declaration
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
         sums = Tensors()
         for part in self._parts_with_rows(model):
             sums |= self.statistics.compute(model.under(part), _data_of_part(data, part)).prefixed(part)
+        if SITE_IDS in model:
+            sums |= site_tables.compute(self.statistics, model, _data_of_part(data, TOTAL)).prefixed(OF_SITES)
         return sums
 
     def advance(self, server: Server, total: Tensors) -> Summary | None:
@@ -165,7 +205,11 @@ class Table(Filtered):
                 summaries[part] = summary
         if len(summaries) < len(parts):
             return None
-        return self._result(server, summaries)
+
+        table = self._result(server, summaries)
+        if self.by_site:
+            table = self._with_sites(server, table, total.under(OF_SITES))
+        return with_tests(table) if self.tests else table
 
     def _result(self, server: Server, summaries: dict[str, Summary]) -> Summary:
         """Join the parts' statistics into the table, and add the standardized differences between the groups."""
@@ -185,7 +229,7 @@ class Table(Filtered):
             for name in columns:
                 differences[name] = standardized_difference([group.columns[name] for group in groups])
 
-        table = Summary(
+        return Summary(
             kind=self.kind,
             study=self.study,
             dictionary=self.parsed_dictionary.values,
@@ -201,7 +245,18 @@ class Table(Filtered):
             groups=groups,
             differences=differences,
         )
-        return with_tests(table) if self.tests else table
+
+    def _with_sites(self, server: Server, table: Summary, total: Tensors) -> Summary:
+        """Return the table with the named sites as its groups."""
+        if SITE_IDS not in server.model:
+            return table.model_copy(update={"by_site": True, "few_silent_sites": True})
+
+        groups = site_tables.groups(self.statistics, server, total, pooled_lines=server.state[TOTAL + "lines"])
+        differences = {name: standardized_difference([site.columns[name] for site in groups]) for name in table.columns}
+        changes = {"by_site": True, "groups": groups, "differences": differences}
+        if total["rest/near"] > 0.5:
+            changes["near"] = True
+        return table.model_copy(update=changes)
 
     def _parts_with_rows(self, model: Tensors) -> list[str]:
         """Return the parts for which `begin` has put tensors into the model."""
@@ -235,7 +290,7 @@ def standardized_difference(groups: Sequence[ColumnSummary]) -> float | None:
     return sum(distances) / len(distances) if distances else None
 
 
-def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], names: Sequence[str]) -> None:
+def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], columns: Mapping[str, Column]) -> None:
     """Suppress in all groups what is suppressed in one part: the total minus the other groups would reveal it.
 
     This applies to a column's single counts, to the whole column ("known"), to its mean and standard deviation
@@ -245,15 +300,18 @@ def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], na
         server: The server, whose model and state are changed in place.
         census: The counts of all parts.
         parts: The parts that have people, the total first.
-        names: The table's columns, in their order.
+        columns: The table's columns, in their order.
     """
     state = server.state
     model = server.model
     groups = parts[1:]
-    for index, name in enumerate(names):
+    for index, name in enumerate(columns):
         parts_with_values = [part for part in parts if census.rows[f"{part}known {name}"].people]
         hidden_by_part = [state[part + "lines"][index] == HIDDEN for part in parts_with_values or parts]
         hidden_lines = torch.stack(hidden_by_part).any(0)
+        if groups and (level_count := len(columns[name].categories)):
+            by_group = torch.stack([census.cells[group, name].total[:level_count] for group in groups], 1)
+            hidden_lines[:level_count] |= Levels.of(replace(census.rows[TOTAL + ALL], total=by_group)).with_partners()
         for group in groups:
             state[group + "lines"][index, hidden_lines] = HIDDEN
 

@@ -22,6 +22,11 @@ from .values import DASHES, MISSING, category_codes, convert
 _PEOPLE = "patient|pat|pt|participant|person|subject|subj|usubj|record"
 _PERSON = re.compile(rf"({_PEOPLE}) ?(id|no|nr|num|number|code)|patient|participant|person|subject|record|mrn|pid|id")
 PERSONAL = re.compile(r"((first|last|sur|patient) ?)?name|address|e ?mail|phone")
+_FOLLOW_UP = re.compile(
+    r"((fu|surv|survival|event|follow ?up|os|[dpr]fs|[dr]) ?)?(time|days|months)|follow ?up|time ?to.+"
+)
+_CLASS = re.compile(r"(?P<side>[<>≤≥]?)=? ?(?P<limit>\d+(\.\d+)?)")
+_SIDES = {"<": -1, "≤": -1, ">": 1, "≥": 1}
 FEW_CATEGORIES = 20  # text with more distinct values is free text, unless each value has many rows
 MAX_CATEGORIES = 64  # the most that a study can describe
 ROWS_PER_CATEGORY = 5  # on average, if there are more than a few categories
@@ -31,6 +36,11 @@ _LENIENT_SOURCE = Source(missing=(*DASHES, *MISSING_CODES))  # reads dashes and 
 def names_person(name: str) -> bool:
     """Return whether a column's name says that it identifies people, as `PatientID` and `ptno` do."""
     return bool(_PERSON.fullmatch(loosen_name(name)))
+
+
+def names_follow_up(name: str) -> bool:
+    """Return whether a column's name says that it is a follow-up time, as `futime` and `time_to_death` do."""
+    return bool(_FOLLOW_UP.fullmatch(loosen_name(name)))
 
 
 def names_identifier(name: str) -> bool:
@@ -86,6 +96,16 @@ def infer_column(name: str, table: Table) -> dict[str, Any] | str:
     high = _round_up(largest) if largest > 0 else 1
     has_fractions = any(number % 1 for number in numbers)
     return {"label": title, "type": "number" if has_fractions else "whole", "unit": unit, "range": [low, high]}
+
+
+def in_order(categories: Iterable[str]) -> list[str]:
+    """Return categories in the order of the alphabet, or by size if all are classes such as <=20, 20-50 and >50."""
+    alphabetical = sorted(categories)
+    classes = [_CLASS.match(category) for category in alphabetical]
+    positions = [(float(found["limit"]), _SIDES.get(found["side"], 0)) for found in classes if found]
+    if len(positions) < len(alphabetical):
+        return alphabetical
+    return [category for _, category in sorted(zip(positions, alphabetical, strict=True))]
 
 
 def without_missing(cells: Iterable[str]) -> list[str]:
@@ -169,7 +189,7 @@ def _infer_non_numeric(known_cells: list[str], title: str, number_error: str) ->
         return "it is free text"
 
     first_spellings = {cell.casefold(): cell for cell in reversed(known_cells)}
-    return {"label": title, "categories": sorted(first_spellings.values())}
+    return {"label": title, "categories": in_order(first_spellings.values())}
 
 
 def _is_date(cell: str) -> bool:

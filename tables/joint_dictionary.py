@@ -16,6 +16,7 @@ from .infer import (
     PERSONAL,
     ROWS_PER_CATEGORY,
     choose_person,
+    in_order,
     infer_column,
     known_numbers,
     names_identifier,
@@ -71,6 +72,8 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_form
             joint.notes.append(f"{name} is taken to identify people")
         elif name != outcome and _is_constant(sites):
             joint.left_out[name] = "it is constant within each table"
+        elif name == names[0] and name != outcome and _is_serial_number(sites):
+            joint.left_out[name] = "it looks like a row number"
         elif is_personal or (names_identifier(name) and not _has_shared_codes(sites)):
             joint.left_out[name] = "it looks like an identifier"
         elif isinstance(column := _joint_column(name, sites), str):
@@ -240,4 +243,4 @@ def _widest(columns: Sequence[Column]) -> Column:
     first = categorical[0]
     if len(spellings) == len(first.categories):
         return first
-    return first.model_copy(update={"categories": tuple(sorted(spellings.values())), "labels": labels, "event": ""})
+    return first.model_copy(update={"categories": tuple(in_order(spellings.values())), "labels": labels, "event": ""})

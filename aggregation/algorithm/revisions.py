@@ -30,10 +30,10 @@ REVISIONS = {
     "server_validation": 1,
     "study.curves": 5,
     "study.network": 5,
-    "study.regression": 7,
-    "study.statistics": 5,
-    "study.survival": 4,
-    "study.table": 4,
+    "study.regression": 8,
+    "study.statistics": 6,
+    "study.survival": 5,
+    "study.table": 5,
     "study.trees": 5,
 }
 

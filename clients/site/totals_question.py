@@ -38,8 +38,8 @@ def choices() -> dict[Answer, Choice]:
         "yes": Choice(
             _("Anyone who sees results"),
             _(
-                "Evaluations name this site's main metrics, and they continue if it joins late, is away or leaves. A "
-                "study may use columns that it lacks."
+                "Evaluations can name this site's main metrics, and they continue if it joins late, is away or leaves. "
+                "A study may show its statistics and estimates by name, and use columns that it lacks."
             ),
         ),
         "coordinator": Choice(

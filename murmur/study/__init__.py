@@ -94,6 +94,7 @@ class Analyses(ABC):
         where: str = "",
         columns: Sequence[str] = (),
         tests: bool = False,
+        by_site: bool = False,
         timeout_s: float | None = None,
     ) -> StatisticsResult:
         """Describe columns that have a range or categories, for all rows and for each group.
@@ -103,6 +104,7 @@ class Analyses(ABC):
             where: A condition for rows, for example `"age >= 65"`.
             columns: The columns to describe; by default all.
             tests: Whether to test each column for differences between the groups.
+            by_site: Whether the groups are the sites that share their totals, instead of those of `by`.
             timeout_s: How long to wait for a coordinator's run; by default without limit.
 
         Returns:
@@ -112,7 +114,9 @@ class Analyses(ABC):
             OperatorError: A group is too small, a site is not ready, or the run failed.
             TimeoutError: The run has not ended in time. It continues.
         """
-        question = question_from_arguments(StatsQuestion, by=by, where=where, columns=columns, tests=tests)
+        question = question_from_arguments(
+            StatsQuestion, by=by, where=where, columns=columns, tests=tests, by_site=by_site
+        )
         return _expect_kind(self.ask(question, timeout_s=timeout_s), StatisticsResult)
 
     def survival(
@@ -122,6 +126,7 @@ class Analyses(ABC):
         where: str = "",
         event: str = "",
         times: Sequence[float] = (),
+        merge_rare: bool = True,
         timeout_s: float | None = None,
     ) -> SurvivalResult:
         """Estimate Kaplan-Meier curves, and compare them with a log-rank test that is stratified by site.
@@ -131,6 +136,7 @@ class Analyses(ABC):
             where: A condition for rows, for example `"age >= 65"`.
             event: The outcome's category that is the event, by code or label; by default the dictionary's.
             times: The times to report. The plot ends at the last one.
+            merge_rare: Whether to merge a small group with a neighbour. Otherwise the question is refused.
             timeout_s: How long to wait for a coordinator's run; by default without limit.
 
         Returns:
@@ -140,7 +146,9 @@ class Analyses(ABC):
             OperatorError: The formula is invalid, a group is too small, or a site is not ready.
             TimeoutError: The run has not ended in time. It continues.
         """
-        question = question_from_arguments(SurvivalQuestion, formula=formula, where=where, event=event, times=times)
+        question = question_from_arguments(
+            SurvivalQuestion, formula=formula, where=where, event=event, times=times, merge_rare=merge_rare
+        )
         return _expect_kind(self.ask(question, timeout_s=timeout_s), SurvivalResult)
 
     def report(self, to: str | Path, questions: str | Path | Sequence[StudyResult] | None = None) -> list[StudyResult]:
@@ -197,6 +205,8 @@ class Analyses(ABC):
         site_effects: bool = False,
         errors: str = "auto",
         weights: str = "",
+        by_site: bool = False,
+        merge_rare: bool = True,
         name: str = "",
         timeout_s: float | None = None,
     ) -> RegressionResult:
@@ -213,6 +223,8 @@ class Analyses(ABC):
             errors: `model`, `robust`, `clustered` (by person), `sites` (clustered by site) or `scaled` (for
                 overdispersion). `auto` clusters if people have several rows, and is robust for weights and risk ratios.
             weights: A column or an expression that weights the rows.
+            by_site: Whether to add the own estimates of the sites that share their totals. This implies site effects.
+            merge_rare: Whether to merge a rare level with a neighbour. Otherwise the question is refused.
             name: The model's name on the coordinator; by default the study's.
             timeout_s: How long to wait for a coordinator's run; by default without limit.
 
@@ -239,6 +251,8 @@ class Analyses(ABC):
             site_effects=site_effects,
             errors=errors,
             weights=weights,
+            by_site=by_site,
+            merge_rare=merge_rare,
         )
         return _expect_kind(self.ask(question, name=name, timeout_s=timeout_s), RegressionResult)
 
@@ -325,7 +339,8 @@ class LocalStudy(Analyses):
         site_names = [path.stem for path in self._maps]
         if len({*site_names}) < len(site_names):
             site_names = [str(path.with_suffix("")) for path in self._maps]
-        return result_of(history.state_dict()).with_checks(self.status(), site_names)
+        result = result_of(history.state_dict()).with_site_labels(dict(zip(clients, site_names, strict=True)))
+        return result.with_checks(self.status(), site_names)
 
 
 class PublishedStudy(StudyView, Analyses):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +20,7 @@ from murmur.studies.site import UnchangingSite
 from murmur.study import LocalStudy
 from murmur.study_results import StudyResult
 from murmur.tables.columns import Column, event_of, likely_events
+from murmur.tables.infer import names_follow_up
 from murmur.tables.study import Study
 from murmur.web.paper.crude import CrudeEstimates
 from murmur.web.paper.report import report_files
@@ -64,6 +66,7 @@ class FirstReport:
         self._study = self._tables.dictionary()
         self._unusable = unusable
         self._coded = coded
+        self._estimated_terms: list[str] = []  # those with a crude estimate
         self.answers = Answers()
 
     def ask(self, question: Question, *, masked: bool = True) -> StudyResult:
@@ -93,6 +96,24 @@ class FirstReport:
             return False
         return True
 
+    def add_with_usable_terms(self, question: FitQuestion) -> FitQuestion | None:
+        """Add the regression on all columns, without those that a refusal names, and return it if it has a result."""
+        terms = [*self._estimated_terms]
+        outcome = question.formula.removesuffix(f" ~ {' + '.join(terms)}")
+        while True:
+            question = question.model_copy(update={"formula": f"{outcome} ~ {' + '.join(terms)}"})
+            try:
+                self.answers.results.append(self.ask(question))
+            except OperatorError as error:
+                term = _first_named(terms, error.detail) if len(terms) > 1 else None
+                subject = f"{term} in the regression on all columns" if term else "The regression on all columns"
+                self.answers.unanswered.append(Unanswered(subject, error.detail))
+                if term is None:
+                    return None
+                terms.remove(term)
+            else:
+                return question
+
     def add_crude_estimates(self, *, event: str, where: str) -> FitQuestion | None:
         """Add a crude estimate for each column, and return the regression on all columns that have one, if any do.
 
@@ -110,15 +131,14 @@ class FirstReport:
             analysis_of(study, regression_on([*map(quoted, names[:1])] or ["1"]))
 
         columns: list[Fit | Unanswered] = []
-        estimated_terms: list[str] = []
         for name in names:
             term = f"factor({quoted(name)})" if self._is_coded(name) else quoted(name)
             column = self._crude_estimate(name, regression_on([term]))
             columns.append(column)
             if isinstance(column, Fit):
-                estimated_terms.append(term)
+                self._estimated_terms.append(term)
         self.answers.crude = CrudeEstimates(columns) if columns else None
-        return regression_on(estimated_terms) if estimated_terms else None
+        return regression_on(self._estimated_terms) if self._estimated_terms else None
 
     def _is_coded(self, name: str) -> bool:
         low, high = self._study.columns[name].range or (0, MOST_CATEGORIES)
@@ -128,6 +148,14 @@ class FirstReport:
         label = self._study.columns[name].label or name
         if name in self._unusable:
             return Unanswered(label, self._unusable[name])
+
+        study = self._study
+        has_event = len(study.columns[study.outcome].categories) > 1
+        if has_event and not study.time and study.columns[name].range and names_follow_up(name):
+            outcome = question.formula.partition(" ~ ")[0]
+            cox = f"Surv({quoted(name)}, {outcome}) ~ …"
+            return Unanswered(label, f"it looks like a follow-up time. For hazard ratios, add --formula '{cox}'")
+
         try:
             fit = self.ask(question, masked=False)
         except OperatorError as error:
@@ -197,6 +225,13 @@ def _outcome_and_event(study: Study, event: str) -> tuple[str, str]:
     if len(others) == 1:
         return f"I({name} != {_literal(others[0], column)})", ""
     return f"I({' | '.join(f'{name} == {_literal(code, column)}' for code in events)})", ""
+
+
+def _first_named(terms: Sequence[str], refusal: str) -> str | None:
+    """Return the term that a refusal names first, or None."""
+    mentions = {term: re.search(rf"(?<![\w.]){re.escape(term.strip('`'))}(?![\w]|\.\w)", refusal) for term in terms}
+    positions = {term: mention.start() for term, mention in mentions.items() if mention}
+    return min(positions, key=positions.__getitem__, default=None)
 
 
 def _spell(code: str, column: Column) -> str:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from ..formula_syntax import quoted
 from ..studies import MIN_PEOPLE, SiteStatus
-from .labels import without_unit
+from .labels import merged_name, without_unit
 from .outdated import Outdated
 from .texts import HISTORY_WARNINGS, NOTES, SUPPRESSED, Note
 
@@ -67,10 +67,13 @@ class Result(Values):
         derived: The label and categories of each variable that was computed from columns, as in `dictionary`. If the
             analyst chose the label, `meaning` has the definition in the dictionary's labels.
         missing_as_unlisted: The variables with missing values that `in` has counted as not in its list.
+        by_site: Whether the question asked for the results of the sites that share their totals.
+        few_silent_sites: Whether it has none, because they would reveal those of the few sites that don't.
         min_people: The minimum cell size, in people: the largest that any of its sites requires.
         padded: Whether sites left out a few more people, to keep the result apart from others.
         near: Whether it differs from another result by fewer people than `min_people`.
         near_question: The question of that other result; empty if it is the whole table, or is not known.
+        near_events: Whether its filter excludes fewer people than `min_people` who have one of the outcomes.
         waiting: Whether sites have changed rows that wait for a new release.
         to_check: The result's columns that were yellow at a site when it was computed, with these sites.
         unfit: The columns that were left out because they were red at a site, with these sites.
@@ -91,10 +94,13 @@ class Result(Values):
     incomplete: int | None = None
     derived: dict[str, dict[str, Any]] = {}
     missing_as_unlisted: list[str] = []
+    by_site: bool = False
+    few_silent_sites: bool = False
     min_people: int = MIN_PEOPLE
     padded: bool = False
     near: bool = False
     near_question: str = ""
+    near_events: bool = False
     waiting: bool = False
     to_check: dict[str, list[str]] = {}
     unfit: dict[str, list[str]] = {}
@@ -144,12 +150,16 @@ class Result(Values):
             spelling = quoted(name) if name in self.dictionary["columns"] else name
             yield "missing_as_unlisted", {"label": self.label(name), "condition": f"!is.na({spelling})"}
 
+        if self.few_silent_sites:
+            yield "few_silent_sites", {}
         if self.padded:
             yield "padded", {"limit": self.min_people}
         if self.near_question:
             yield "near_question", {"limit": self.min_people, "question": self.near_question}
         elif self.near:
             yield "near", {"limit": self.min_people}
+        if self.near_events:
+            yield "near_events", {"limit": self.min_people}
         if self.waiting:
             yield "waiting", {"limit": self.min_people}
 
@@ -188,6 +198,10 @@ class Result(Values):
         if unfit:
             update["unfit"] = unfit
         return self.model_copy(update=update)
+
+    def with_site_labels(self, labels: Mapping[str, str]) -> Self:
+        """Return a copy in which the results by site have these names instead of the sites' own."""
+        return self
 
     def label(self, column: str, category: str = "") -> str:
         """Return the label of a column, or of one of its categories; without a label, its name or code.
@@ -228,6 +242,8 @@ class Model(Result):
         events: The number of rows with the event.
         people: The number of people in the rows. A row without a `person` counts as one.
         empty_sites: The number of sites without a usable row; `sites` doesn't include them.
+        merged_levels: Each group of categories that count as one because some are rare, by variable. The group's code
+            is theirs joined with " + ".
     """
 
     outcome: str
@@ -236,6 +252,13 @@ class Model(Result):
     events: int | None = None
     people: int | None = None
     empty_sites: int = 0
+    merged_levels: dict[str, list[list[str]]] = {}
+
+    def label(self, column: str, category: str = "") -> str:
+        for group in self.merged_levels.get(column, ()):
+            if category == merged_name(group):
+                return merged_name(self.label(column, code) for code in group)
+        return super().label(column, category)
 
     @property
     def target(self) -> str:
@@ -266,6 +289,12 @@ class Model(Result):
             yield "event", {"event": self.target, "events": self.events}
         if self.empty_sites:
             yield "empty_sites", {"empty": self.empty_sites, "asked": self.sites + self.empty_sites}
+
+    def _merged_notes(self, columns: Iterable[str]) -> Iterator[Note]:
+        """Yield the note on the merged levels of these variables."""
+        groups = [(column, merged_name(group)) for column in columns for group in self.merged_levels[column]]
+        if groups:
+            yield "merged_levels", {"categories": "; ".join(self._category_text(*group) for group in groups)}
 
 
 def _exclusion_text(exclusion: Exclusion) -> str:

@@ -90,6 +90,7 @@ class SurvivalCurves(Model):
 
         needed_columns = filter(None, (self.time, self.outcome, self.by))
         yield "complete", {"columns": ", ".join(map(self.label, needed_columns))}
+        yield from self._merged_notes(self.merged_levels)
 
         if test := self.log_rank:
             yield "log_rank", {"chi2": f"{test.chi2:.2f}", "df": test.df, "p": p_text(test.p)}

@@ -1,6 +1,13 @@
-"""Labels that already name their unit, as those of REDCap and SPSS often do."""
+"""Labels of merged categories, and labels that already name their unit, as those of REDCap and SPSS often do."""
 
 from __future__ import annotations
+
+from collections.abc import Iterable
+
+
+def merged_name(names: Iterable[str]) -> str:
+    """Return the code or label of the category that stands for several: "Male + Other"."""
+    return " + ".join(names)
 
 
 def without_unit(label: str, unit: str) -> str:

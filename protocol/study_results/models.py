@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from typing import Literal
+from collections.abc import Iterator, Mapping
+from statistics import NormalDist
+from typing import Literal, Self
 
-from ..families import FAMILY_DESCRIPTIONS
-from ..fit_checks import Heterogeneity, JointTest, Performance, PrecisionRecall
+from ..families import FAMILY_DESCRIPTIONS, LINEAR, POISSON
+from ..fit_checks import Heterogeneity, JointTest, Performance, PrecisionRecall, SiteFit
 from .base import Model, Values
 from .texts import SUPPRESSED, Note, exponent, format_fixed, format_number, p_text
 
 FEW_ROWS = 10  # with fewer rows per term, a regression warns that its standard errors may be too small
+OVERDISPERSED = 1.5  # from this deviance per degree of freedom, a Poisson regression warns of its standard errors
 RARE_SHARE = 0.05  # with a smaller share of events, a regression shows its average precision and alert thresholds
 _MAX_LOG_RATIO = 700.0  # math.exp overflows a little above this
 
@@ -49,6 +51,17 @@ class Estimate(Values):
             return self.coefficient, self.low, self.high
         return self.ratio, self.ratio_low, self.ratio_high
 
+    def with_coefficient(self, coefficient: float, error: float) -> Estimate:
+        """Return another estimate of this term, such as a site's, with its interval from the normal distribution."""
+        normal = NormalDist()
+        reach = normal.inv_cdf(0.975) * error
+        low, high = coefficient - reach, coefficient + reach
+        p = 2 * normal.cdf(-abs(coefficient / error))
+        update = {"coefficient": coefficient, "error": error, "p": p, "low": low, "high": high}
+        if self.ratio is not None:
+            update |= {"ratio": _to_ratio(coefficient), "ratio_low": _to_ratio(low), "ratio_high": _to_ratio(high)}
+        return self.model_copy(update=update)
+
     @property
     def effect_texts(self) -> list[str]:
         """The effect with two digits of the interval's width, and more if an end would round to "no effect"."""
@@ -75,10 +88,23 @@ class Estimate(Values):
         return f"{value} ({low} to {high}), {p_text(self.p)}"
 
 
+class LevelCount(Values):
+    """The complete rows at one level of a variable, and how many of them have the event."""
+
+    rows: int
+    events: int
+
+
 class ReferenceLevel(Values):
-    """The level with which a variable's other levels are compared. Its `label` is, for example, "Sex: Female"."""
+    """The level with which a variable's other levels are compared.
+
+    Attributes:
+        label: Its name for readers, for example "Sex: Female".
+        term: The column and the level's code, as in `Estimate`.
+    """
 
     label: str
+    term: str = ""
 
 
 class Fit(Model):
@@ -93,6 +119,8 @@ class Fit(Model):
         strata: The variables by which a Cox regression is stratified, besides the site.
         references: The reference category of each column that has categories.
         unused: The categories without usable rows, by column. They have no estimate.
+        level_counts: For an outcome with two categories, the counts by variable and level. A variable has none if they
+            would reveal a small group, alone or subtracted from a table of all rows.
         missing: The number of rows in which each column is missing; None if they are few, or all at one site.
         deviance: The deviance; in a linear regression, the sum of squared residuals.
         method: Sentences about the model and its standard errors, for the methods of a paper.
@@ -104,7 +132,8 @@ class Fit(Model):
         tests: Wald tests of the terms that have several coefficients, and of the curvature of splines.
         proportional_hazards: In a Cox regression without weights, a test for each estimate, and last one for all.
         concordance: In a Cox regression without weights, Harrell's C over the pairs of rows within sites.
-        heterogeneity: With site effects, how each estimate differs between sites, if four or more can fit the model.
+        heterogeneity: With site effects, how each estimate differs between sites, if enough can estimate the term.
+        site_fits: With `by_site`, the own fits of the sites that share their totals.
         performance: How well a logistic regression or a model of risk ratios predicts its own rows.
         validation: How well it predicts each site's rows if that site is left out of the fit, over all sites.
         performance_suppressed: Whether these two are missing because they would reveal a small count.
@@ -119,6 +148,7 @@ class Fit(Model):
     strata: list[str] = []
     references: dict[str, str] = {}
     unused: dict[str, list[str]] = {}
+    level_counts: dict[str, dict[str, LevelCount]] = {}
     missing: dict[str, int | None]
     deviance: float
     method: str = ""
@@ -131,6 +161,7 @@ class Fit(Model):
     proportional_hazards: list[JointTest] = []
     concordance: float | None = None
     heterogeneity: list[Heterogeneity] = []
+    site_fits: list[SiteFit] = []
     performance: Performance | None = None
     validation: Performance | None = None
     performance_suppressed: bool = False
@@ -156,6 +187,15 @@ class Fit(Model):
         yield from self._performance_notes()
         yield from super().note_values()
 
+    def with_site_labels(self, labels: Mapping[str, str]) -> Self:
+        if not self.site_fits:
+            return self
+        by_name = {site.site: site for site in self.site_fits}
+        site_fits = [
+            by_name[name].model_copy(update={"site": label}) for name, label in labels.items() if name in by_name
+        ]
+        return self.model_copy(update={"site_fits": site_fits})
+
     def terms_with_references(self) -> list[Estimate | ReferenceLevel]:
         """Return the estimates without the intercept, with each variable's reference level before its other levels."""
         estimated_terms = {estimate.term for estimate in self.estimates}
@@ -167,23 +207,24 @@ class Fit(Model):
             code = unlisted.pop(column, None)
             # Without an intercept, a level can have an estimate and be the reference in an interaction.
             if code is not None and f"{column}: {code}" not in estimated_terms:
-                terms.append(ReferenceLevel(label=f"{self.label(column)}: {self.label(column, code)}"))
+                label = f"{self.label(column)}: {self.label(column, code)}"
+                terms.append(ReferenceLevel(label=label, term=f"{column}: {code}"))
             if column:
                 terms.append(estimate)
         return terms
 
+    def events_text(self, term: Estimate | ReferenceLevel) -> str:
+        """Return a level's events and rows, as in "12/340"; empty if the term has no `level_counts`."""
+        for column, counts in self.level_counts.items():
+            for code, count in counts.items():
+                if term.term == f"{column}: {code}":
+                    return f"{count.events:,}/{count.rows:,}"
+        return ""
+
     def random_effect_texts(self, sites: Heterogeneity) -> list[str]:
         """Return a term's random-effects estimate and the ends of its interval, on the scale of its `effect`."""
         estimate = next(estimate for estimate in self.estimates if estimate.term == sites.term)
-        if estimate.ratio is None:
-            update = {"coefficient": sites.random, "low": sites.low, "high": sites.high}
-        else:
-            update = {
-                "ratio": _to_ratio(sites.random),
-                "ratio_low": _to_ratio(sites.low),
-                "ratio_high": _to_ratio(sites.high),
-            }
-        return estimate.model_copy(update=update).effect_texts
+        return estimate.with_coefficient(sites.random, sites.random_error).effect_texts
 
     def _column_notes(self) -> Iterator[Note]:
         """Yield the notes on the time column, reference levels, levels without rows, and missing values."""
@@ -202,6 +243,11 @@ class Fit(Model):
         ]
         if interacting:
             yield "interactions", {"terms": ", ".join(map(self.label, interacting))}
+
+        estimated = [column for column in self.merged_levels if any(f":{column}:" in f":{name}:" for name in effects)]
+        yield from self._merged_notes(estimated)
+        if dropped := [column for column in self.merged_levels if column not in estimated]:
+            yield "dropped", {"columns": ", ".join(map(self.label, dropped))}
 
         unused: list[str] = []
         for column, codes in self.unused.items():
@@ -222,10 +268,7 @@ class Fit(Model):
             yield "site_effects", {}
             if self.one_outcome_sites:
                 yield "one_outcome", {"sites": self.one_outcome_sites}
-            if not self.heterogeneity:
-                yield "no_heterogeneity", {}
-            elif self.heterogeneity[0].sites < self.sites:
-                yield "heterogeneity_sites", {"fitted": self.heterogeneity[0].sites, "sites": self.sites}
+            yield from self._site_notes()
         elif self.site_warning:
             yield "site_warning", {"terms": "; ".join(self.site_warning)}
         elif self.site_warning is None and not self.time:  # not compared with site effects, and no Cox regression
@@ -238,20 +281,50 @@ class Fit(Model):
         if self.errors != "model":
             yield f"{self.errors}_errors", {}
 
+    def _site_notes(self) -> Iterator[Note]:
+        """Yield the notes on the heterogeneity and on the sites' own fits."""
+        described_terms = {sites.term for sites in self.heterogeneity}
+        if undescribed := [estimate.label for estimate in self.estimates if estimate.term not in described_terms]:
+            yield "no_heterogeneity", {"terms": "; ".join(undescribed)}
+
+        if not self.by_site or self.few_silent_sites:
+            if any(sites.sites < self.sites for sites in self.heterogeneity):
+                yield "heterogeneity_sites", {}
+            return
+
+        yield "site_fits", {}
+        in_pooled_model = [site for site in self.site_fits if not site.lacking]
+        if sum(len(site.estimates) for site in in_pooled_model) < self.sites * len(self.estimates):
+            yield "hidden_site_fits", {"limit": self.min_people}
+        for site in self.site_fits:
+            if site.lacking:
+                yield "lacking_at_site", {"site": site.site, "columns": ", ".join(map(self.label, site.lacking))}
+
     def _assumption_notes(self) -> Iterator[Note]:
-        """Yield the notes on several rows per person, few rows per term, and hazards that are not proportional."""
+        """Yield the notes on several rows per person, few rows per term, and assumptions that seem not to hold."""
         if self.has_repeated_rows:
             key = "repeated" if self.errors in ("clustered", "sites") else "people"
             yield key, {"people": self.people}
         if self.rows < FEW_ROWS * len(self.estimates):
             yield "few_rows", {"few": FEW_ROWS}
 
+        dispersion = self.deviance / max(1, self.rows - len(self.estimates))
+        if self.family == POISSON.name and self.errors == "model" and not self.event and dispersion >= OVERDISPERSED:
+            yield "overdispersion", {"ratio": f"{dispersion:.1f}"}
+        if self.family == LINEAR.name and "offset(log(" in self.formula.replace(" ", "") and self._has_counts():
+            yield "linear_rate", {}
+
         if self.proportional_hazards:
             yield "hazards_method", {}
         labels = {estimate.term: estimate.label for estimate in self.estimates}
-        changing_terms = [labels.get(test.term, test.term) for test in self.proportional_hazards if test.p < 0.05]
+        changing_terms = [labels.get(test.term, test.term) for test in self.proportional_hazards[:-1] if test.p < 0.05]
         if changing_terms:
             yield "hazards", {"terms": "; ".join(changing_terms)}
+        elif self.proportional_hazards and self.proportional_hazards[-1].p < 0.05:
+            yield "hazards_global", {}
+
+    def _has_counts(self) -> bool:
+        return self._column_definition(self.outcome).get("type") == "whole"
 
     def _performance_notes(self) -> Iterator[Note]:
         """Yield the notes on how well the model predicts."""

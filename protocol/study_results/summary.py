@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from typing import Literal
+from collections.abc import Callable, Iterator, Mapping
+from typing import Literal, Self
 
 from .base import Result, Values
 from .texts import HIDDEN_COLUMNS, SUPPRESSED, Note, exponent, format_fixed
@@ -132,7 +132,8 @@ class Summary(Result):
         columns: The statistics by column.
         quartile_type: The rule for quartiles in Hyndman and Fan (1996). 7 is the default of R and NumPy.
         quartile_steps: Quartiles are exact to a column's range divided by this.
-        by: The column or expression that divides the rows into `groups`; otherwise empty.
+        by: The column or expression that divides the rows into `groups`; otherwise empty. With `by_site`, the
+            groups are the named sites.
         differences: Each column's standardized difference between the groups; None if it needs a suppressed number.
         tests: Each column's test, if tests were asked for; None if it needs a suppressed number, or has nothing to
             compare, or if people have several rows.
@@ -146,6 +147,17 @@ class Summary(Result):
     groups: list[Group] = []
     differences: dict[str, float | None] = {}
     tests: dict[str, GroupTest | None] = {}
+
+    def with_site_labels(self, labels: Mapping[str, str]) -> Self:
+        if not self.by_site:
+            return self
+        by_code = {group.code: group for group in self.groups}
+        groups = [
+            by_code[code].model_copy(update={"code": label, "label": label})
+            for code, label in labels.items()
+            if code in by_code
+        ]
+        return self.model_copy(update={"groups": groups})
 
     def labelled_by_outcome(self, column: str) -> dict[str, dict[str, int | None]]:
         """Return a column's `by_outcome` with labels instead of codes."""
@@ -163,6 +175,8 @@ class Summary(Result):
             yield "counts_rows", {"people": self.people}
         if self.by:
             yield "complete", {"columns": self.label(self.by)}
+        if self.by_site and not self.few_silent_sites and len(self.groups) < self.sites:
+            yield "unnamed_sites", {"unnamed": self.sites - len(self.groups), "sites": self.sites}
         yield from self._quartile_notes()
         yield from self._test_notes()
         yield from self._suppression_notes()
@@ -220,7 +234,7 @@ class Summary(Result):
         if without_quartiles:
             yield "hidden_quartiles", {"columns": without_quartiles, "people": QUARTERS * self.min_people}
         if self.groups and (without_counts or without_moments or without_quartiles):
-            yield "hidden_in_groups", {}
+            yield "hidden_at_sites" if self.by_site else "hidden_in_groups", {}
 
     def _labels_with_reason(self, key: str) -> str:
         """Return the labels of the columns that are suppressed, in all rows or else in the groups, for this reason."""

@@ -32,9 +32,22 @@ NOTES = {
     "one_outcome": "Sites that add nothing, because their outcome never varies: {sites}.",
     "site_warning": "Differences between sites change the conclusion about {terms}. Fit the model with site effects.",
     "no_site_check": "The model ignores differences between sites, and could not be compared with one that has them.",
-    "no_heterogeneity": "There is no estimate of heterogeneity, because fewer than four sites can fit the model alone.",
-    "heterogeneity_sites": "The heterogeneity is that of {fitted} of the {sites} sites. The others can't fit the model "
-    "alone: they have too few people or events, or a term is constant there or separates the outcomes.",
+    "no_heterogeneity": "There is no estimate of heterogeneity for {terms}: fewer than four sites can estimate it "
+    "alone, or subtraction would reveal the estimate of another site.",
+    "heterogeneity_sites": "The heterogeneity of some terms is that of fewer sites. The others have too few people or "
+    "events, or the term is constant there or separates the outcomes.",
+    "site_fits": "Each site fitted the model to its own rows. The fixed-effect estimate weights them by their inverse "
+    "variances, and the random-effects estimate is DerSimonian and Laird's.",
+    "hidden_site_fits": "A site's estimate is missing if the site doesn't share its totals, can't estimate the term, "
+    "or has a group of fewer than {limit} people. The smallest other site is then left out too, if subtraction would "
+    "reveal that group. Missing estimates only count for the fixed and random effects if there are at least four.",
+    "lacking_at_site": "{site} has no values of {columns}. Its own estimates are not adjusted for that, and its rows "
+    "are not in the pooled model.",
+    "few_silent_sites": "There are no results by site, because subtraction would reveal those of the one to three "
+    "sites that don't share their totals. These can agree with murmur client totals yes.",
+    "unnamed_sites": "{unnamed} of the {sites} sites are only in the total: they don't share their totals, have too "
+    "few people, or are left out so that subtraction doesn't reveal such a site.",
+    "hidden_at_sites": "What is suppressed at one site is suppressed at a second one, or at all.",
     "weights": "Rows were weighted by {weights}.",
     "robust_errors": "Standard errors are robust (sandwich estimator).",
     "clustered_errors": "Standard errors are robust, and clustered by person.",
@@ -56,6 +69,13 @@ NOTES = {
     "empty_sites": "Sites without a complete row: {empty} of {asked}.",
     "missing": "Rows with missing values were left out (missing: {columns}).",
     "unused": "Levels without usable rows have no estimate: {categories}.",
+    "merged_levels": "A level was merged with the next common level, or else the last, if too few people or sites had "
+    "it or one of its outcomes: {categories}.",
+    "dropped": "Not in the model, because too few people or sites had one of its levels, an outcome at that level, "
+    "or rows to compare it with: {columns}.",
+    "overdispersion": "The deviance is {ratio} times its degrees of freedom, so these intervals are probably too "
+    "narrow. Fit the model with scaled or robust standard errors.",
+    "linear_rate": "This regression is linear. To model a rate with this offset, use the family poisson.",
     "few_rows": "With fewer than {few} rows for each term, the standard errors may be too small.",
     "auc": "On {tested} held-out rows, the area under the ROC curve is {auc}.",
     "average_precision": "The average precision is {precision}. Guessing would give {share}, the share of events.",
@@ -106,6 +126,8 @@ NOTES = {
     "reveal their values. Each site has logged this.",
     "near_question": "This result differs by fewer than {limit} people from the answer to “{question}”. Subtraction "
     "may reveal their values. Each site has logged this.",
+    "near_events": "The filter excludes fewer than {limit} people with one of the outcomes. Don't publish this result "
+    "together with the events of all rows: readers could subtract them.",
     "waiting": "A table has changed. This result is of the frozen rows: changes enter with a new release, once they "
     "concern {limit} people.",
     "unfit": "Left out, because they don't fit at every site: {columns}.",
@@ -119,11 +141,16 @@ NOTES = {
     "corrected later. Ask the question again, with up-to-date agents.",
 }
 HISTORY_WARNINGS = ("remapped", "redefined", "earlier_release", "unrecorded")  # predictions repeat these
-INTERNAL_WARNINGS = ("near", "near_question")  # a paper must not tell its readers which results to subtract
+INTERNAL_WARNINGS = (
+    "near",
+    "near_question",
+    "near_events",
+)  # a paper must not tell its readers which results to subtract
 # The notes that need someone's action.
 WARNINGS = (
     *("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", "worse_than_guessing"),
-    *("hazards_global", "no_site_check", "missing_as_unlisted", "people"),
+    *("hazards_global", "no_site_check", "missing_as_unlisted", "people", "near_events", "dropped"),
+    *("few_silent_sites", "overdispersion", "linear_rate"),
     *HISTORY_WARNINGS,
 )
 HIDDEN_COLUMNS = {  # why a column has no statistics

@@ -2,8 +2,8 @@
 
     count       Sites count the people in each row set, and compare the sets with earlier ones. The server answers with
                 a verdict. This is repeated while rows are padded or renewed. In the last round, which confirms the
-                verdict, sites remember the row sets, compare them again, and count the cells. Then `begin` suppresses
-                or merges small cells, or refuses the analysis.
+                verdict, sites remember the row sets, compare them again, and count the cells. That round is repeated
+                while `adapt` changes the cells. Then `begin` suppresses or merges small cells, or refuses the analysis.
     compute     Sites send the analysis' own sums over the confirmed row sets, until `advance` returns a result.
     published   The result is in the last version, and the server's state is cleared.
 
@@ -38,7 +38,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
 from itertools import chain
-from typing import ClassVar
+from typing import ClassVar, Self
 from zlib import crc32
 
 import numpy as np
@@ -63,6 +63,8 @@ from .cells import MOST, WIDESPREAD_RULE, Counts, SiteData
 
 EVERYONE = "everyone"  # every analysis is compared with this row set: a site's number of patients is rarely a secret
 VERDICT = "verdict/"
+SITE_IDS = "site_ids"  # in the model while sites may publish results under their names; see by_site.py
+ANSWERS = "answers"  # the sum of the seeds of the sites that share their totals, which must stay the same
 
 # Empty tensors in the model mark the phase, because `sends` may only depend on names and shapes.
 COUNTED = "counted"
@@ -237,6 +239,23 @@ class Analysis(Algorithm, ABC):
         """Return each row set that is a part of another, with that one. Whoever it loses to padding, the part loses."""
         return {}
 
+    def adapt(self, server: Server, census: Census) -> bool:
+        """Put into `server.model` how the cells change, and return whether they do, so that sites count them again."""
+        return False
+
+    def adapted(self, model: Tensors) -> Self:
+        """Return the analysis with the changes that `adapt` has put into the model. Only names and shapes count."""
+        return self
+
+    @property
+    def names_sites(self) -> bool:
+        """Whether the question asks sites for results under their names."""
+        return False
+
+    def named_rows(self, data: SiteData) -> Array:
+        """Return the (N,) mask of the rows that such a result of this site is about."""
+        return data.known()
+
     def check_options(self, min_people: int) -> None:
         """Raise OperatorError at a site if an option is below the site's minimum cell size."""
 
@@ -261,27 +280,42 @@ class Analysis(Algorithm, ABC):
         return None if phase_of(server.model) is Phase.PUBLISHED else Ask()
 
     def sends(self, model: Tensors) -> Mapping[str, Sent]:
+        analysis = self.adapted(model)
+        answers = {ANSWERS: Sent((), MOST)} if self.names_sites else {}
         if phase_of(model) is Phase.COUNT:
-            return self._declare_count()
-        return self.declare(model)
+            return analysis._declare_count() | answers
+        return {**analysis.declare(model), **answers}
 
     def work(self, site: Site) -> Tensors:
         table = site.data()
         if not isinstance(table, StudyTable):
             raise OperatorError("the run is for a study, but the site's task is not: set study = … in client.toml")
-        shares_totals = bool(site.state.pop("shares_totals", False))  # the site's current answer, from its job
+        # An agent puts the site's current answer into the job. Tables on the analyst's own machine need none.
+        is_local = table.memory is None
+        shares_totals = bool(site.state.pop("shares_totals", is_local))
 
         model = site.before.to("cpu")
-        site_round = self._read_table(table, verdict_of(model), site.client)
+        analysis = self.adapted(model)
+        site_round = analysis._read_table(table, verdict_of(model), site.client, shares_totals=shares_totals)
         if phase_of(model) is Phase.COUNT:
-            return self._sum_count(site_round, shares_totals=shares_totals)
-        return self._sum_compute(site_round, model, site.round)
+            sums = analysis._sum_count(site_round)
+        else:
+            sums = analysis._sum_compute(site_round, model, site.round)
+        if self.names_sites:
+            sums[ANSWERS] = torch.tensor(site_round.data.seed * shares_totals, dtype=torch.float64)
+        return sums
 
     def step(self, server: Server, mean: Tensors) -> None:
+        if self.names_sites:
+            answers = round(float(mean[ANSWERS]))
+            if server.state.setdefault(ANSWERS, answers) != answers:
+                raise OperatorError("a site has changed its answer about its totals during the analysis: ask again")
+
+        analysis = self.adapted(server.model)
         if phase_of(server.model) is Phase.COUNT:
-            self._step_count(server, mean)
+            analysis._step_count(server, mean)
         else:
-            self._step_compute(server, mean)
+            analysis._step_compute(server, mean)
 
     # Phase.COUNT
 
@@ -303,7 +337,7 @@ class Analysis(Algorithm, ABC):
             "neighbour": Sent((neighbours.QUESTION_BYTES,), MOST),  # the question with the verdict's tag
         }
 
-    def _sum_count(self, site_round: _SiteRound, *, shares_totals: bool) -> Tensors:
+    def _sum_count(self, site_round: _SiteRound) -> Tensors:
         """Count a site's row sets and compare them with earlier ones. Count the cells only once the rows are final."""
         table = site_round.table
         data = site_round.data
@@ -317,7 +351,7 @@ class Analysis(Algorithm, ABC):
             pads=torch.tensor(table.pads),
         )
         if table.memory:  # without a coordinator, a site has none
-            reveals_totals = table.totals_agreed or (shares_totals and not self._has_small_cell(site_round))
+            reveals_totals = table.totals_agreed or (data.shares_totals and not self._has_small_cell(site_round))
             sums |= _remember_and_compare(site_round, table.memory, self.question, reveals_totals=reveals_totals)
         if verdict and verdict["confirm"]:
             cells = self.cells(site_round.usable_data())
@@ -360,9 +394,12 @@ class Analysis(Algorithm, ABC):
 
         if _confirms(verdict, previous):
             server.state["near_question"] = neighbours.decode_question(total["neighbour"], _site_count(total))
-            self.begin(server, self._census(sets, verdict["used"], total["cells"]))
-            server.model[COUNTED] = torch.zeros(0)
-        elif server.state["counts"] >= MOST_COUNTS:
+            census = self._census(sets, verdict["used"], total["cells"])
+            if not self.adapt(server, census):
+                self.begin(server, census)
+                server.model[COUNTED] = torch.zeros(0)
+                return
+        if server.state["counts"] >= MOST_COUNTS:
             raise OperatorError("the rows stay too near those of earlier results, even with padding: use other columns")
 
     def _totals(self) -> totals.Totals:
@@ -389,12 +426,22 @@ class Analysis(Algorithm, ABC):
     def _sum_compute(self, site_round: _SiteRound, model: Tensors, round_number: int) -> Tensors:
         """Return the analysis' own sums, after checking that the site's rows are still those that were counted."""
         verdict = site_round.verdict
+        data = site_round.usable_data()
+        if SITE_IDS in model and not self.names_sites:
+            raise OperatorError("the run wants results by site, which its question doesn't say").without_data()
+
         if memory := site_round.table.memory:
             _check_remembered(memory, site_round.labels, site_round.members_of_sets())
             # Log a near answer only once, in the first round after the counting.
-            if verdict["near"].any() and round_number == verdict["round"] + 1:
+            is_first_round = round_number == verdict["round"] + 1
+            if verdict["near"].any() and is_first_round:
                 memory.log_near(self.question, neighbours.question_with_tag(memory, int(verdict["neighbour"])))
-        return self.compute(model, site_round.usable_data())
+
+            if SITE_IDS in model and data.shares_totals:
+                data = _compare_named(site_round, memory, data, self.named_rows(data))
+                if data.is_near and not data.withholds_near and is_first_round:
+                    memory.log_near(self.question, "")
+        return self.compute(model, data)
 
     def _step_compute(self, server: Server, total: Tensors) -> None:
         if result := self.advance(server, total):
@@ -424,7 +471,7 @@ class Analysis(Algorithm, ABC):
 
     # A site's rows, in both phases
 
-    def _read_table(self, table: StudyTable, verdict: Tensors, client: str) -> _SiteRound:
+    def _read_table(self, table: StudyTable, verdict: Tensors, client: str, *, shares_totals: bool) -> _SiteRound:
         """Read a site's frozen rows, renew them if the verdict says so, and select and pad the row sets.
 
         Raises:
@@ -437,7 +484,9 @@ class Analysis(Algorithm, ABC):
         # None marks the first round, the only one in which the site counts the people whose rows have changed.
         renew = bool(verdict["renew"]) if verdict else None
         snapshot, columns, changed_people = table.rows(self.parsed_dictionary, self.study, self.release, renew=renew)
-        all_rows = SiteData(columns, snapshot[PEOPLE], seed=crc32(client.encode()))
+        all_rows = SiteData(
+            columns, snapshot[PEOPLE], seed=crc32(client.encode()), site=client, shares_totals=shares_totals
+        )
         data = self._with_row_sets(all_rows, verdict, table.memory)
 
         labels: list[int] = []
@@ -564,6 +613,16 @@ def _remember_and_compare(site_round: _SiteRound, memory: Memory, question: str,
     else:
         sums["draws"] = padding.count_draws(memory, data.people, [*data.rows.values()], verdict["salts"])
     return sums
+
+
+def _compare_named(site_round: _SiteRound, memory: Memory, data: SiteData, rows: Array) -> SiteData:
+    """Return the data with `is_near` and `withholds_near` for these rows, and remember them unless withheld."""
+    set_members = members(site_round.snapshot, rows)
+    is_near = memory.is_near_named(set_members, int(site_round.verdict["limit"]))
+    withholds_near = is_near and site_round.table.pads
+    if not withholds_near:
+        memory.remember_named(set_members)
+    return replace(data, is_near=is_near, withholds_near=withholds_near)
 
 
 def _check_remembered(memory: Memory, labels: Sequence[int], sets: Sequence[Array]) -> None:

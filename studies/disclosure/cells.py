@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations
 from typing import Any, NamedTuple
@@ -12,9 +12,10 @@ import torch
 from torch import Tensor
 
 from murmur import Sent
-from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import ENOUGH_PEOPLE, MIN_SITES
 from murmur.studies.design import Array
+
+from .causes import Cause
 
 # N = rows, C = cells
 
@@ -54,12 +55,20 @@ class SiteData:
         seed: The site's seed, which is the same in every run.
         rows: The analysis' row sets as (N,) masks, without the people that padding leaves out. A set that can't be
             used has no rows.
+        site: The site's name.
+        shares_totals: Whether the site has agreed to results under its name.
+        is_near: Whether such a result would differ from an earlier one by too few of this site's people.
+        withholds_near: Whether that is so, and the site or the study demands protection instead of a warning.
     """
 
     columns: Mapping[str, Array]
     people: Array
     seed: int = 0
     rows: Mapping[str, Array] = field(default_factory=dict[str, Array])
+    site: str = ""
+    shares_totals: bool = False
+    is_near: bool = False
+    withholds_near: bool = False
 
     def known(self, *names: str) -> Array:
         """Return the (N,) mask of the rows that have a value in all of these columns; without names, of all rows."""
@@ -181,25 +190,36 @@ class Counts:
         return self.total[..., _SITES]
 
     @property
+    def capped_people(self) -> Tensor:
+        """The number of people, counting at most `ENOUGH_PEOPLE` at each site."""
+        return self.total[..., _CAPPED_PEOPLE]
+
+    @property
     def has_enough_people_for_sum(self) -> Tensor:
         """Whether there are enough people for a sum of values, even without those of any two sites."""
-        at_enough_sites = self.total[..., _CAPPED_PEOPLE] >= MIN_SITES * ENOUGH_PEOPLE
+        at_enough_sites = self.capped_people >= MIN_SITES * ENOUGH_PEOPLE
         return at_enough_sites & (self.people >= self.limit)
+
+    def as_if_at(self, sites: int) -> Counts:
+        """Return one site's counts such that only the rules for its people apply, and not those for so many sites."""
+        total = self.total.clone()
+        total[..., [_SITES, _CAPPED_PEOPLE]] *= sites
+        return replace(self, total=total)
 
     def small(self, sites: int = CELL_SITES) -> Tensor:
         """Return a mask of the cells with too few people, or at fewer sites than this. An empty cell is not small."""
         too_few = (self.people < self.limit) | (self.sites < sites)
         return (self.people > 0) & too_few
 
-    def refuse_if_small(self, group: str, remedy: str, sites: int = CELL_SITES) -> None:
-        """Raise the `refusal` if any cell is small."""
+    def cause_if_small(self, subject: str, group: str, remedy: str, sites: int = CELL_SITES) -> Iterator[Cause]:
+        """Yield the `cause` if any cell is small."""
         if self.small(sites).any():
-            raise self.refusal(group, remedy, sites)
+            yield self.cause(subject, group, remedy, sites)
 
-    def refusal(self, group: str, remedy: str, sites: int = CELL_SITES) -> OperatorError:
-        """Return the error for a small group. It names the group and the remedy, but no count."""
+    def cause(self, subject: str, group: str, remedy: str, sites: int = CELL_SITES) -> Cause:
+        """Return the cause for refusing a small group. It names the group and the remedy, but no count."""
         where = ", or only one site has them" if sites > 1 else ""
-        return OperatorError(f"{group} has fewer than {self.limit} people{where}: {remedy}")
+        return Cause((subject,), f"{group} has fewer than {self.limit} people{where}: {remedy}")
 
     def with_complements(self, hidden: Tensor) -> Tensor:
         """Suppress more lines of a table until its totals reveal no small group (complementary suppression).

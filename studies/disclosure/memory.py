@@ -4,6 +4,7 @@ secret              the key of fingerprints and of the choice of padded people
 rows.npz            the study's columns, as they were frozen
 sets/<label>        the members of each row set that the site has answered for
 questions/<label>   the first question that used this set
+named/<print>       the members of each row set for which the site has answered under its name
 near.log            the exact answers that were too near an earlier one
 """
 
@@ -40,6 +41,7 @@ class Memory:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         (folder / "sets").mkdir(exist_ok=True)
         (folder / "questions").mkdir(exist_ok=True)
+        (folder / "named").mkdir(exist_ok=True)
         if not (folder / "secret").exists():
             self._write("secret", secrets.token_bytes(32))
         self._secret = (folder / "secret").read_bytes()
@@ -78,6 +80,21 @@ class Memory:
             self._write(f"sets/{label}", members.tobytes())
         if question and not (self._folder / f"questions/{label}").exists():
             self._write(f"questions/{label}", question.encode())
+
+    def remember_named(self, members: Array) -> None:
+        """Store the members of a row set for which the site answers under its name."""
+        name = f"named/{self.fingerprint(members)}"
+        if not (self._folder / name).exists():
+            self._write(name, members.tobytes())
+
+    def is_near_named(self, members: Array, limit: int) -> bool:
+        """Return whether these members differ from those of such a row set, but by fewer people than the limit."""
+        named_sets = (np.fromfile(path, np.uint64) for path in self._folder.glob("named/[0-9]*"))
+        # A person with other rows in the two sets counts twice in their difference, so each side is counted alone.
+        differences = (
+            max(len(np.setdiff1d(members, other)), len(np.setdiff1d(other, members))) for other in named_sets
+        )
+        return any(0 < people < limit for people in differences)
 
     def fingerprint(self, members: Array) -> int:
         """Return 40 bits that are the same for the same members, and say nothing else without the secret."""

@@ -11,7 +11,7 @@ import numpy as np
 from murmur import Server
 from murmur.protocol.formula_syntax import Node, read
 from murmur.studies.disclosure.analysis import EVERYONE, Analysis, Census
-from murmur.studies.disclosure.cells import CELL_SITES, SiteData
+from murmur.studies.disclosure.cells import CELL_SITES, ONE_SITE, SiteData
 from murmur.tables.study import Study
 
 from .expressions import variable_of, with_strict_lists
@@ -25,6 +25,7 @@ EXCLUDED = "excluded"  # the rows that a condition excludes
 FAILED = "failed"  # those of them that are known to fail it
 UNDECIDED = "undecided"  # the others, for which a missing value leaves it unknown
 UNLISTED = "unlisted"  # the analysed rows whose missing value counts as "not in the list"
+OUTCOMES = "excluded outcomes"  # the rows with each outcome that the filter excludes
 
 
 class Filtered(Analysis):
@@ -45,12 +46,15 @@ class Filtered(Analysis):
         """Return the (N,) mask of the rows that meet the filter."""
         return self._rows_after_each_condition(data)[-1]
 
-    def exclusion_cells(self, data: SiteData, analysed: Array | None = None) -> dict[Hashable, list[Array]]:
+    def exclusion_cells(
+        self, data: SiteData, analysed: Array | None = None, outcome: Variable | None = None
+    ) -> dict[Hashable, list[Array]]:
         """Return the cells that a subclass adds to its `cells`, so that sites count the excluded rows.
 
         Args:
             data: The site's table.
             analysed: The (N,) mask of the result's rows, if these are fewer than the selected rows.
+            outcome: The result's outcome. If it has categories, the result shows their counts.
 
         Returns:
             Under `EXCLUDED`, a mask of the rows that each condition newly excludes, and a last mask of the rows that
@@ -71,6 +75,13 @@ class Filtered(Analysis):
             is_unknown = np.isnan(condition.values(data.columns))
             cells[FAILED].append(rows & ~is_unknown)
             cells[UNDECIDED].append(rows & is_unknown)
+
+        cells[OUTCOMES] = []
+        if outcome:
+            outcome_of_row = outcome.values(data.columns)
+            cells[OUTCOMES] = [
+                ~before[-1] & (outcome_of_row == level) for level in range(len(outcome.column.categories))
+            ]
         return cells
 
     def record_exclusions(self, server: Server, census: Census) -> None:
@@ -85,6 +96,9 @@ class Filtered(Analysis):
             server.state["selection"]["missing_as_unlisted"] = names
         if not self.where:
             return
+
+        if census.cells[OUTCOMES].small(ONE_SITE).any():
+            server.state["selection"]["near_events"] = True
 
         counts = census.cells[EXCLUDED]
         # Suppress the small cells, and further ones until the total reveals no small group.

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import MIN_SITES
 from murmur.studies.design import Array, Design
 from murmur.studies.disclosure.analysis import Census
+from murmur.studies.disclosure.causes import Cause
 from murmur.studies.disclosure.cells import SiteData
 from murmur.studies.formulas.expressions import Variable
 
@@ -43,16 +43,18 @@ def cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
     return masks
 
 
-def check_cells(census: Census, *, within_sites: bool) -> None:
-    """Raise OperatorError if a corner is small, or if a model that compares within sites has it at too few of them."""
+def causes(census: Census, *, within_sites: bool) -> Iterator[Cause]:
+    """Yield a cause if a corner is small, or if a model that compares within sites has it at too few of them."""
     for key, counts in census.cells.items():
         match key:
-            case ("corners", name):
-                counts.refuse_if_small(f"in {name}, one outcome at some values of its parts", f"leave out {name}")
-            case ("compared corners", name) if within_sites and counts.small(MIN_SITES).any():
-                raise OperatorError(
+            case ("corners", str(name)):
+                group = f"in {name}, one outcome at some values of its parts"
+                yield from counts.cause_if_small(name, group, f"leave out {name}")
+            case ("compared corners", str(name)) if within_sites and counts.small(MIN_SITES).any():
+                yield Cause(
+                    (name,),
                     f"a part of {name} varies within fewer than {MIN_SITES} sites at some values of the others, so "
-                    f"an estimate would be that of these sites alone: leave out {name}"
+                    f"an estimate would be that of these sites alone: leave out {name}",
                 )
             case _:
                 pass
@@ -62,7 +64,7 @@ def _combined_variables(design: Design) -> Iterator[tuple[str, list[Variable]]]:
     """Yield the name of each interaction or derived variable, with each set of variables whose corners it may show."""
     for effect in design.formula.effects:
         has_number = not all(variable.column.categories for variable in effect)
-        if len(effect) > 1 and has_number:  # `guards.crossed_cells` has the interactions of categories
+        if len(effect) > 1 and has_number:  # `guards.cells` has the interactions of categories
             yield ":".join(variable.name for variable in effect), [*effect]
 
     for derived in design.formula.variables:

@@ -1,4 +1,4 @@
-"""What a regression checks at its estimate: performance, proportional hazards, and the sites' own fits.
+"""What a regression checks at its estimate: performance and proportional hazards.
 
 `studies/regression.py` describes the phases and the server's state.
 """
@@ -14,18 +14,12 @@ import torch
 from torch import Tensor
 
 from murmur import Sent, Server, Tensors
-from murmur.protocol.fit_checks import Heterogeneity
 from murmur.protocol.study_results import Estimate
 from murmur.studies import report
 from murmur.studies.design import Design
 from murmur.studies.disclosure.analysis import limit_of
-from murmur.studies.inference import (
-    concordance,
-    performance,
-    relations,
-    sites,
-)
-from murmur.studies.inference.fits import ADJUSTED, MAIN, Fits, Shapes, active_fits
+from murmur.studies.inference import concordance, performance, relations
+from murmur.studies.inference.fits import ADJUSTED, MAIN, Fits, active_fits
 from murmur.studies.likelihood import Evaluation, Likelihood, Sample
 
 # N = rows, P = terms
@@ -36,7 +30,6 @@ USED_TERMS = FOR_SITES + "terms"  # (P,) 1 for each term in the state's `places`
 USES_SANDWICH = FOR_SITES + "sandwich"  # 1 if the standard errors are robust or clustered
 INFORMATION = FOR_SITES + "information"  # (P, P) of the main fit, only if sites validate it
 RELATIONS = FOR_SITES + "relations"  # (P, P) the result of `relations.propose`
-POOLED = FOR_SITES + "pooled"  # (3, P) the lines of `sites.PooledFit`, only with site effects
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -50,23 +43,14 @@ class Diagnostics:
     def prepare_check(self, server: Server) -> None:
         """Put into the model what sites need to know about the converged main fit in the next phase.
 
-        With site effects, they compare their own fits with its estimates and standard errors. A pooled model of a
-        binary outcome is validated with its information matrix, unless that has a sum over too few people:
-        from the matrix, each site approximates the other sites' estimate, and tests that on its own rows.
+        A pooled model of a binary outcome is validated with its information matrix, unless that has a sum over too few
+        people: from the matrix, each site approximates the other sites' estimate, and tests that on its own rows.
         """
         model = server.model
         state = server.state
         terms = self.fits.estimated_terms(state, MAIN)
         information = state[MAIN]["information"]
         model[RELATIONS] = relations.propose(self.fits.design, terms, information)
-
-        if self.fits.site_effects:
-            variances = torch.linalg.inv(information).diagonal() * state[MAIN]["scale"]
-            standard_errors = torch.ones_like(model[MAIN])
-            standard_errors[terms] = variances.sqrt()
-            pooled = sites.PooledFit(model[MAIN], standard_errors, tau2=torch.zeros_like(standard_errors))
-            model[POOLED] = torch.stack([*pooled])
-            return
 
         can_validate = ADJUSTED in active_fits(model) and self.fits.design.family.binary and not self.weights
         if can_validate and not state["small_table"]:
@@ -116,22 +100,6 @@ class Diagnostics:
         fields = self.performance_fields(server.model)
         return {field: performance.performance(sums.under(f"{field}/"), limit) for field in fields}
 
-    def site_fit_shapes(self, model: Tensors) -> Shapes:
-        if not self.fits.site_effects:
-            return {}
-        return {"fits": (len(sites.FitSums._fields), len(model[MAIN]))}
-
-    def site_fit_sums(self, model: Tensors, sample: Sample) -> dict[str, Tensor]:
-        """Return the weighted sums of the site's own fit as "fits", or nothing without site effects."""
-        if not self.fits.site_effects:
-            return {}
-        terms = model[USED_TERMS].nonzero()[1:, 0].tolist()  # without the intercept
-        clusters = None
-        if model[USES_SANDWICH]:
-            # A site alone can't be clustered by site, so its people are the clusters instead.
-            clusters = sample.people if self.errors == "sites" else self.clusters(sample)
-        return {"fits": sites.site_fit_sums(self.fits.design.family, sample, terms, clusters, model[POOLED])}
-
 
 def relations_in(model: Tensors) -> Tensor:
     """Return the relations between the terms. A fit that converged under an earlier release has none."""
@@ -158,21 +126,6 @@ def cox_fields(state: Mapping[str, Any], estimates: list[Estimate]) -> dict[str,
     tests = report.hazard_tests(estimates, state[MAIN]["information"], trend, checks["times"], events)
     concordant, comparable = checks["pairs"].tolist()
     return {"proportional_hazards": tests, "concordance": concordant / comparable if comparable else None}
-
-
-def heterogeneity_of(
-    server: Server, design: Design, estimates: list[Estimate], random_sums: Tensor
-) -> list[Heterogeneity]:
-    """Return how each estimate differs between sites, from the sums over their own fits without and with tau²."""
-    terms = server.state["places"][1:]  # without the intercept
-    fixed = sites.FitSums(*server.state["checks"]["fits"][:, terms])
-    random = sites.FitSums(*random_sums[:, terms])
-
-    # The sums count in pooled standard errors of the scaled columns. Convert these to the dictionary's units.
-    standard_errors = sites.PooledFit(*server.model[POOLED]).standard_error[terms]
-    widths = torch.tensor([term.width for term in design.terms[1:]], dtype=torch.float64)
-    units = standard_errors * design.outcome.width / widths
-    return sites.heterogeneity(estimates, units.tolist(), fixed, random)
 
 
 def _coefficients_of_other_sites(model: Tensors, site_likelihood: Likelihood) -> Tensor:

@@ -106,8 +106,7 @@ class Fits:
             standardized_move = (newton.move * fit_state["spread"][terms]).abs()
             diverging_term = self.design.terms[terms[int(standardized_move.argmax())]]
             raise OperatorError(
-                f"{diverging_term.column or 'the offset'} separates the outcomes, so there is no estimate: leave it "
-                "out, or merge categories"
+                f"{diverging_term.column or 'the offset'} separates the outcomes, so there is no estimate: leave it out"
             )
 
         coefficients[terms] = newton.coefficients

@@ -1,116 +1,148 @@
-"""The groups of people that a regression's terms could single out, and the refusals if one is too small.
+"""The groups of people that a regression's terms could single out, and the causes for a refusal if one is too small.
 
-Each function that a site runs is followed by the server's check of its sum: `cells` and `check_cells` while the sites
-count, `crossed_cells` and `distances` with their checks in the regression's first sum. These are the keys of `cells`:
+Each function that a site runs is followed by the server's check of its sum: `cells` and `causes` while the sites count,
+`distances` and `dominated_numbers` in the regression's first sum. These are the keys of `cells`:
 
     "values", variable      each category; for a number, the rows without the site's most common value
     "knots", variable       each interval of a spline
     "events"                the rows with an event, and for a binary outcome those without
     "categories", name      each category of a variable or interaction among the terms
+    "crossed", name         each of these by outcome, whose counts an estimate and its standard error reveal
+    "censored", name        in a Cox regression, each of these without the event
     "apart", name           the people whose rows or outcomes differ between two of these categories
     "varied", name          in each category, the rows without the site's most common value of a numeric outcome
     "pair", first, second   for two categories of different variables, the rows in exactly one, and the other rows
     "both", first, second   the rows in both of these categories
-    "varying"               for each term, all complete rows of the site, or its strata, if it varies there
-    "compared", name        the same for each way to divide the categories of a variable or interaction in two
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterator
 from dataclasses import replace
 from itertools import combinations, product
-from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.studies import MIN_SITES
 from murmur.studies.design import Array, Design
 from murmur.studies.disclosure.analysis import Census
+from murmur.studies.disclosure.causes import Cause
 from murmur.studies.disclosure.cells import ONE_SITE, Counts, SiteData, is_dominated
+from murmur.studies.disclosure.levels import Levels
 from murmur.studies.formulas.expressions import Variable
 
-# N = rows, K = numbers
+# N = rows, K = numbers, C = categories
 
 OCTAVES = 64  # of distances from a site's median, on each side of 1
-MOST_DIVIDED = 8  # categories for which all divisions in two are checked; of more, each is set against the rest
+OUTCOME = "the outcome"  # the subject of its causes
 Groups = dict[str, dict[str, Array]]  # (N,) masks by variable or interaction, and by category
 Cells = dict[Hashable, list[Array]]  # (N,) masks by the keys above
 
 
-class CrossedCell(NamedTuple):
-    """The rows that have one category of a variable or interaction, and one outcome."""
+def cells(design: Design, data: SiteData, complete_rows: Array, crossed: Collection[str]) -> Cells:
+    """Return the groups of complete rows that the estimates could single out, by the keys in the module's docstring.
 
-    name: str
-    category: str
-    rows: Array
-
-
-def cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
-    """Return the groups of complete rows that the estimates could single out, by the keys in the module's docstring."""
+    Args:
+        design: The regression's design.
+        data: The site's table.
+        complete_rows: The mask of the rows that the regression uses.
+        crossed: The variables and interactions to count by outcome. They are those without a small category, so that
+            the server never learns the outcomes of a few people.
+    """
     masks = _variable_cells(design, data, complete_rows)
-    masks["events"] = [complete_rows & outcome for outcome in _outcome_masks(design, data)]
+    masks["events"] = [complete_rows & outcome for outcome in outcome_masks(design, data)]
 
-    groups = _category_groups(design, data, complete_rows)
+    groups = category_groups(design, data, complete_rows)
     masks |= _category_cells(design, data, groups)
     masks |= _pair_cells(groups, complete_rows)
-    masks["varying"] = _varying_cells(design, data, complete_rows, masks["events"])
-    masks |= _comparison_cells(design, data, groups, informative_rows=masks["varying"][0])
+
+    outcomes = revealed_outcomes(design, data)
+    for name in filter(crossed.__contains__, groups):
+        masks["crossed", name] = [rows & outcome for rows in groups[name].values() for outcome in outcomes]
+        if design.family.is_time_to_event:
+            masks["censored", name] = [rows & ~outcomes[0] for rows in groups[name].values()]
     return masks
 
 
-def check_cells(design: Design, census: Census) -> dict[str, list[str]]:
-    """Refuse the regression if one of the groups of `cells` is small.
+def causes(design: Design, census: Census) -> Iterator[Cause]:
+    """Yield a cause for each of the groups of `cells` that is small, except those of `outcome_cause`."""
+    for variable in _guarded_variables(design):
+        yield from _causes_of_variable(design, variable, census.cells["values", variable.name])
+    for key, counts in census.cells.items():
+        yield from _causes_of_terms(key, counts)
 
-    Returns:
-        The categories without rows, by variable, where two or more other categories remain. They get no term.
+
+def outcome_cause(design: Design, census: Census) -> Cause | None:
+    """Return the cause if few people have one of the outcomes, or nobody."""
+    outcomes = census.cells["events"]
+    # In a Cox regression, all rows may have an event.
+    needed_outcomes = outcomes[:1] if design.family.is_time_to_event else outcomes
+    if not needed_outcomes.people.all():
+        return Cause((OUTCOME,), "the outcome is the same in all rows, so there is no estimate: use another one")
+    return next(outcomes.cause_if_small(OUTCOME, "among the complete rows, one outcome", "use a more common one"), None)
+
+
+def unused_categories(design: Design, census: Census, merged: Collection[str]) -> dict[str, list[str]]:
+    """Return the categories without rows, by variable, where two others remain or some were merged. They get no term.
 
     Raises:
-        OperatorError: A group is small, or the outcome is the same in all rows.
+        OperatorError: R would take another category as the reference.
     """
     unused: dict[str, list[str]] = {}
     for variable in _guarded_variables(design):
-        counts = census.cells["values", variable.name]
-        _check_variable(design, variable, counts)
-
         categories = variable.column.categories
-        empty = [category for index, category in enumerate(categories) if not counts.people[index]]
-        if (
-            variable.reference_is_position
-            and empty
-            and categories.index(empty[0]) <= categories.index(variable.reference)
-        ):
+        people = census.cells["values", variable.name].people
+        empty = [category for index, category in enumerate(categories) if not people[index]]
+        if not empty:
+            continue
+
+        if variable.reference_is_position and categories.index(empty[0]) <= categories.index(variable.reference):
             raise OperatorError(
                 f"R reads the reference of {variable.name} as a position among the levels that have rows, and "
                 f'{empty[0]} has none: name the level in quotes, as in ref = "{variable.reference}"'
             )
-        if empty and len(categories) - len(empty) >= 2:
+        if len(categories) - len(empty) >= 2 or variable.name in merged:
             unused[variable.name] = empty
-
-    outcomes = census.cells["events"]
-    outcomes.refuse_if_small("the outcome", "use a more common one")
-    # In a Cox regression, all rows may have an event.
-    if not outcomes.people.all() and not design.family.is_time_to_event:
-        raise OperatorError("the outcome is the same in all rows, so there is no estimate: use another one")
-
-    for key, counts in census.cells.items():
-        _check_term_cells(key, counts)
     return unused
 
 
-def compared_at_few_sites(census: Census) -> list[str]:
-    """Return the variables and interactions of which only one or two sites compare some categories with the others."""
-    names: list[str] = []
-    for key, counts in census.cells.items():
-        match key:
-            case ("compared", name) if counts.small(MIN_SITES).any():
-                names.append(str(name))
-            case _:
-                pass
-    return names
+def levels_by_outcome(design: Design, census: Census, name: str) -> Levels:
+    """Return a variable's levels, which are rare if few people have one outcome there, or if it `lacks_outcome`.
+
+    A Cox regression doesn't show the censored people. They only decide which levels are common, as in a table.
+    """
+    levels = Levels.of(census.cells["categories", name])
+    is_rare = lacks_outcome(design, census, name)
+    is_common = levels.has_people.clone()
+    for kind in ("crossed", "varied", "censored"):
+        if counts := census.cells.get((kind, name)):
+            by_level = Levels.of(replace(counts, total=counts.total.unflatten(0, (len(is_rare), -1))))
+            is_rare |= by_level.is_rare & (kind != "censored")
+            is_common &= by_level.is_common
+    return Levels(levels.has_people, is_rare, is_common)
+
+
+def lacks_outcome(design: Design, census: Census, name: str) -> Tensor:
+    """Return the (C,) mask of a variable's categories that have no finite estimate, because an outcome never occurs."""
+    has_people = census.cells["categories", name].people > 0
+    has_own_terms = any(term.column == name and term.categorical for term in design.terms)
+    if not has_own_terms or ("crossed", name) not in census.cells:
+        return torch.zeros_like(has_people)
+    people_by_outcome = census.cells["crossed", name].people.reshape(len(has_people), -1)
+    is_lacking = has_people & (people_by_outcome == 0).any(1)
+    # A risk difference is finite, and only lacks a standard error if both of its levels are like that.
+    return is_lacking & (is_lacking.sum() > 1) if design.has_risk_differences else is_lacking
+
+
+def separations(design: Design, blank: SiteData, census: Census) -> Iterator[Cause]:
+    """Yield a cause for each category that `lacks_outcome`. `blank` is a table without rows."""
+    for name, categories in category_groups(design, blank, blank.known()).items():
+        for category, is_lacking in zip(categories, lacks_outcome(design, census, name), strict=True):
+            if is_lacking:
+                text = f"{name}: {category} determines the outcome, so there is no estimate: leave out {name}"
+                yield Cause((name,), text)
 
 
 def has_small_table(census: Census) -> bool:
@@ -124,56 +156,15 @@ def has_small_table(census: Census) -> bool:
 
 def revealed_outcomes(design: Design, data: SiteData) -> list[Array]:
     """Return the rows with each outcome whose count in a group the estimates reveal: in a Cox model, only events."""
-    outcomes = _outcome_masks(design, data)
+    outcomes = outcome_masks(design, data)
     return outcomes[:1] if design.family.is_time_to_event else outcomes
 
 
 def strata_of(design: Design, data: SiteData, rows: Array) -> list[Array]:
     """Return these rows by stratum, or as one. In a Cox regression, strata without events are left out."""
     stratum_N = design.strata(data.columns, len(rows))
-    informative_rows = rows & _outcome_masks(design, data)[0] if design.family.is_time_to_event else rows
+    informative_rows = rows & outcome_masks(design, data)[0] if design.family.is_time_to_event else rows
     return [rows & (stratum_N == stratum) for stratum in np.unique(stratum_N[informative_rows])]
-
-
-def crossed_cells(design: Design, data: SiteData, complete_rows: Array) -> list[CrossedCell]:
-    """Return each category by outcome, whose counts an estimate and its standard error reveal.
-
-    Sites count these cells only after `check_cells` has found that no category is small.
-    """
-    outcomes = revealed_outcomes(design, data)
-    by_outcome: list[CrossedCell] = []
-    for name, categories in _category_groups(design, data, complete_rows).items():
-        for category, rows in categories.items():
-            by_outcome += [CrossedCell(name, category, rows & outcome) for outcome in outcomes]
-    return by_outcome
-
-
-def check_crossed(design: Design, blank: SiteData, counts: Counts) -> None:
-    """Raise OperatorError if a category has few people with an outcome, or none, which gives no finite estimate.
-
-    Args:
-        design: The regression's design, without its unused categories.
-        blank: A table without rows, which gives the names of the cells.
-        counts: The counts of `crossed_cells` over all sites.
-    """
-    labels = [(cell.name, cell.category) for cell in crossed_cells(design, blank, blank.known())]
-    for index, (name, _) in enumerate(labels):
-        # This raises if the cell has too few people or is at only one site, but not if it is empty.
-        counts[index].refuse_if_small(f"an outcome in a category of {name}", _remedy(name))
-
-    if design.family.is_time_to_event or design.family.gaussian:  # these are not checked for empty cells
-        return
-    estimated = {term.column for term in design.terms if term.categorical}
-    for index, (name, category) in enumerate(labels):
-        if name not in estimated or category in design.unused.get(name, ()):
-            continue
-        # A binary outcome has two cells for each category. If both are empty, the category has no rows at all.
-        same_category = [label == (name, category) for label in labels]
-        may_have_rows = not design.binary or counts.people[same_category].any()
-        if may_have_rows and not counts.people[index]:
-            raise OperatorError(
-                f"{name}: {category} determines the outcome, so there is no estimate: leave it out, or merge categories"
-            )
 
 
 def distances(design: Design, data: SiteData, complete_rows: Array) -> Tensor:
@@ -194,8 +185,8 @@ def distances(design: Design, data: SiteData, complete_rows: Array) -> Tensor:
     return torch.from_numpy(np.concatenate(histograms))
 
 
-def check_distances(design: Design, blank: SiteData, total: Tensor, limit: int) -> None:
-    """Raise OperatorError if a few people dominate a number, such as an extreme cost or 1 / (age - 96.9).
+def dominated_numbers(design: Design, blank: SiteData, total: Tensor, limit: int) -> Iterator[Cause]:
+    """Yield a cause for each number that a few people dominate, such as an extreme cost or 1 / (age - 96.9).
 
     Args:
         design: The regression's design.
@@ -206,10 +197,8 @@ def check_distances(design: Design, blank: SiteData, total: Tensor, limit: int) 
     farthest_first = total[:, 1:].flip(1)  # without the people at the median itself
     for (name, _), people in zip(_guarded_numbers(design, blank), farthest_first, strict=True):
         if is_dominated(people, limit):
-            raise OperatorError(
-                f"nearly all variation of {name} is that of fewer than {limit} people: use its logarithm or cut(), "
-                "or filter out its extreme values"
-            )
+            text = f"nearly all variation of {name} is that of fewer than {limit} people: use its logarithm or cut()"
+            yield Cause((name,), text)
 
 
 def _variable_cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
@@ -258,92 +247,59 @@ def _pair_cells(groups: Groups, complete_rows: Array) -> Cells:
     return masks
 
 
-def _varying_cells(design: Design, data: SiteData, complete_rows: Array, outcomes: list[Array]) -> list[Array]:
-    """Return a mask for each term whose count of sites says at how many sites the term can be estimated.
-
-    A site is informative if it has the outcomes that a fit within it needs: both of a binary outcome, or else an event.
-    The intercept's mask has the complete rows of an informative site. Another term's has them only if it varies there.
-    """
-    needs_both = design.family.binary and not design.family.is_time_to_event
-    needed_outcomes = outcomes if needs_both else outcomes[:1]
-    informative_rows = complete_rows & all(rows.any() for rows in needed_outcomes)
-
-    inputs = design.inputs(data.columns, len(complete_rows))[:, 1:]
-    varies = np.zeros(inputs.shape, bool)
-    for rows in strata_of(design, data, informative_rows):
-        varies[rows] = np.ptp(inputs[rows], axis=0) > 0
-    return [informative_rows, *varies.T]
-
-
-def _comparison_cells(design: Design, data: SiteData, groups: Groups, informative_rows: Array) -> Cells:
-    """Return the cells "compared". Each term may vary at many sites, although only one site has the reference too."""
-    stratum_N = design.strata(data.columns, len(informative_rows))
-    informative_rows = informative_rows & np.any(strata_of(design, data, informative_rows), axis=0)
-
-    masks: Cells = {}
-    for name, categories in groups.items():
-        strata_by_category = {category: set(np.unique(stratum_N[rows])) for category, rows in categories.items()}
-        masks["compared", name] = []
-        for sides in _divisions([*categories]):
-            left, right = ({stratum for category in side for stratum in strata_by_category[category]} for side in sides)
-            masks["compared", name].append(informative_rows & np.isin(stratum_N, [*left & right]))
-    return masks
-
-
-def _divisions(categories: list[str]) -> Iterator[tuple[set[str], set[str]]]:
-    """Yield the ways to divide categories in two."""
-    largest_part = len(categories) // 2 if len(categories) <= MOST_DIVIDED else 1
-    for size in range(1, largest_part + 1):
-        for part in combinations(categories, size):
-            yield set(part), set(categories) - set(part)
-
-
-def _check_variable(design: Design, variable: Variable, counts: Counts) -> None:
-    """Raise OperatorError if a variable has a small category, or is a number that is nearly constant.
+def _causes_of_variable(design: Design, variable: Variable, counts: Counts) -> Iterator[Cause]:
+    """Yield a cause if a variable has a small category, or is a number that hardly varies within sites.
 
     `counts` has a cell for each category. For a number, its one cell has the rows without their site's most common
     value.
     """
     name = variable.name
     if variable.derived and variable not in design.variables:  # a condition inside a number, or the bend of pmin or abs
-        counts.refuse_if_small(f"one side of {name}", "move that limit, or filter out the rows beyond it")
+        yield from counts.cause_if_small(name, f"one side of {name}", "move that limit")
 
     if categories := variable.column.categories:
-        for index, category in enumerate(categories):
-            counts[index].refuse_if_small(f"{name}: {category}", _remedy(name))
+        small = [category for category, is_small in zip(categories, counts.small(), strict=True) if is_small]
+        if small:
+            each = "each of " if len(small) > 1 else ""
+            yield counts.cause(name, f"among the complete rows, {each}{name}: {', '.join(small)}", f"leave out {name}")
         return
 
     # A time, an offset or a weight may be exactly constant.
     must_vary = variable in (*design.formula.variables, design.formula.outcome)
-    is_constant = (counts.people == 0).all()
-    if counts.small().all() or (must_vary and is_constant):
-        raise counts.refusal(f"{name} is nearly constant. The group with other values", "use another column")
+    if must_vary and not counts.people.any():
+        cause = f"{name} is constant within each site, so its estimate could describe a single site"
+        yield Cause((name,), f"{cause}: leave it out, or form groups of sites with cut()")
+    group = f"{name} is nearly constant within sites. The group with other values"
+    yield from counts.cause_if_small(name, group, "use another column")
 
 
-def _check_term_cells(key: Hashable, counts: Counts) -> None:
-    """Raise OperatorError if the cells with this key belong to a term or a pair of terms, and one of them is small.
+def _causes_of_terms(key: Hashable, counts: Counts) -> Iterator[Cause]:
+    """Yield a cause if the cells with this key belong to a term or a pair of terms, and one of them is small.
 
     A cell is small if it is not empty, but has too few people or is at only one site. `ONE_SITE` allows the latter.
     """
     match key:
-        case ("categories", name):
-            counts.refuse_if_small(f"a category of {name}", _remedy(str(name)))
-        case ("varied", name):
+        case ("categories", str(name)):
+            yield from counts.cause_if_small(
+                name, f"among the complete rows, a category of {name}", f"leave out {name}"
+            )
+        case ("crossed", str(name)):
+            group = f"among the complete rows, an outcome in a category of {name}"
+            yield from counts.cause_if_small(name, group, f"leave out {name}")
+        case ("varied", str(name)):
             group = f"the outcome is nearly constant in a category of {name}. The group with other values"
-            counts.refuse_if_small(group, _remedy(str(name)))
-        case ("apart", name):
+            yield from counts.cause_if_small(name, group, f"leave out {name}")
+        case ("apart", str(name)):
             group = f"nearly everyone has the same outcome in two categories of {name}. The group of the others"
-            counts.refuse_if_small(group, f"leave out {name}")
-        case ("knots", name):
-            counts.refuse_if_small(f"an interval between or beyond the knots of {name}", "move the knots", ONE_SITE)
-        case ("pair", first, second):
-            counts.refuse_if_small(f"the difference between {first} and {second}", "leave out one of them")
+            yield from counts.cause_if_small(name, group, f"leave out {name}")
+        case ("knots", str(name)):
+            group = f"an interval between or beyond the knots of {name}"
+            yield from counts.cause_if_small(name, group, "move the knots", ONE_SITE)
+        case ("pair", str(first), str(second)) if counts.small().any():
+            cause = counts.cause(first, f"the difference between {first} and {second}", "leave out one of them")
+            yield cause._replace(subjects=(first, second))
         case _:
             pass
-
-
-def _remedy(name: str) -> str:
-    return f"leave out {name}, filter out the small category, or merge categories in the dictionary"
 
 
 def _variables_in_sums(design: Design) -> list[Variable]:
@@ -379,7 +335,7 @@ def _guarded_numbers(design: Design, data: SiteData) -> Iterator[tuple[str, Arra
             yield term.name, term.scaled_values(data.columns, len(data.people))
 
 
-def _outcome_masks(design: Design, data: SiteData) -> list[Array]:
+def outcome_masks(design: Design, data: SiteData) -> list[Array]:
     """Return the rows with an event, and for a binary outcome also those without. A measurement has neither."""
     events = design.outcome.scaled_values(data.columns, len(data.people)) > 0
     if design.family.gaussian and not design.binary:
@@ -387,7 +343,7 @@ def _outcome_masks(design: Design, data: SiteData) -> list[Array]:
     return [events, ~events] if design.binary else [events]
 
 
-def _category_groups(design: Design, data: SiteData, complete_rows: Array) -> Groups:
+def category_groups(design: Design, data: SiteData, complete_rows: Array) -> Groups:
     """Return the rows in each category of each categorical variable, inner condition and interaction in the terms."""
     variable_sets: list[list[Variable]] = []
     for variable in design.formula.variables:

@@ -9,11 +9,12 @@ from torch import Tensor
 
 from murmur.studies.design import Array, Design
 from murmur.studies.disclosure.analysis import Census
-from murmur.studies.disclosure.cells import SiteData
+from murmur.studies.disclosure.cells import Counts, SiteData
 
 # N = rows
 
 SUPPRESSED = -1  # instead of a count
+MANY_MISSING = 0.5  # of the number of complete rows
 
 
 def cells(design: Design, data: SiteData, selected_rows: Array, complete_rows: Array) -> dict[Hashable, list[Array]]:
@@ -33,6 +34,14 @@ def cells(design: Design, data: SiteData, selected_rows: Array, complete_rows: A
     not_counted_once = unused_rows & (np.sum(missing, axis=0) != 1)
     rests = [unused_rows & ~rows for rows in missing]
     return {"missing": missing, "missing/rest": [*rests, not_counted_once]}
+
+
+def hint(design: Design, census: Census, complete: Counts) -> str:
+    """Return a sentence for a refusal that names the columns whose missing values remove many rows, if any."""
+    missing = census.cells["missing"]
+    removes_many = (missing.rows > MANY_MISSING * complete.rows) & ~missing.small()
+    columns = [name for name, is_named in zip(design.columns, removes_many, strict=False) if is_named]
+    return f"Missing values of {', '.join(columns)} remove many rows, which may be the cause" if columns else ""
 
 
 def published_counts(census: Census, *, has_flow_chart: bool, unused_rows: int | None) -> Tensor:

@@ -7,7 +7,7 @@ not find that. So the server regresses each term on the others, and rounds the c
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from murmur import Sent
-from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import MIN_SITES
 from murmur.studies.design import Array, Design
+from murmur.studies.disclosure.causes import Cause
 from murmur.studies.disclosure.cells import CELL_SITES, Counts, SiteData
 
 from .guards import revealed_outcomes, strata_of
@@ -80,8 +80,8 @@ def count_exceptions(design: Design, data: SiteData, complete_rows: Array, relat
     return torch.stack(counts)
 
 
-def check_exceptions(design: Design, relations_PP: Tensor, counts: Counts, *, rows: int, within_sites: bool) -> None:
-    """Raise OperatorError if a relation's exceptions are too few people, or at too few sites.
+def causes(design: Design, relations_PP: Tensor, counts: Counts, *, rows: int, within_sites: bool) -> Iterator[Cause]:
+    """Yield a cause for each relation whose exceptions are too few people, or at too few sites.
 
     Args:
         design: The design with all terms.
@@ -99,10 +99,12 @@ def check_exceptions(design: Design, relations_PP: Tensor, counts: Counts, *, ro
             continue
 
         name = design.terms[index].column
-        others = " and ".join(other for other in _variables_in(design, relation_P) if other != name)
-        raise OperatorError(
+        related = _variables_in(design, relation_P)
+        others = " and ".join(other for other in related if other != name)
+        yield Cause(
+            tuple(related),
             f"{name} follows from {others} in most rows. The other rows, or those of them with one outcome, are of "
-            f"fewer than {counts.limit} people or at too few sites: leave out one of these terms"
+            f"fewer than {counts.limit} people or at too few sites: leave out one of these terms",
         )
 
 

@@ -7,12 +7,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 
 import numpy as np
 
 from murmur.studies.design import Array, Design
 from murmur.studies.disclosure.analysis import Census
+from murmur.studies.disclosure.causes import Cause
 from murmur.studies.disclosure.cells import SiteData
 
 from .guards import Cells, revealed_outcomes, strata_of
@@ -23,17 +25,17 @@ def cells(design: Design, data: SiteData, complete_rows: Array) -> Cells:
     return _beyond_cells(design, data, complete_rows) | _curve_cells(design, data, complete_rows)
 
 
-def check_cells(census: Census) -> None:
-    """Raise OperatorError if one of the groups of `cells` is small."""
+def causes(census: Census) -> Iterator[Cause]:
+    """Yield a cause for each of the groups of `cells` that is small."""
     for key, counts in census.cells.items():
         match key:
-            case ("beyond", name):
+            case ("beyond", str(name)):
                 group = f"within sites or strata, the group with an unusual value of {name} and one outcome"
-                counts.refuse_if_small(group, f"leave out {name}")
+                yield from counts.cause_if_small(name, group, f"leave out {name}")
             # A site only knows its own most common values, so even a count of 0 is not safe.
-            case ("curve", name) if counts.small().any() or not counts.people[0]:
+            case ("curve", str(name)) if counts.small().any() or not counts.people[0]:
                 group = f"{name} has too few different values for its terms. The group with further values"
-                raise counts.refusal(group, f"use fewer terms of {name}, or cut()")
+                yield counts.cause(name, group, f"use fewer terms of {name}, or cut()")
             case _:
                 pass
 
@@ -64,7 +66,7 @@ def _beyond_cells(design: Design, data: SiteData, complete_rows: Array) -> Cells
     masks: Cells = {}
     for term in design.terms[1:]:
         if term.categorical and not design.formula.strata:
-            continue  # `guards.crossed_cells` has these
+            continue  # `guards.cells` has these
         values = term.scaled_values(data.columns, len(complete_rows))
         term_data = replace(data, columns={"term": values})
         unusual = np.zeros_like(complete_rows)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import random
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -111,6 +112,32 @@ def test_the_event_of_two_codes_is_stated_in_a_script_and_asked_once_at_a_termin
     asked = try_study(*TABLES, "--formula", "ill ~ weight", answers="1\n").out
     assert "Which value of ill is the event: 1, 2?" in asked and "ill = 1: logistic regression" in asked
     assert prepare_study(TABLES, "heart").outcomes_without_event() == []
+
+
+def test_a_named_event_is_kept_for_later_commands():
+    for table in TABLES:
+        change_column(table, 4, lambda ill: int(ill) + 1)
+    try_study(*TABLES, "--formula", "ill ~ age", "--event", "1")
+    assert "ill = 1: logistic regression" in try_study(*TABLES, "--formula", "ill ~ weight").out
+
+
+def test_the_first_report_passes_over_row_numbers_follow_up_times_and_redundant_columns():
+    rng = random.Random(0)
+    for site in "abc":
+        lines = ["rownames,patient_id,age,age_in_months,size,rfstime,died"]
+        for row in range(1, 101):
+            age, size = rng.randint(30, 80), rng.choice(["<=20", "20-50", ">50"])
+            lines.append(f"{row},{site}{row},{age},{12 * age},{size},{rng.randint(1, 900)},{rng.randint(0, 1)}")
+        Path(f"{site}.csv").write_text("\n".join(lines))
+
+    study = prepare_study(["a.csv", "b.csv", "c.csv"], "first", outcome="died")
+    answers = study.write_report()
+    assert "rownames" not in study.dictionary.columns
+    assert (answers.results[-1].formula, answers.results[-1].references) == ("died ~ age + size", {"size": "<=20"})
+    assert [part.subject for part in answers.unanswered] == ["age_in_months in the regression on all columns"]
+
+    (time,) = answers.crude.unanswered
+    assert study.report([time.reason.split("'")[1].replace("…", "age")])[-1].family == "cox"
 
 
 def test_a_status_with_three_codes_is_not_regressed_linearly():

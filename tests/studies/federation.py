@@ -99,7 +99,10 @@ class Federation:
     def _site_data(self, analysis: plan.Analysis) -> dict[str, SiteData]:
         analysis = replace(analysis, release=self.release)
         sites = self.sites.items()
-        return {site: analysis._read_table(table, self.verdict, site).usable_data() for site, table in sites}
+        return {
+            site: analysis._read_table(table, self.verdict, site, shares_totals=False).usable_data()
+            for site, table in sites
+        }
 
     def _sum(self, analysis: plan.Analysis, server: Server) -> Tensors:
         total = {name: torch.zeros(sent.shape).double() for name, sent in analysis.sends(server.model).items()}

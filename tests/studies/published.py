@@ -7,7 +7,7 @@ Each function is checked against the published number. A number that is neither 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatch
 from itertools import product
@@ -31,6 +31,7 @@ NOT_SUMS = {
     "ranks": "*/quartiles/* log_rank/* concordance auc",
     "functions of other published numbers": "differences/* tests/*",
     "functions of the sums of the terms": "estimates/* deviance proportional_hazards/* heterogeneity/*",
+    "functions of a site's sums of the terms": "site_fits/*/estimates/*",
     "rounded or merged, and checked in test_disclosure": "curves/*/points/* performance/* validation/* alerts/*",
     "shares of a model's predictions": "importance/*",
 }
@@ -52,11 +53,13 @@ class Reading:
     """What a reader can compute from the result of a federation's last run."""
 
     def __init__(self, study: Federation, analysis: Any, result: Any) -> None:
+        analysis = analysis.adapted(study.model)
         self.analysis = analysis
         self.result = result
         self.coefficients = np.asarray(study.model.get("weights", ()))
         self.row_sets = study.row_sets(analysis)
         self.columns, self.people, self.sites = study.encoded_rows(analysis)
+        self.named_sites = study.sharing_totals if result.by_site else ()  # these may be isolated
         self.everyone = np.ones(len(self.people), bool)
 
         self.sums: list[_Sum] = []
@@ -101,7 +104,8 @@ class Reading:
         by_person = np.array([np.bincount(self.people, values) for values in for_people])
         if people := isolated_people(by_person, self.result.min_people):
             yield f"{self.analysis.question}: the numbers of {topic} isolate {len(people)} people"
-        if sites := isolated_sites(np.array(for_sites, float), self.sites):
+        sites = isolated_sites(np.array(for_sites, float), self.sites)
+        if sites := [site for site in sites if site not in self.named_sites]:
             yield f"{self.analysis.question}: the numbers of {topic} isolate site {sites[0]}"
 
     def _count(self, path: str, rows: np.ndarray, *topics: str) -> None:
@@ -134,7 +138,16 @@ class Reading:
         self._read_columns("", total, self.result.columns)
 
         for index, group in enumerate(self.result.groups):
-            (part,) = (part for part, code in self.analysis.group_codes.items() if code == group.code)
+            if self.result.by_site:
+                at_site = self.sites == group.code
+                self.row_sets |= {
+                    name.replace(total, f"{group.code}/"): rows & at_site
+                    for name, rows in self.row_sets.items()
+                    if name.startswith(total)
+                }
+                part = f"{group.code}/"
+            else:
+                (part,) = (part for part, code in self.analysis.group_codes.items() if code == group.code)
             self._count(f"groups/{index}/rows", self.row_sets[part + "all rows"])
             self._read_columns(f"groups/{index}/", part, group.columns)
 
@@ -196,6 +209,12 @@ class Reading:
                 f"missing/{name}", selected & np.isnan(self.columns[name]), SHARED if self.result.where else name
             )
 
+        for variable in design.formula.variables:
+            for level, code in enumerate(variable.column.categories):
+                rows = complete & (variable.values(self.columns) == level)
+                self._count(f"level_counts/{variable.name}/{code}/rows", rows, variable.name)
+                self._count(f"level_counts/{variable.name}/{code}/events", rows * outcome, variable.name)
+
         terms = [*np.where(complete[:, None], design.inputs(self.columns, len(complete)), 0).T]
         weights = [
             variable.values(self.columns) for variable in (design.row_weights, *design.formula.offsets) if variable
@@ -207,10 +226,22 @@ class Reading:
             self.sums += [_Sum("terms", line) for line in products]
         else:
             self.sums += [_Sum("terms", line) for line in terms + products]
+        self._read_site_fits(terms, outcome, complete)
         if design.family.is_time_to_event or self.result.site_effects:
             self.within_sites = terms[1:]  # the sites or strata replace the intercept
         elif self.result.performance and not weights:
             self._read_brier_score(np.array(terms), outcome, complete)
+
+    def _read_site_fits(self, terms: list[np.ndarray], outcome: np.ndarray, complete: np.ndarray) -> None:
+        """Assume that a site's estimates give its rows and events, and its sums of the terms that have one."""
+        names = [term.name for term in self.analysis.design.terms]
+        for index, site in enumerate(self.result.site_fits):
+            at_site = complete & (self.sites == site.site)
+            self._count(f"site_fits/{index}/rows", at_site)
+            self._count(f"site_fits/{index}/events", at_site * outcome)
+            for name in ("constant", *(estimate.term for estimate in site.estimates)):
+                term = terms[names.index(name)] * at_site
+                self.sums += [_Sum("terms", term), _Sum("terms", term * outcome)]
 
     def _read_brier_score(self, terms_PN: np.ndarray, outcome: np.ndarray, complete: np.ndarray) -> None:
         """With the estimates, the Brier score gives the sum of the risks over the events."""
@@ -229,6 +260,20 @@ class Reading:
         self._count_people(training)
         for path in [path for path in self.unread if path.startswith("curves/")]:
             del self.unread[path]  # rounded, and checked in test_disclosure
+
+
+def isolated_in_report(readings: Sequence[Reading]) -> set[int]:
+    """Return a few people whom any combination of all counts and sums of these results isolates, or nobody.
+
+    Hazard ratios depend on all times, so they give no count that could be subtracted from another result.
+    """
+    by_person = [
+        np.bincount(reading.people, one.values)
+        for reading in readings
+        for one in reading.sums
+        if one.topic != "terms" or not reading.result.time
+    ]
+    return isolated_people(np.array(by_person), readings[0].result.min_people)
 
 
 def _numbers(value: Any, path: str = "") -> Iterator[tuple[str, float]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -37,8 +38,38 @@ def test_a_cox_regression_does_not_publish_the_hazard_ratio_of_one_site(tmp_path
     tables = {site: patients(rng, 100, treated) for site, treated in treated_by_site.items()}
     study = Federation(tmp_path / "study", DICTIONARY, tables)
     with pytest.raises(OperatorError, match=r"drug: yes varies within fewer than 3 sites.*leave out this term"):
-        study.fit("Surv(days, died) ~ drug + age")
-    assert study.fit("Surv(days, died) ~ age").sites == 4
+        study.fit("Surv(days, died) ~ drug")
+
+    with_age = study.fit("Surv(days, died) ~ drug + age")
+    assert with_age.estimates == study.fit("Surv(days, died) ~ age").estimates
+    assert any(note.startswith("Not in the model") and note.endswith(": drug.") for note in with_age.notes)
+
+
+@pytest.mark.parametrize("term", ["drug", "I(2 * drug)"])
+@pytest.mark.parametrize(
+    ("first", "strays", "is_refused"), [(200, 1, True), (8, 1, True), (200, 3, True), (200, 6, False)]
+)
+def test_a_few_patients_at_two_sites_do_not_unlock_a_third(
+    tmp_path: Path, term: str, first: int, strays: int, is_refused: bool
+):
+    rng = np.random.default_rng(1)
+    tables = {site: patients(rng, 400, treated=0) for site in "abcd"}
+    for row in tables["a"][:first] + tables["b"][:strays] + tables["c"][:strays]:
+        row |= {"drug": 1, "died": 1}
+    study = Federation(tmp_path / "study", DICTIONARY, tables)
+
+    refusal = pytest.raises(OperatorError, match="apart from one site only in a few people")
+    with refusal if is_refused else nullcontext():
+        assert study.fit(f"Surv(days, died) ~ {term}").sites == 4
+
+
+def test_a_number_that_describes_the_site_is_refused_as_such(tmp_path: Path):
+    rng = np.random.default_rng(1)
+    tables = {site: [row | {"age": 20 * n} for row in patients(rng, 50, 0.5)] for n, site in enumerate("abcd")}
+    study = Federation(tmp_path / "study", DICTIONARY, tables)
+    with pytest.raises(OperatorError, match=r"age is constant within each site.*cut\(\)"):
+        study.fit("days ~ age")
+    assert study.fit("days ~ cut(age, [30])").sites == 4
 
 
 def test_a_ratio_that_shrinks_within_sites_gets_a_warning(tmp_path: Path):

@@ -22,14 +22,14 @@ import pytest
 import torch
 
 from murmur.protocol.errors import OperatorError
-from murmur.studies import curves, plan, regression, statistics, survival, tree_tensors
+from murmur.studies import curves, plan, statistics, survival, tree_tensors
 from murmur.studies import table as table_one
 from murmur.studies.design import Design
 from murmur.studies.disclosure import differences
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.disclosure.memory import Memory
 from murmur.studies.formulas import selection
-from murmur.studies.inference import guards, missing_values, performance, relations
+from murmur.studies.inference import comparisons, guards, missing_values, performance, relations
 from murmur.studies.network import Network
 from murmur.studies.regression import Regression
 from murmur.studies.risk_model import RiskModel
@@ -403,7 +403,7 @@ def _varied_only_with_hidden_bars(
     return rows if usual == 2 else own(self, name, rows, usual)
 
 
-def _all_published_lines(table: Counts, published: torch.Tensor) -> torch.Tensor:
+def _all_published_lines(table: Counts, published: torch.Tensor, **_: Any) -> torch.Tensor:
     return table.rows[:-1, :-1].masked_fill(~published[:, None], statistics.HIDDEN)
 
 
@@ -416,6 +416,19 @@ def _nothing(*_: Any, **__: Any) -> None:
     return None
 
 
+def _no_causes(*_: Any, **__: Any) -> Iterator[Any]:
+    return iter(())
+
+
+def _crossed_with_all_rows(design: Design, data: SiteData, rows: Any, crossed: Any, cells: Any = guards.cells) -> Any:
+    by_key = cells(design, data, rows, crossed).items()
+    return {key: [rows] * len(masks) if key[0] == "crossed" else masks for key, masks in by_key}
+
+
+def _all_compared(categories: Any, strata: Any, divisions: Any = comparisons._divisions) -> Any:
+    return [(np.any(categories, 0), np.any(categories, 0)) for _ in divisions(categories, strata)]
+
+
 Guards = dict[str, tuple[int, Any, str, Any]]  # a seed that shows it, and what replaces the guard
 GUARDS_OF_ONE_RESULT: Guards = {
     "limit of people": (0, Counts, "small", _only(0)),
@@ -423,7 +436,7 @@ GUARDS_OF_ONE_RESULT: Guards = {
     "people, not rows": (0, SiteData, "count", _count_rows),
     "complements": (0, Counts, "with_complements", lambda self, hidden: hidden),
     "complements with padding": (1, Counts, "with_complements", lambda self, hidden: hidden),
-    "refusals": (0, Counts, "refuse_if_small", _nothing),
+    "refusals": (0, Counts, "cause_if_small", _no_causes),
     "nearly constant numbers": (0, SiteData, "unusual", lambda self, name, rows, usual=1: rows),
     "numbers with nearly two values": (0, SiteData, "unusual", _varied_only_with_hidden_bars),
     "rare values within bars": (0, statistics, "_moments_divide_bars", lambda *_: False),
@@ -433,9 +446,9 @@ GUARDS_OF_ONE_RESULT: Guards = {
     "curves through few values": (0, Regression, "cells", _without("curve")),
     "performance with few risks": (0, performance, "reveals_small_cell", _nothing),
     "tables by outcome": (0, statistics, "_without_small_lines", _all_published_lines),
-    "terms by outcome": (0, guards, "crossed_cells", lambda *_: []),
-    "derived numbers": (0, guards, "check_distances", _nothing),
-    "relations between terms": (0, relations, "check_exceptions", _nothing),
+    "terms by outcome": (0, guards, "cells", _crossed_with_all_rows),
+    "derived numbers": (0, guards, "dominated_numbers", _no_causes),
+    "relations between terms": (0, relations, "causes", _no_causes),
     "nearly constant outcomes": (0, Regression, "cells", _without("varied")),
     "people at two visits": (0, SiteData, "differing", _nobody_differs),
     "visits in a regression": (0, Regression, "cells", _without("apart")),
@@ -443,9 +456,9 @@ GUARDS_OF_ONE_RESULT: Guards = {
     "hidden in all groups": (0, table_one, "_hide_across_groups", _nothing),
     "missing values in a flow chart": (0, missing_values, "published_counts", _missing_without_rests),
     "totals padded with their groups": (0, table_one.Table, "groups_of_totals", lambda self: {}),
-    "levels compared within sites": (0, guards, "compared_at_few_sites", _nothing),
+    "levels compared within sites": (0, comparisons, "_divisions", _all_compared),
     "one site in a flow chart": (0, selection, "CELL_SITES", 1),
-    "variation within sites": (0, regression, "_check_variation_within_sites", _nothing),
+    "variation within sites": (0, comparisons, "_at_few_sites", lambda compared, _: compared.people < 0),
 }
 OTHER_GUARDS: Guards = {
     "leaf values": (0, tree_tensors, "blur_log_odds", lambda values, *_: values),

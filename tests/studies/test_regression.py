@@ -134,7 +134,7 @@ def test_a_large_rate_ratio_and_large_counts_are_fitted(usual: int, rare: int):
         (NUMBER, YES_NO, ["9,1", *(f"{n},{int(n > 9)}" for n in range(20))], "auto", "x separates the outcomes"),
         (LEVELS, YES_NO, ["a,0", "b,0", "b,1", "c,0", "c,1"] * 4, "auto", "x: a determines the outcome"),
         (LEVELS, COUNT, ["a,1", "b,2", "c,0"] * 4, "poisson", "x: c determines the outcome"),
-        (LEVELS, COUNT, ["a,0", "b,0", "c,0"] * 4, "poisson", "y is nearly constant"),
+        (LEVELS, COUNT, ["a,0", "b,0", "c,0"] * 4, "poisson", "the outcome is the same in all rows"),
         (LEVELS, COUNT, ["a,1", "b,2", "c,-1"] * 4, "poisson", "needs counts"),
         (LEVELS, NUMBER, ["a,1", "a,2", "a,3"] * 4, "auto", "x: b is in all rows or in none"),
         (NUMBER, NUMBER, [f"{n},{2 * n}" for n in range(20)], "auto", "y follows exactly from the terms"),
@@ -142,7 +142,7 @@ def test_a_large_rate_ratio_and_large_counts_are_fitted(usual: int, rare: int):
     ],
 )
 def test_a_fit_without_an_exact_estimate_names_the_cause(x: str, y: str, rows: list[str], family: str, said: str):
-    done = fit_rows(f"x = {x}\ny = {y}", rows, "--family", family)
+    done = fit_rows(f"x = {x}\ny = {y}", rows, "--family", family, "--no-merge-rare")
     assert done.code == 1 and said in " ".join((done.out + done.err).split())
 
 

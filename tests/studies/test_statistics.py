@@ -66,7 +66,9 @@ def test_values_that_fill_little_of_their_range_are_described_as_well(rows: np.n
 
 
 def test_categories_are_counted_by_outcome(rows: np.ndarray):
-    """Ward b has 247 rows; ward c has few, so that ward a is hidden, too."""
+    """A rare ward hides the others' outcomes too. So ward c becomes b, which then has enough people."""
+    for site in range(4):
+        Path(f"{site}.csv").write_text(Path(f"{site}.csv").read_text().replace(";c;", ";b;"))
     found = json.loads(murmur("study", "stats", "made.toml", *MAPS, "--json").out)["columns"]["ward"]["by_outcome"]
     counted = sum(Path(f"{site}.csv").read_text().count(";b;") for site in range(4))
     ill = sum(
@@ -74,20 +76,16 @@ def test_categories_are_counted_by_outcome(rows: np.ndarray):
         for site in range(4)
         for line in Path(f"{site}.csv").read_text().splitlines()
     )
-    assert found == {
-        "a": {"no": None, "yes": None},
-        "b": {"no": counted - ill, "yes": ill},
-        "c": {"no": None, "yes": None},
-    }
+    assert (found["b"], found["c"]) == ({"no": counted - ill, "yes": ill}, {"no": 0, "yes": 0})
     assert f"b  {counted - ill} " in murmur("study", "stats", "made.toml", *MAPS).out
 
 
 def test_small_counts_and_columns_of_few_sites_are_hidden(rows: np.ndarray):
     maps = [f"{site}.toml" for site in range(4)]
     found = json.loads(murmur("study", "stats", "made.toml", *maps, "--json").out)["columns"]
-    assert found["ward"]["counts"] == {"a": None, "b": 247, "c": None}  # with a, the total would reveal c
+    assert found["ward"]["counts"] == {"a": 150, "b": None, "c": None}  # with b, the total would reveal c
     assert [*found["rare"]] == ["hidden"]
     assert found["ward"]["by_outcome"]["c"] == {"no": None, "yes": None}
     shown = murmur("study", "stats", "made.toml", *maps).out
-    assert "400 rows from 4 sites" in shown and "b 62%" in shown
+    assert "400 rows from 4 sites" in shown and "a 38%" in shown
     assert murmur("study", "stats", "made.toml", *maps[:2]).code == 1

@@ -32,6 +32,7 @@ class QuestionForm(BaseModel):
     errors: str = "auto"
     weights: str = ""
     site_effects: bool = False
+    by_site: bool = False
     tests: bool = False
     kind: str = "curves"
     purpose: str = Field(default="", max_length=2000)
@@ -45,7 +46,9 @@ class QuestionForm(BaseModel):
         where = self.where.strip()
         match self.ask:
             case "stats":
-                return StatsQuestion(by=self.by, columns=self.columns, where=where, tests=self.tests)
+                return StatsQuestion(
+                    by=self.by, columns=self.columns, where=where, tests=self.tests, by_site=self.by_site
+                )
             case "survival":
                 if not self.outcome or not self.time:
                     raise OperatorError(_("Choose the outcome and the follow-up time."))
@@ -65,6 +68,7 @@ class QuestionForm(BaseModel):
                     site_effects=self.site_effects,
                     errors=self.errors,
                     weights=self.weights,
+                    by_site=self.by_site,
                 )
             case _:
                 assert_never(self.ask)

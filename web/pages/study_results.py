@@ -93,7 +93,8 @@ def question(run: RunView) -> str:
     """Return what a run asks, in the reader's language."""
     strategy = run.recipe.strategy
     text = question_text(strategy.name, strategy.options, _)
-    return _("{question}, with site effects", question=text) if strategy.options.get("site_effects") else text
+    has_only_site_effects = strategy.options.get("site_effects") and not strategy.options.get("by_site")
+    return _("{question}, with site effects", question=text) if has_only_site_effects else text
 
 
 def analyses(console: Console, study: str) -> list[RunView]:

@@ -15,6 +15,8 @@ def title(result: Result) -> str:
     """Return a result's heading: the analysis, for a regression how it treats the sites, and the filter."""
     if isinstance(result, Summary) and result.by:
         analysis = _("Characteristics by {group}", group=result.label(result.by))
+    elif isinstance(result, Summary) and result.by_site and result.groups:
+        analysis = _("Characteristics by site")
     elif isinstance(result, Summary):
         analysis = _("Characteristics")
     elif isinstance(result, SurvivalCurves):

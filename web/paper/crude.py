@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from murmur.protocol.study_results import NOTES, WARNINGS, Estimate, Fit, p_text
+from murmur.protocol.study_results.texts import INTERNAL_WARNINGS
 
 from . import captions
 from .combined import counts_heading, counts_text
@@ -58,9 +59,12 @@ def crude_section(crude: CrudeEstimates) -> Section:
 
     notes = [*reasons]
     warnings: list[str] = []
+    internal_warnings: list[str] = []
     for key, sentence in _merged_notes(crude.fits):
         (warnings if key in WARNINGS else notes).append(sentence)
-    return Section(title, parts, [*_records(crude.fits)], notes, warnings)
+        if key in INTERNAL_WARNINGS:
+            internal_warnings.append(sentence)
+    return Section(title, parts, [*_records(crude.fits)], notes, warnings, internal_warnings)
 
 
 def _rows(column: Fit | Unanswered) -> Iterator[SubgroupRow]:
@@ -80,9 +84,9 @@ def _rows(column: Fit | Unanswered) -> Iterator[SubgroupRow]:
     for term in terms:
         level = INDENT + term.label.removeprefix(f"{heading}: ")
         if isinstance(term, Estimate):
-            yield _estimate_row(level, "", term)
+            yield _estimate_row(level, column.events_text(term), term)
         else:
-            yield SubgroupRow([level, "", "Reference", ""], None)
+            yield SubgroupRow([level, column.events_text(term), "Reference", ""], None)
 
 
 def _estimate_row(label: str, counts: str, estimate: Estimate) -> SubgroupRow:

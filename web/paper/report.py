@@ -16,7 +16,7 @@ from markupsafe import Markup
 
 from murmur import __version__
 from murmur.protocol.export import write_rows
-from murmur.protocol.study_results import Fit, Result, Summary, SurvivalCurves
+from murmur.protocol.study_results import Fit, Model, Result, Summary, SurvivalCurves
 
 from ..text.language import ENGLISH, use_language
 from .adjusted import adjusted_sections
@@ -59,6 +59,9 @@ METHODS = {
     "log_rank": "The log-rank test used exact times and was stratified by site.",
     "performance": "Intervals of the area under the ROC curve (AUC) follow DeLong's method.",
     "heterogeneity": "Random-effects estimates over sites follow DerSimonian and Laird's method.",
+    "merged": "To protect privacy, a level with fewer than {limit} people or people with one outcome, or at too few "
+    "sites, was merged with the next common level, or else the last. A variable with only one level left was not "
+    "included. The tables name these levels and variables.",
     "crude": "We estimated crude {effect}s for {outcome} by a separate {family} regression on each variable, fitted to "
     "the rows that have its value. {method} These estimates are not adjusted for multiple comparisons.",
     "adjusted": "Crude and adjusted estimates are from separate models, each fitted to its own complete cases.",
@@ -175,6 +178,8 @@ def methods(results: Sequence[Entry]) -> str:
         models.append(METHODS["performance"])
     if any(fit.heterogeneity for fit in regressions):
         models.append(METHODS["heterogeneity"])
+    if any(isinstance(result, Model) and result.merged_levels for entry in results for result in _results_in(entry)):
+        models.append(METHODS["merged"].format(limit=limit))
     fits = reported_fits(results)
     if adjusted_sections(fits):
         models.append(METHODS["adjusted"])

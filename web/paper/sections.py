@@ -28,6 +28,7 @@ from .alerts import alert_parts
 from .figures import calibration_plot
 from .flow_chart import flow_chart
 from .parts import INDENT, Figure, Record, Section, Table, effect_text, interval_text, with_minus_signs
+from .site_forest import site_parts
 from .survival import survival_parts, survival_records
 from .wording import term_labels
 
@@ -219,7 +220,8 @@ def _regression_parts(fit: Fit) -> Iterator[Table | Figure]:
     effect_heading = f"{fit.effect.capitalize()} (95 % CI)"
     caption = captions.effects_caption(fit)
     if rows := _estimate_rows(fit):
-        yield Table("estimates", caption, [[_("Term"), effect_heading, "p"], *rows])
+        counts_heading = [_("Events/n")] if fit.level_counts else []
+        yield Table("estimates", caption, [[_("Term"), *counts_heading, effect_heading, "p"], *rows])
     if fit.terms_with_references():
         yield Figure("forest", _("Forest plot. {caption}", caption=caption), forest(fit, headed=False))
 
@@ -233,6 +235,7 @@ def _regression_parts(fit: Fit) -> Iterator[Table | Figure]:
     if fit.heterogeneity:
         caption = captions.model_caption(fit, _("Heterogeneity between sites"))
         yield Table("sites", caption, _heterogeneity_rows(fit, labels, effect_heading))
+    yield from site_parts(fit)
 
     apparent = _Measured(_("Apparent"), fit.performance, within_sites=fit.site_effects)
     validated = _Measured(_("Leave-one-site-out"), fit.validation, within_sites=True)
@@ -241,20 +244,19 @@ def _regression_parts(fit: Fit) -> Iterator[Table | Figure]:
 
 def _estimate_rows(fit: Fit) -> list[list[str]]:
     """Return a row for each estimate and each reference level. Only a linear regression shows its intercept."""
-    rows: list[list[str]] = []
+    terms = fit.terms_with_references()
     if fit.family == LINEAR.name:
-        rows += [_estimate_row(_("Intercept"), estimate) for estimate in fit.estimates if not estimate.column]
+        intercepts = [estimate for estimate in fit.estimates if not estimate.column]
+        terms = [*(intercept.model_copy(update={"label": _("Intercept")}) for intercept in intercepts), *terms]
 
-    for term in fit.terms_with_references():
+    rows: list[list[str]] = []
+    for term in terms:
+        counts = [fit.events_text(term)] if fit.level_counts else []
         if isinstance(term, Estimate):
-            rows.append(_estimate_row(term.label, term))
+            rows.append([term.label, *counts, effect_text(term), p_text(term.p, named=False)])
         else:
-            rows.append([term.label, _("Reference"), ""])
+            rows.append([term.label, *counts, _("Reference"), ""])
     return rows
-
-
-def _estimate_row(label: str, estimate: Estimate) -> list[str]:
-    return [label, effect_text(estimate), p_text(estimate.p, named=False)]
 
 
 def _test_rows(tests: Sequence[JointTest], labels: Mapping[str, str]) -> list[list[str]]:

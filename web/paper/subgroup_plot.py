@@ -25,10 +25,11 @@ AXIS_HEIGHT = 30
 
 
 class SubgroupRow(NamedTuple):
-    """A row's name, counts, estimate and p-value as texts, and the estimate to draw, if it has one."""
+    """A row's name, counts, estimate and p-value as texts, and the estimate to draw: a mean as a diamond."""
 
     cells: list[str]
     estimate: Estimate | None
+    is_mean: bool = False
 
 
 def subgroup_plot(
@@ -65,7 +66,8 @@ def subgroup_plot(
         middle = HEADER_BOTTOM + ROW_HEIGHT * number - 8
         parts += texts(row.cells, middle + 4)
         if row.estimate:
-            parts += _draw_estimate(row.estimate, effect_axis, middle, is_overall=has_overall and number == len(rows))
+            is_overall = row.is_mean or (has_overall and number == len(rows))
+            parts += _draw_estimate(row.estimate, effect_axis, middle, is_overall=is_overall)
     return svg_file(title, p_right + MARGIN, bottom + AXIS_HEIGHT, parts)
 
 

@@ -26,6 +26,7 @@ PYDANTIC_MESSAGES = {
 
 # The flags and commands that a study's refusals name, and their labels on a study's page.
 STUDY_LABELS = {
+    "--by-site": "By site",  # before its prefix
     "--by": "Group by",
     "--columns": "Columns",
     "--event": "Event",
@@ -46,7 +47,7 @@ def with_study_labels(refusal: str) -> str:
     flag_or_command = "|".join(STUDY_LABELS)
     argument = (
         r"(?<=--family) (?P<family>[a-z-]+)"
-        r"|(?<=--where) '(?P<filter>[^']*)'"
+        r"|(?:(?<=--where)|(?<=--by)) '(?P<filter>[^']*)'"
         r"|(?<=release) \S+"
         r"|(?<=status) \S+"
     )

@@ -57,7 +57,8 @@ def start_run(
     ] = None,
     plain_: Annotated[bool, typer.Option("--plain", help="without masks, like --set secure.on=false")] = False,
     include: Annotated[
-        list[Path] | None, typer.Option(help="text file, or folder of code or settings, to add to the offer, repeatable")
+        list[Path] | None,
+        typer.Option(help="text file, or folder of code or settings, to add to the offer, repeatable"),
     ] = None,
 ) -> None:
     """Start a run. One site creates its first model, unless --task, --offer or --init gives one."""

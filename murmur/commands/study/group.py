@@ -131,6 +131,7 @@ def check(file: Annotated[Path, typer.Argument(help="study.toml")], json_: Json 
 FAMILY_CHOICE = click.Choice(["auto", *FAMILY_DESCRIPTIONS])
 
 Target = Annotated[str, typer.Argument(metavar="STUDY", help="name of a published study, or study.toml")]
+MergeRare = Annotated[bool, typer.Option(help="merge a rare level with a neighbour, instead of refusing")]
 Maps = Annotated[
     list[Path] | None,
     typer.Argument(help="map.toml of each site, to use tables on this machine instead of a coordinator"),
@@ -203,6 +204,7 @@ def stats(
     where: Where = None,
     columns: Annotated[str, typer.Option(help="columns to describe, with commas between them \\[default: all]")] = "",
     tests: Annotated[bool, typer.Option("--tests", help="add p-values for differences between the groups")] = False,
+    by_site: Annotated[bool, typer.Option("--by-site", help="a column for each site that shares its totals")] = False,
     watch: Watch = None,
     timeout: Timeout = None,
     csv: Csv = None,
@@ -231,7 +233,7 @@ def stats(
     with exit_on_error():
         # Refuse an unsuitable output file before the analysis starts.
         check_files("statistics", csv=csv)
-        question = StatsQuestion(by=by, where=all_of(where or ()), columns=column_names, tests=tests)
+        question = StatsQuestion(by=by, where=all_of(where or ()), columns=column_names, tests=tests, by_site=by_site)
         summary = answer(
             target,
             question,
@@ -256,6 +258,7 @@ def survival(
     where: Where = None,
     event: Annotated[str, typer.Option(help="category that is the event \\[default: the dictionary's]")] = "",
     times: Annotated[str, typer.Option(help="times to report, as in 30,90,365; the plot ends at the last")] = "",
+    merge_rare: MergeRare = True,
     watch: Watch = None,
     timeout: Timeout = None,
     csv: Csv = None,
@@ -279,7 +282,9 @@ def survival(
     with exit_on_error():
         # Refuse unsuitable output files before the analysis starts.
         check_files("survival", csv=csv, plot=plot)
-        question = SurvivalQuestion(formula=formula, where=all_of(where or ()), event=event, times=report_times)
+        question = SurvivalQuestion(
+            formula=formula, where=all_of(where or ()), event=event, times=report_times, merge_rare=merge_rare
+        )
         curves = answer(
             target,
             question,
@@ -315,6 +320,10 @@ def fit(
         str, typer.Option(help="model, robust, clustered (by person), sites (clustered by site) or scaled")
     ] = "auto",
     weights: Annotated[str, typer.Option(help="column or expression that weights the rows")] = "",
+    by_site: Annotated[
+        bool, typer.Option("--by-site", help="add site effects, and the estimates of sites that share their totals")
+    ] = False,
+    merge_rare: MergeRare = True,
     trees: Annotated[bool, typer.Option("--trees", help="boosted trees instead of a regression")] = False,
     curves: Annotated[bool, typer.Option("--curves", help="additive curves instead of a regression")] = False,
     network: Annotated[bool, typer.Option("--network", help="a small neural network instead of a regression")] = False,
@@ -349,8 +358,8 @@ def fit(
     chooses_family = family != "auto" or bool(time)
     if len(risk_kinds) > 1 or (risk_kinds and chooses_family):
         fail("use only one of --curves, --trees, --network and --family or --time")
-    if risk_kinds and (where or site_effects or weights or errors != "auto"):
-        fail("--where, --site-effects, --errors and --weights are for regressions")
+    if risk_kinds and (where or site_effects or by_site or weights or errors != "auto" or not merge_rare):
+        fail("--where, --site-effects, --by-site, --errors, --weights and --no-merge-rare are for regressions")
     if set_ and not trees:
         fail("--set is for --trees", USAGE)
     if risk_kinds and paragraph:
@@ -377,6 +386,8 @@ def fit(
                 site_effects=site_effects,
                 errors=errors,
                 weights=weights,
+                by_site=by_site,
+                merge_rare=merge_rare,
             )
 
         model = answer(

@@ -44,7 +44,9 @@ def try_(
         show_matches(study, formulas)
         study.check(study.needed_columns(formulas))
         confirm_matches(study, formulas, yes=yes)
-        if not event:
+        if event:
+            study = study.with_named_event(formulas, event)
+        else:
             study, event = choose_events(study, formulas, asks=asks)
         study = choose_time_units(study, formulas, asks=asks)
         with err.status("Computing the report"):

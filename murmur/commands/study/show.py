@@ -65,10 +65,11 @@ def show_answers(answers: Answers, formulas: Sequence[str] = ()) -> None:
             out.print()
             _print_effects(result)
 
+    printed_keys = {*WARNINGS, "merged_levels"} - {"to_check", "unfit"}
     warnings: list[str] = []
     for result in answers.results:
         notes = zip(result.notes, result.note_values(), strict=True)
-        warnings += [note for note, (key, _) in notes if key in WARNINGS and key not in ("to_check", "unfit")]
+        warnings += [note for note, (key, _) in notes if key in printed_keys]
     for warning in dict.fromkeys(warnings):
         out.print(plain(warning), soft_wrap=True, style="yellow")
 
@@ -164,6 +165,7 @@ def _print_regression(fit: RegressionResult) -> None:
             print_table(title, ["term", "chi²", "df", "p"], rows)
     if fit.heterogeneity:
         _print_heterogeneity(fit)
+    _print_site_estimates(fit)
 
 
 def _print_estimates(fit: RegressionResult) -> None:
@@ -185,12 +187,16 @@ def _print_estimates(fit: RegressionResult) -> None:
             row += [effect, f"{low} to {high}"]
         rows.append(row)
 
-    title = f"{plain(fit.formula)}: {fit.family_title} regression, {fit.rows} complete rows from {fit.sites} sites"
+    title = f"{plain(fit.formula)}: {_model_name(fit)}, {fit.rows} complete rows from {fit.sites} sites"
     header = ["term", fit.effect if fit.family == LINEAR.name else "coefficient", "SE", "p"]
     if has_ratios:
         header.append(fit.effect)
     header.append("95 % CI")
     print_table(title, header, rows)
+
+
+def _model_name(fit: RegressionResult) -> str:
+    return f"{fit.family_title} regression" + (" stratified by site" if fit.time else "")
 
 
 def _term_name(fit: RegressionResult, estimate: Estimate) -> str:
@@ -219,28 +225,38 @@ def _print_effects(fit: RegressionResult) -> None:
         rows.append([_term_name(fit, estimate), effect, f"{low} to {high}", _format_p(estimate.p)])
 
     effect_name = fit.effect if any(estimate.column for estimate in estimates) else "coefficient"
-    title = f"{plain(fit.target)}: {fit.family_title} regression, {fit.rows} complete rows from {fit.sites} sites"
+    title = f"{plain(fit.target)}: {_model_name(fit)}, {fit.rows} complete rows from {fit.sites} sites"
     if fit.where:
         title += f", where {plain(fit.where_text)}"
     print_table(title, ["term", effect_name, "95 % CI", "p"], rows)
+    _print_site_estimates(fit)
 
 
 def _print_heterogeneity(fit: RegressionResult) -> None:
     """Print for each term how much its effect differs between sites, and its random-effects estimate."""
     rows = list[list[str]]()
-    for estimate, heterogeneity in zip(fit.estimates, fit.heterogeneity, strict=True):
+    labels = {estimate.term: estimate.label for estimate in fit.estimates}
+    for heterogeneity in fit.heterogeneity:
         effect, low, high = fit.random_effect_texts(heterogeneity)
         rows.append(
             [
-                estimate.label,
+                labels[heterogeneity.term],
+                str(heterogeneity.sites),
                 f"{heterogeneity.i2:.0%}",
                 f"{heterogeneity.tau2:.3g}",
                 _format_p(heterogeneity.p),
                 f"{effect} ({low} to {high})",
             ]
         )
-    header = ["term", "I²", "tau²", "p", f"random-effects {fit.effect}"]
-    print_table(f"Heterogeneity between {fit.heterogeneity[0].sites} sites", header, rows)
+    header = ["term", "sites", "I²", "tau²", "p", f"random-effects {fit.effect}"]
+    print_table("Heterogeneity between sites", header, rows)
+
+
+def _print_site_estimates(fit: RegressionResult) -> None:
+    from murmur.web.paper.site_forest import site_table
+
+    if table := site_table(fit):
+        print_table("Estimates by site", [*map(plain, table.rows[0])], table.rows[1:])
 
 
 def _print_calibration(model: RegressionResult | RiskModelResult) -> None:
