@@ -15,7 +15,7 @@ from contextlib import chdir, contextmanager
 from pathlib import Path
 
 from PIL import Image
-from playwright.sync_api import Locator, Page, sync_playwright
+from playwright.sync_api import Page, sync_playwright
 
 from murmur.client import Client, find_access
 from murmur.commands.local.demo import EPOCHS, STUDY_NAME
@@ -31,7 +31,7 @@ DP = {"dp__mode": "local", "dp__clip_norm": 1.0, "dp__noise_multiplier": 1.0}
 WIDTH = 1280
 MAX_BYTES = 250_000  # of one picture, because they are in the repository
 COLOURS = 256
-GAP = 20  # pixels around cards, and above a heading
+GAP = 20  # pixels above a heading
 PATIENCE_MS = 300_000
 QUIET = ["--no-sandbox", "--disable-gpu", "--disable-background-networking", "--disable-component-update"]
 
@@ -57,8 +57,7 @@ def take_dashboard(page: Page, coordinator: Client) -> None:
     """Take the pictures of the coordinator's pages."""
     url = coordinator.url
     demo_run = next(run.id for run in coordinator.runs() if run.name == "heart")
-    take(page, f"{url}/runs/{demo_run}", "run", height=815)
-    take_cards(page, f"{url}/runs/{demo_run}", "federation", ['[aria-labelledby="h-sum"]', ".chart-card"])
+    take(page, f"{url}/runs/{demo_run}", "run", height=810)
     take(page, f"{url}/clients", "sites", height=575)
     take(page, f"{url}/studies/{STUDY_NAME}", "study", height=900)
 
@@ -69,12 +68,12 @@ def take_dashboard(page: Page, coordinator: Client) -> None:
     for _event in coordinator.watch(private_run):
         pass
     assert coordinator.run(private_run).run.state == "finished"
-    take(page, f"{url}/runs/compare?id={demo_run}&id={private_run}", "compare", height=1010)
-    take(page, f"{url}/models", "models", height=760)
+    take(page, f"{url}/runs/compare?id={demo_run}&id={private_run}", "compare", height=625)
 
     evaluation = coordinator.start_evaluation(f"{demo_run}@25")
     coordinator.evaluation(evaluation)
     take(page, f"{url}/runs/{evaluation}", "evaluation", height=870)
+    take(page, f"{url}/models", "models", height=600)
     take(page, f"{url}/audit", "audit", height=700)
 
 
@@ -123,22 +122,6 @@ def take(page: Page, url: str, name: str, *, height: int) -> None:
         save(screenshot(page), f"{name}-{scheme}")
 
 
-def take_cards(page: Page, url: str, name: str, selectors: list[str]) -> None:
-    """Save a light and a dark picture of some cards of a page, side by side."""
-    for scheme in light_and_dark(page, url):
-        cards = [screenshot(page.locator(selector).first) for selector in selectors]
-        width = GAP + sum(card.width + GAP for card in cards)
-        height = max(card.height for card in cards) + 2 * GAP
-        background = page.evaluate("getComputedStyle(document.body).backgroundColor")
-        picture = Image.new("RGB", (width, height), background)
-
-        left = GAP
-        for card in cards:
-            picture.paste(card, (left, (height - card.height) // 2))
-            left += card.width + GAP
-        save(picture, f"{name}-{scheme}")
-
-
 def light_and_dark(page: Page, url: str) -> Iterator[str]:
     """Open a page in each colour scheme, and yield the scheme's name."""
     for scheme in ("light", "dark"):
@@ -148,8 +131,8 @@ def light_and_dark(page: Page, url: str) -> Iterator[str]:
         yield scheme
 
 
-def screenshot(subject: Page | Locator) -> Image.Image:
-    return Image.open(io.BytesIO(subject.screenshot())).convert("RGB")
+def screenshot(page: Page) -> Image.Image:
+    return Image.open(io.BytesIO(page.screenshot())).convert("RGB")
 
 
 def save(picture: Image.Image, name: str) -> None:

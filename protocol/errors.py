@@ -116,7 +116,7 @@ class NotAllowed(PeerError):
 
 class NotApproved(NotAllowed):
     code = "not_approved"
-    title = "An admin has not approved this client yet"
+    title = "An admin has not approved this site yet"
 
 
 class NotFound(PeerError):

@@ -22,34 +22,34 @@ class Why(Enum):
     """The codes of reasons, with their templates. A value named `why` or `what` may be a reason itself."""
 
     # why a round waits
-    TOO_FEW_ONLINE = "{n} clients are online, {needed} are needed"
-    TOO_FEW_WITH_ALGORITHM = "{n} clients are online with the algorithm {algorithm}, {needed} are needed"
-    TOO_FEW_WITH_TASK = "{n} clients are online with the task {task}, {needed} are needed"
-    TOO_FEW_GROUPS = "{n} of {groups} groups have {fewest} clients online, {needed} groups are needed"
-    NO_CREATOR = "no online client creates first models; their policy forbids it, or their agents are too old"
-    REPEATERS_OFFLINE = "only the same clients can repeat a sum that was partly unmasked; offline: {clients}"
-    UNMASKERS_OFFLINE = "too few clients are online to unmask the sum; offline: {clients}"
-    TOO_FEW_READY = "{n} clients are ready, {needed} are needed"
+    TOO_FEW_ONLINE = "{n} sites are online, {needed} are needed"
+    TOO_FEW_WITH_ALGORITHM = "{n} sites are online with the algorithm {algorithm}, {needed} are needed"
+    TOO_FEW_WITH_TASK = "{n} sites are online with the task {task}, {needed} are needed"
+    TOO_FEW_GROUPS = "{n} of {groups} groups have {fewest} sites online, {needed} groups are needed"
+    NO_CREATOR = "no online site creates first models; their policy forbids it, or their agents are too old"
+    REPEATERS_OFFLINE = "only the same sites can repeat a sum that was partly unmasked; offline: {clients}"
+    UNMASKERS_OFFLINE = "too few sites are online to unmask the sum; offline: {clients}"
+    TOO_FEW_READY = "{n} sites are ready, {needed} are needed"
     EARLIER_CLIENTS_NEEDED = (
         "the round needs {clients}, because a sum without them could be subtracted from one of run {run}. To "
         "continue without waiting, {what}"
     )
     NO_SUM_ACCEPTED = (
         "waiting can't help: subtracting a sum of run {run} could reveal {clients}, and this round "
-        "can't have the same clients as that sum. Instead, {what}"
+        "can't have the same sites as that sum. Instead, {what}"
     )
     NAMED_CLIENTS_GONE = (
-        "waiting can't help: the run needs {needed} of the clients that it names, and these are revoked or unknown: "
-        "{clients}. Invite them, or start a run with other clients"
+        "waiting can't help: the run needs {needed} of the sites that it names, and these are revoked or unknown: "
+        "{clients}. Invite them, or start a run with other sites"
     )
-    NO_STATISTIC_ACCEPTED = "waiting can't help, because clients would refuse the sum: {why}"
+    NO_STATISTIC_ACCEPTED = "waiting can't help, because sites would refuse the sum: {why}"
     COHORT_ADAPTED = "only {clients} take part, because the usual sum could be subtracted from one of run {run}"
     CHECKS_AWAITED = "{clients} accepted the offered code, and will take part after checking it"
     NEW_FIRST_MODEL = (
         "this run starts from new random weights, with the seed {seed}, because a sum from the first model of run "
         "{run} with other sites could reveal the update of {clients}"
     )
-    TOO_FEW_NAMED = "cohort.clients leaves {n} clients, {needed} are needed: name more, or lower cohort.min"
+    TOO_FEW_NAMED = "cohort.clients leaves {n} sites, {needed} are needed: name more, or lower cohort.min"
     # what helps if clients refuse a sum
     USE_NEW_MODEL = "start a run with another seed and a new first model, created by one of the sites"
     USE_OTHER_MODEL = "start from another model: the newest version of {run}, or new random weights from another seed"
@@ -98,7 +98,7 @@ class Why(Enum):
     NO_CONTACT = "no contact for {s} s while {state}"
     NO_PROGRESS = "no progress for {s} s while {state}"
     LATE = "the round had enough updates before this one arrived"
-    UNSIGNED = "its update counts; enough other clients signed the list of participants first"
+    UNSIGNED = "its update counts; enough other sites signed the list of participants first"
     GROUP_LOST = "its group {n} was {why}"
     DROPPED = "dropped: {why}"
     LEFT_OUT = "left out of the sum: {why}"
@@ -113,14 +113,14 @@ class Why(Enum):
     # why an attempt fails, or a run pauses or ends
     NOT_CREATED = "the first model was not created"
     GROUPS_LEFT = "too few groups remained while {state}: {n} of the {needed} needed"
-    CLIENTS_LEFT = "too few clients remained while {state}: {n} of the {needed} needed"
+    CLIENTS_LEFT = "too few sites remained while {state}: {n} of the {needed} needed"
     SHARES_LEFT = "too few shares of {clients} left while {state}, {threshold} needed: the sum cannot be unmasked"
-    OTHERS_READY = "it waited for {clients}, and other clients are ready"
-    DENIED_BY_SITES = "the run was denied at {clients}, and {needed} clients are needed"
-    SUM_NOT_ACCEPTED = "the sum of the remaining clients could be subtracted from one of run {run}"
+    OTHERS_READY = "it waited for {clients}, and other sites are ready"
+    DENIED_BY_SITES = "the run was denied at {clients}, and {needed} sites are needed"
+    SUM_NOT_ACCEPTED = "the sum of the remaining sites could be subtracted from one of run {run}"
     SUM_REFUSED = (
         "{clients} refused the sum because of an earlier one. The coordinator could not foresee this, as after a "
-        "restore from a backup. Resume the run when exactly the clients of the earlier sum are ready, or {what}"
+        "restore from a backup. Resume the run when exactly the sites of the earlier sum are ready, or {what}"
     )
     MORE_ROUNDS = "the run got more rounds after this evaluation"
     NO_EXAMPLES = "no client trained on any example"
@@ -188,17 +188,17 @@ class Why(Enum):
     SECURE_REQUIRED = "this site needs secure aggregation, and in this round the coordinator would see {what}"
     SINGLE_UPDATE = "a single update"
     SINGLE_METRICS = "a single site's metrics"
-    COHORT_READABLE = "{n} clients in the cohort: each could read the other's update"
-    COHORT_TOO_SMALL = "{n} clients in the cohort, this site requires {asked}"
+    COHORT_READABLE = "{n} sites in the cohort: each could read the other's update"
+    COHORT_TOO_SMALL = "{n} sites in the cohort, this site requires {asked}"
     SUM_TOO_SMALL = "a sum of {n} updates could be unmasked, this site requires {asked}"
-    THRESHOLD_TOO_LOW = "{n} clients could unmask together, this site requires {asked}"
-    DEGREE_TOO_LOW = "each client masks with {n} others, this site requires {asked}"
+    THRESHOLD_TOO_LOW = "{n} sites could unmask together, this site requires {asked}"
+    DEGREE_TOO_LOW = "each site masks with {n} others, this site requires {asked}"
     MASKS_TOO_WEAK = (
-        "each of {n} clients masks with {degree} others and {threshold} shares unmask, so a part of the sum could be "
+        "each of {n} sites masks with {degree} others and {threshold} shares unmask, so a part of the sum could be "
         "read: remove secure.degree and secure.corrupt from the recipe"
     )
     MASKS_OUTDATED = "the round starts again with stronger masks after an upgrade"
-    SUMMED_BEFORE = "{what} was already summed with {n} clients; a sum with others could reveal it"
+    SUMMED_BEFORE = "{what} was already summed with {n} sites; a sum with others could reveal it"
     UPDATE_OF_ROUND = "this site's update of round {n}"
     UPDATE_TO_MODEL = "this site's update to this model"
     SAME_COMPUTATION = "what this site computes on this model with these settings"
@@ -228,15 +228,15 @@ class Why(Enum):
     VERSION_ALIASED = "an alias points or pointed to this version, so its file is kept for rollbacks"
     FILE_DELETED = "the file of {version} was deleted"
     NO_RETENTION_RULE = "there is no such retention rule"
-    NO_CLIENT = "no client named {client!r}"
+    NO_CLIENT = "no site named {client!r}"
     NO_MODEL = "no run is named {model!r}, so there is no such model"
     NO_USER = "no user named {user!r}"
     NO_INVITATION = "there is no unused invitation for {client!r}"
     NO_ACCOUNT = "the operator of this machine has no account: add a user for yourself"
     NO_CREDENTIAL = "there is no such session or token; it may have ended"
     USER_EXISTS = "a user named {user!r} already exists"
-    CLIENT_EXISTS = "a client named {client!r} is already enrolled"
-    NAME_OF_CLIENT = "there is a client named {client!r}: the audit log could not tell them apart"
+    CLIENT_EXISTS = "a site named {client!r} is already enrolled"
+    NAME_OF_CLIENT = "there is a site named {client!r}: the audit log could not tell them apart"
     NAME_OF_USER = "{name!r} is the name of a user or of Murmur itself: choose another name"
     NAME_RESERVED = "the name {name} is reserved: the audit log uses it for Murmur itself"
     NAME_INVALID = "a name must have 1 to {n} printable characters and no slashes"
@@ -369,6 +369,38 @@ EARLIER = {
     "data together. That it took part is no secret.": Why.CLIENT_LEVEL,
     "it covers the models; the cohort's metrics and who took part are shown as they are": Why.MODELS_ONLY,
     "sampling is not counted in its favour": Why.NO_AMPLIFICATION,
+    "{n} clients are online, {needed} are needed": Why.TOO_FEW_ONLINE,
+    "{n} clients are online with the algorithm {algorithm}, {needed} are needed": Why.TOO_FEW_WITH_ALGORITHM,
+    "{n} clients are online with the task {task}, {needed} are needed": Why.TOO_FEW_WITH_TASK,
+    "{n} of {groups} groups have {fewest} clients online, {needed} groups are needed": Why.TOO_FEW_GROUPS,
+    "no online client creates first models; their policy forbids it, or their agents are too old": Why.NO_CREATOR,
+    "only the same clients can repeat a sum that was partly unmasked; offline: {clients}": Why.REPEATERS_OFFLINE,
+    "too few clients are online to unmask the sum; offline: {clients}": Why.UNMASKERS_OFFLINE,
+    "{n} clients are ready, {needed} are needed": Why.TOO_FEW_READY,
+    "waiting can't help: subtracting a sum of run {run} could reveal {clients}, and this "
+    "round can't have the same clients as that sum. Instead, {what}": Why.NO_SUM_ACCEPTED,
+    "waiting can't help: the run needs {needed} of the clients that it names, and these"
+    " are revoked or unknown: {clients}. Invite them, or start a run with other clients": Why.NAMED_CLIENTS_GONE,
+    "waiting can't help, because clients would refuse the sum: {why}": Why.NO_STATISTIC_ACCEPTED,
+    "cohort.clients leaves {n} clients, {needed} are needed: name more, or lower cohort.min": Why.TOO_FEW_NAMED,
+    "its update counts; enough other clients signed the list of participants first": Why.UNSIGNED,
+    "too few clients remained while {state}: {n} of the {needed} needed": Why.CLIENTS_LEFT,
+    "it waited for {clients}, and other clients are ready": Why.OTHERS_READY,
+    "the run was denied at {clients}, and {needed} clients are needed": Why.DENIED_BY_SITES,
+    "the sum of the remaining clients could be subtracted from one of run {run}": Why.SUM_NOT_ACCEPTED,
+    "{clients} refused the sum because of an earlier one. The coordinator could not foresee "
+    "this, as after a restore from a backup. Resume the run when exactly the clients of the "
+    "earlier sum are ready, or {what}": Why.SUM_REFUSED,
+    "{n} clients in the cohort: each could read the other's update": Why.COHORT_READABLE,
+    "{n} clients in the cohort, this site requires {asked}": Why.COHORT_TOO_SMALL,
+    "{n} clients could unmask together, this site requires {asked}": Why.THRESHOLD_TOO_LOW,
+    "each client masks with {n} others, this site requires {asked}": Why.DEGREE_TOO_LOW,
+    "each of {n} clients masks with {degree} others and {threshold} shares unmask, so a "
+    "part of the sum could be read: remove secure.degree and secure.corrupt from the recipe": Why.MASKS_TOO_WEAK,
+    "{what} was already summed with {n} clients; a sum with others could reveal it": Why.SUMMED_BEFORE,
+    "no client named {client!r}": Why.NO_CLIENT,
+    "a client named {client!r} is already enrolled": Why.CLIENT_EXISTS,
+    "there is a client named {client!r}: the audit log could not tell them apart": Why.NAME_OF_CLIENT,
 }
 _NESTED_FIELDS = ("why", "what")  # their values may be reasons themselves
 DEPTH = 4  # how deeply nested reasons are recognized in a text, which may come from anyone

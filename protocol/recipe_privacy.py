@@ -37,7 +37,7 @@ def ring_room(n: int, ring_bits: int) -> int:
 class Secure(Section):
     """Secure aggregation: the coordinator sees only the sum of the updates."""
 
-    on: bool = Field(default=True, description="Mask updates; false: the coordinator sees each client's update")
+    on: bool = Field(default=True, description="Mask updates; false: the coordinator sees each site's update")
     threshold: int = Field(
         default=0,
         ge=0,
@@ -55,15 +55,15 @@ class Secure(Section):
         ge=0,
         le=10_000,
         multiple_of=2,
-        description="Minimum number of clients that each shares masks with; up to 50 clients, it is always all",
+        description="Minimum number of sites that each shares masks with; up to 50 sites, it is always all",
     )
     corrupt: float = Field(
         default=CORRUPT,
         ge=0,
         lt=0.5,
-        description="Share of more than 50 clients that may collude with the coordinator; less counts as 0.1",
+        description="Share of more than 50 sites that may collude with the coordinator; less counts as 0.1",
     )
-    dropout: float = Field(default=0.1, ge=0, lt=0.5, description="Share of more than 50 clients that may drop out")
+    dropout: float = Field(default=0.1, ge=0, lt=0.5, description="Share of more than 50 sites that may drop out")
     groups: int = Field(
         default=0,
         ge=0,
@@ -108,18 +108,18 @@ class Secure(Section):
 
 
 class Dp(Section):
-    """Differential privacy: limits what the model reveals about one client or one example."""
+    """Differential privacy: limits what the model reveals about one site or one example."""
 
     mode: Literal["off", "central", "distributed", "local"] = Field(
         default="off",
-        description="central: the coordinator adds noise; distributed: each client adds a part; local: DP-SGD at "
-        "each client",
+        description="central: the coordinator adds noise; distributed: each site adds a part; local: DP-SGD at "
+        "each site",
     )
     clip_norm: float = Field(
         default=1.0,
         ge=1e-6,
         le=1e6,
-        description="L2 norm that a client's update is clipped to; in local mode, an example's gradient",
+        description="L2 norm that a site's update is clipped to; in local mode, an example's gradient",
     )
     noise_multiplier: float = Field(
         default=1.0, ge=0, le=1e4, description="Standard deviation of the noise in the sum, in units of clip_norm"
@@ -127,7 +127,7 @@ class Dp(Section):
     delta: float = Field(default=1e-5, gt=0, lt=1, description="Delta for the reported epsilon")
     budget: float = Field(default=0.0, ge=0, description="The run ends before epsilon exceeds this; 0: no limit")
     colluders: int = Field(
-        default=0, ge=0, le=100_000, description="distributed: clients that may leave out their part of the noise"
+        default=0, ge=0, le=100_000, description="distributed: sites that may leave out their part of the noise"
     )
     adaptive: bool = Field(
         default=False, description="Adapt clip_norm to the quantile `quantile` of the updates' norms"

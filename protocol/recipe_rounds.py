@@ -38,29 +38,29 @@ AlgorithmName = Annotated[Name, AfterValidator(_refuse_built_in)]
 class Cohort(Section):
     """Who takes part in a round."""
 
-    size: int = Field(default=0, ge=0, le=100_000, description="Clients per round; 0: all that are online")
-    min: int = Field(default=3, ge=1, le=100_000, description="Minimum number of clients in a round and in its sum")
+    size: int = Field(default=0, ge=0, le=100_000, description="Sites per round; 0: all that are online")
+    min: int = Field(default=3, ge=1, le=100_000, description="Minimum number of sites in a round and in its sum")
     over_select: float = Field(
         default=1.0,
         ge=1,
         le=10,
-        description="Invite this many times `size`; the round ends when `size` clients have delivered",
+        description="Invite this many times `size`; the round ends when `size` sites have delivered",
     )
     patience_s: float = Field(
-        default=60.0, gt=0, le=86_400, description="Clients are dropped after this many seconds without contact"
+        default=60.0, gt=0, le=86_400, description="Sites are dropped after this many seconds without contact"
     )
     attempts: int = Field(default=3, ge=1, le=20, description="Attempts at a round before the run fails")
     clients: tuple[Name, ...] = Field(
         default=(),
         max_length=100_000,
         exclude_if=lambda clients: not clients,  # programs of 0.1.0 refuse it
-        description="Only these clients take part; empty: all",
+        description="Only these sites take part; empty: all",
     )
     hold_out: tuple[Name, ...] = Field(
         default=(),
         max_length=100_000,
         exclude_if=lambda clients: not clients,
-        description="These clients take no part; evaluations measure the model there as at external sites",
+        description="These sites take no part; evaluations measure the model there as at external sites",
     )
 
     @model_validator(mode="before")
@@ -111,10 +111,10 @@ class Strategy(Section):
         default=0,
         ge=0,
         le=1 << 31,
-        description="scaffold: number of clients in the run; 0: every round has all of them",
+        description="scaffold: number of sites in the run; 0: every round has all of them",
     )
     population_weight: int = Field(
-        default=0, ge=0, le=1 << 62, description="scaffold: number of examples of all these clients; 0: unknown"
+        default=0, ge=0, le=1 << 62, description="scaffold: number of examples of all these sites; 0: unknown"
     )
     server: str = Field(
         default="SGD",
@@ -122,13 +122,13 @@ class Strategy(Section):
         description="Any optimizer of torch.optim except LBFGS and SparseAdam",
     )
     server_lr: float = Field(
-        default=1.0, gt=0, le=1e3, description="Server learning rate; 1 with SGD applies the clients' mean unchanged"
+        default=1.0, gt=0, le=1e3, description="Server learning rate; 1 with SGD applies the sites' mean unchanged"
     )
     server_options: OptimizerOptions = Field(
         default_factory=dict, description="Optimizer arguments, for example {momentum = 0.9}"
     )
     weighting: Literal["examples", "uniform"] = Field(
-        default="examples", description="Weight of an update: the client's number of examples, or the same for all"
+        default="examples", description="Weight of an update: the site's number of examples, or the same for all"
     )
     max_weight: int = Field(
         default=MAX_WEIGHT, ge=1, le=1 << 31, description="Maximum weight of an update, in examples"

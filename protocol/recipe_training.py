@@ -30,7 +30,7 @@ OVERRIDABLE: tuple[Overridable, ...] = get_args(Overridable)
 
 
 class Mixture(Section):
-    """How a client draws from several data sets, if its task's data is a dict."""
+    """How a site draws from several data sets, if its task's data is a dict."""
 
     mode: Literal["mixed", "round-robin"] = Field(
         default="mixed",
@@ -59,7 +59,7 @@ class Mixture(Section):
 
 
 class Distill(Section):
-    """Distillation: clients also learn from the outputs of the round's model."""
+    """Distillation: sites also learn from the outputs of the round's model."""
 
     weight: float = Field(
         default=0.0, ge=0, le=1e3, description="Weight of the divergence added to the task's loss; 0: no distillation"
@@ -76,14 +76,14 @@ def _check_flower_messages(values: dict[str, Any]) -> dict[str, Any]:
 
 
 class Train(Section):
-    """How each client trains."""
+    """How each site trains."""
 
-    epochs: int = Field(default=1, ge=1, le=10_000, description="Passes over a client's data per round")
+    epochs: int = Field(default=1, ge=1, le=10_000, description="Passes over a site's data per round")
     steps: int = Field(
         default=0, ge=0, le=1_000_000, description="Optimizer steps per round instead of epochs; 0: whole epochs"
     )
     batch_size: int = Field(
-        default=32, ge=1, le=1 << 20, description="Examples per optimizer step, over all processes of a client"
+        default=32, ge=1, le=1 << 20, description="Examples per optimizer step, over all processes of a site"
     )
     drop_last: bool = Field(default=False, description="Leave out an epoch's last batch if it is smaller than the rest")
     micro_batch: Annotated[int, Field(ge=0, le=1 << 20)] | Literal["auto"] = Field(
@@ -99,7 +99,7 @@ class Train(Section):
         default=0.01,
         gt=0,
         le=1e3,
-        description="Learning rate of the clients; if not set, the task's, if any",
+        description="Learning rate of the sites; if not set, the task's, if any",
     )
     optimizer_options: OptimizerOptions = Field(
         default_factory=dict, description="Optimizer arguments, for example {momentum = 0.9}"
@@ -122,7 +122,7 @@ class Train(Section):
     weight_decays: dict[str, Annotated[float, Field(ge=0, le=1e6)]] = Field(
         default={}, description='Weight decay by parameter name, for example {"*.bias" = 0}'
     )
-    keep_optimizer: bool = Field(default=False, description="Each client keeps its optimizer's state between rounds")
+    keep_optimizer: bool = Field(default=False, description="Each site keeps its optimizer's state between rounds")
     clip_norm: float = Field(default=0.0, ge=0, description="Clip each step's gradient to this norm; 0: no clipping")
     precision: Literal["fp32", "bf16", "fp16", "auto"] = Field(
         default="fp32",
@@ -135,7 +135,7 @@ class Train(Section):
         default="fp32",
         description="Precision of plain updates in transfer; bf16 halves their size",
     )
-    balanced: bool = Field(default=False, description="Draw every class of a client equally often")
+    balanced: bool = Field(default=False, description="Draw every class of a site equally often")
     mixture: Mixture = Mixture()
     qat: bool = Field(default=False, description="Quantization-aware training, for export as int8")
     keep_zeros: bool = Field(
@@ -260,7 +260,7 @@ def changed_train(train: Train, changes: Mapping[str, Any], who: str) -> Train:
 
 
 class Parallel(Section):
-    """How a client trains with several processes. A site's own table replaces the recipe's.
+    """How a site trains with several processes. A site's own table replaces the recipe's.
 
     The number of processes is the product of `data`, `shard`, `tensor` and `pipeline`. The result is the same for all
     of them, except for the order of sums.

@@ -365,34 +365,6 @@ def _chart_x(plot_x: float) -> float:
     return PLOT_LEFT + PLOT_WIDTH * plot_x / 100
 
 
-def sparkline(values: Iterable[float], *, label: str, ink: str = "a", height: int = 36) -> Markup:
-    """Draw a small line without axes, scaled to fill its height.
-
-    Values that are not finite are skipped. With fewer than two others, the result is empty.
-    """
-    finite_values = [value for value in values if math.isfinite(value)]
-    points = thin([Point(x=index, y=value) for index, value in enumerate(finite_values)])
-    if len(points) < 2:
-        return Markup("")
-
-    low = min(point.y for point in points)
-    high = max(point.y for point in points)
-    span = (high - low) or 1.0
-    margin = 4.0
-    plot_height = height - 2 * margin
-    positions: list[tuple[float, float]] = []
-    for index, point in enumerate(points):
-        x = 100 * index / (len(points) - 1)
-        y = margin + plot_height * (high - point.y) / span
-        positions.append((x, y))
-
-    return Markup(
-        '<svg class="spark ink-{ink}" role="img" aria-label="{label}" width="100%" height="{h}" viewBox="0 0 100 {h}" '
-        'preserveAspectRatio="none"><path class="stroke" d="{path}" fill="none" stroke="{colour}" stroke-width="1.75" '
-        'stroke-linejoin="round" vector-effect="non-scaling-stroke"/></svg>'
-    ).format(ink=ink, label=label, h=height, path=path_through(positions), colour=INKS[ink])
-
-
 def strip(cells: Sequence[Cell], *, label: str, height: int = 10) -> Markup:
     """Draw a row of equal cells with tooltips, one for each round."""
     slot_percent = 100 / max(len(cells), 1)

@@ -15,7 +15,9 @@ from markupsafe import Markup
 from .svg import format_coordinate, path_through
 
 MAX_NAMED_VOICES = 8  # in `confluence`
-MAX_VOICES = 48
+MAX_VOICES = 36
+ROWS_HEIGHT = 168.0  # of all lines together
+MAX_ROW_HEIGHT = 42.0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -26,22 +28,24 @@ class Voice:
     state: str
 
 
-def confluence(voices: Sequence[Voice], *, label: str, sum_state: str) -> Markup:
-    """Draw how a masked round is summed: a line from each client on the left to the sum on the right.
+def confluence(voices: Sequence[Voice], *, label: str, sum_state: str, masked: bool = True) -> Markup:
+    """Draw how a round is summed: a line from each client on the left to the sum on the right.
 
     A client's line is noisy if it has sent its masked update, and breaks off with a cross if it dropped out.
 
     Args:
-        voices: The clients. Up to 8 are drawn with their names. Of more, the first 48 are drawn without names.
+        voices: The clients. Up to 8 are drawn with their names. Of more, a sample is drawn without names.
         label: A description for screen readers.
         sum_state: "hidden" while the sum is masked, "open" afterwards.
+        masked: Whether updates are masked. Otherwise their lines are smooth.
     """
     with_names = len(voices) <= MAX_NAMED_VOICES
-    voices = voices[:MAX_VOICES]
-    row_height = 34.0 if with_names else 216.0 / len(voices)
+    if not with_names:
+        voices = _sample(voices)
+    row_height = min(MAX_ROW_HEIGHT, ROWS_HEIGHT / max(len(voices), 1))
     height = max(row_height * len(voices), 68.0) + 12
     first_y = (height - row_height * (len(voices) - 1)) / 2
-    start_x = 124.0 if with_names else 8.0
+    start_x = 112.0 if with_names else 8.0
     sum_x = 318.0
     sum_y = height / 2
 
@@ -61,7 +65,7 @@ def confluence(voices: Sequence[Voice], *, label: str, sum_state: str) -> Markup
             path = wave(start, (break_x, break_y), amplitude=0.0, phase=0)
             parts.append(cross.format(format_coordinate(break_x + 4), format_coordinate(break_y - 3.5)))
         else:
-            amplitude = min(row_height * 0.22, 5.0) if voice.state == "sent" else 0.0
+            amplitude = min(row_height * 0.22, 5.0) if masked and voice.state == "sent" else 0.0
             path = wave(start, (sum_x - 20, sum_y), amplitude=amplitude, phase=index * 1.7)
         parts.append(voice_line.format(f"voice {voice.state}", path))
 
@@ -71,6 +75,15 @@ def confluence(voices: Sequence[Voice], *, label: str, sum_state: str) -> Markup
     )
     parts.append(sum_and_closing.format(state=sum_state, x=format_coordinate(sum_x), y=format_coordinate(sum_y)))
     return Markup("").join(parts)
+
+
+def _sample(voices: Sequence[Voice]) -> list[Voice]:
+    """Return about `MAX_VOICES` at most, grouped by state and in the states' proportions. Each state keeps a line."""
+    step = math.ceil(len(voices) / MAX_VOICES)
+    sample: list[Voice] = []
+    for state in ("sent", "waiting", "lost"):
+        sample += [voice for voice in voices if voice.state == state][::step]
+    return sample
 
 
 def _voice_name(voice: Voice, start_x: float, y: float) -> Markup:

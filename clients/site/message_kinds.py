@@ -40,7 +40,7 @@ KINDS = {
     "code": ("Code that ran", "the hash of the task's files and the name of its class"),
     "offer": ("Answer to offered code", "its acceptance or denial, missing packages, and the status of its check"),
     "omitted": ("Examples left out or cut", "their numbers, rounded up, for the page of the run"),
-    "enrolment": ("Enrolment", "this client's name and public key"),
+    "enrolment": ("Enrolment", "this site's name and public key"),
     INFO: (
         "About this agent",
         "release, names of tasks and hashes of their code, which columns fit a study, settings of Flower apps, GPUs "

@@ -41,7 +41,6 @@ CONSENTS = TranslatedLabels(
 )
 # The labels of a message's readable content other than metrics, listed for the translation catalogue.
 SAID = ("request", "name", "version", "weight", "tasks", "gpus")
-FIRST_PAGE_ROWS = 12  # messages on the first page
 ROWS = 100  # messages per page
 
 
@@ -96,7 +95,6 @@ class Board:
         titles: By run, what it computes.
         requests: By run, who asks and why, if the coordinator has said so.
         updates: The number of updates sent, of which `masked` were masked.
-        sent: The newest messages.
     """
 
     now: datetime
@@ -112,7 +110,6 @@ class Board:
     requests: dict[str, RunRequest | None]
     updates: int
     masked: int
-    sent: list[SentMessage]
     budgets: list[Budget]
 
 
@@ -170,15 +167,14 @@ class Boards:
             waiting=waiting,
             consents={consent.run: consent for consent in consents},
             messages=messages,
-            traffic=self._traffic(),
+            traffic=self.traffic(),
             bytes_by_run=record.outgoing.bytes_by_run(),
             titles=run_titles(runs),
             requests={run: stored_request(self.site.settings.directory, run) for run in newest_assignments},
-            sent=record.outgoing.sent(limit=FIRST_PAGE_ROWS),
             budgets=self.budgets(),
         )
 
-    def _traffic(self) -> Traffic:
+    def traffic(self) -> Traffic:
         record = self.site.record
         bytes_by_kind = record.outgoing.bytes_by_kind()
         updates = bytes_by_kind.pop(UPDATE, 0)
@@ -343,7 +339,7 @@ def facts(assignment: Assignment) -> list[tuple[str, str]]:
 
     if terms := assignment.secure:
         updates = _(
-            "masked; {threshold} of {cohort} clients can unmask a sum of {min_clients} or more",
+            "masked; {threshold} of {cohort} sites can unmask a sum of {min_clients} or more",
             threshold=terms.threshold,
             cohort=len(terms.cohort),
             min_clients=terms.min_clients,

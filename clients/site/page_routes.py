@@ -24,7 +24,15 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 
-from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound, Unavailable
+from murmur.protocol.errors import (
+    BadRequest,
+    Conflict,
+    MurmurError,
+    NotAuthenticated,
+    NotFound,
+    OperatorError,
+    Unavailable,
+)
 from murmur.web.pages.rendering import environment, static_app
 from murmur.web.security import MAX_FORM_BYTES, SESSION_S, OnlyHosts, SecurityHeaders, SessionCookie, check_form
 from murmur.web.text.language import _, use_language
@@ -46,16 +54,7 @@ PING_S = 15.0  # between two pings that keep a stream of changes open
 MAPPING_FIELDS = 50_000  # about ten for each of a study's columns
 HERE = "the site's page"  # recorded as the origin of a stop
 # The macros of site_parts.html that are updated live, on the first page and on a run's page.
-PARTS = (
-    "site_head",
-    "site_notice",
-    "site_figures",
-    "site_runs",
-    "site_sent",
-    "site_traffic",
-    "site_budgets",
-    "site_code",
-)
+PARTS = ("site_head", "site_notice", "site_sent", "site_runs", "site_budgets", "site_code")
 RUN_PARTS = ("run_meta", "run_request", "run_facts", "run_asked", "run_sent")
 
 Handler = Callable[[Request], Awaitable[Response]]
@@ -209,17 +208,30 @@ class _Site:
     # Pages
 
     def first(self, request: Request) -> Response:
-        """Show the first page: the site's state, its runs, and what it has sent."""
+        """Show the first page: the site's state, what is asked of it, what it has sent, and whether that paid off."""
+        from murmur.web.run.alone import site_bars
+
+        from .comparisons import kept_comparisons
+
+        # A damaged file must not take away the page that can stop the site.
+        newest_comparison = None
+        problem = ""
+        try:
+            kept = kept_comparisons(self._site.settings)
+            newest_comparison = max(kept, key=lambda stored: stored.created_at, default=None)
+        except OperatorError as error:
+            problem = error.detail
+
         return self._html(
             request,
             "site.html",
             b=self._boards.first(),
             site=self._site,
-            policy=self._boards.policy(),
             offers=self._offers(),
             new_keys=self._site.journal.keys.unconfirmed(self._site.settings.policy),
             checks=self._site.studies.summaries(),
-            months=self._boards.months(),
+            pay_off=site_bars(newest_comparison) if newest_comparison else None,
+            pay_off_problem=problem,
             comparable=comparable_runs(self._site.record, self._site.settings.open_tasks),
             comparison=self._comparison.status(),
             live="/live?page=site",
@@ -254,6 +266,8 @@ class _Site:
         rows, total = self._boards.sent(page)
         values: dict[str, Any] = {
             "counted": self._boards.counted(),
+            "traffic": self._boards.traffic(),
+            "months": self._boards.months(),
             "titles": page_content.run_titles(self._site.record.runs()),
         }
         return self._html(request, "site_sent.html", rows=rows, total=total, page=page, **values)
@@ -529,7 +543,8 @@ class _Site:
                 for name, html in parts.items():
                     if sent_html.get(name) != html:
                         sent_html[name] = html
-                        data_lines = "".join(f"data: {line}\n" for line in html.splitlines())
+                        lines = html.splitlines() or [""]  # browsers ignore an event without a line of data
+                        data_lines = "".join(f"data: {line}\n" for line in lines)
                         yield f"event: {name}\n{data_lines}\n".encode()
 
             if time.monotonic() >= ping_at:

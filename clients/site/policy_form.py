@@ -27,8 +27,8 @@ LABELS = {  # for lists, whose descriptions show TOML; pages translate these and
     "hours": "Hours for training, one period per line, such as mon-fri 18:00-07:00. Empty: always",
     "timezone": "Time zone of these hours, such as Europe/Paris. Empty: this machine's",
     "algorithms": "Algorithms that may run here, one per line. * allows all installed ones",
-    "code_reviewers": "Clients whose acceptance of offered code counts here, one per line. Each needs a trusted key",
-    "trusted": "Keys of other clients, one per line, as name = fingerprint",
+    "code_reviewers": "Sites whose acceptance of offered code counts here, one per line. Each needs a trusted key",
+    "trusted": "Keys of other sites, one per line, as name = fingerprint",
 }
 
 

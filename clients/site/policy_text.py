@@ -35,7 +35,7 @@ def _describe_participation(policy: SitePolicy) -> Iterator[str]:
             "It also takes part in rounds without secure aggregation, where the coordinator sees this site's update."
         )
     yield _(
-        "A masked round has at least {n:,} clients, and no sum of fewer updates can be unmasked. Differences between "
+        "A masked round has at least {n:,} sites, and no sum of fewer updates can be unmasked. Differences between "
         "several sums can still reveal smaller groups.",
         n=policy.min_clients,
     )
@@ -45,14 +45,14 @@ def _describe_participation(policy: SitePolicy) -> Iterator[str]:
     else:
         yield _("It takes part in every run that this policy allows, without approval.")
 
-    yield _("At least {n:,} clients must cooperate to unmask a sum.", n=policy.min_threshold)
+    yield _("At least {n:,} sites must cooperate to unmask a sum.", n=policy.min_threshold)
     yield _(
-        "It masks with all other clients in rounds of up to {n:,}. In larger ones, it accepts fewer masks only if "
-        "these resist a tenth of the clients colluding with the coordinator.",
+        "It masks with all other sites in rounds of up to {n:,}. In larger ones, it accepts fewer masks only if "
+        "these resist a tenth of the sites colluding with the coordinator.",
         n=MAX_COMPLETE_GRAPH,
     )
     if policy.min_degree > SitePolicy().min_degree:
-        yield _("In large rounds, it masks with at least {n:,} other clients.", n=policy.min_degree)
+        yield _("In large rounds, it masks with at least {n:,} other sites.", n=policy.min_degree)
 
 
 def _describe_studies(policy: SitePolicy) -> Iterator[str]:
@@ -76,18 +76,18 @@ def _describe_trust(policy: SitePolicy) -> Iterator[str]:
     """Yield sentences about how far the site trusts other clients and their keys."""
     if policy.colluders:
         yield _(
-            "Masks protect it even if the coordinator colludes with {n:,} of the other clients. Invented clients "
+            "Masks protect it even if the coordinator colludes with {n:,} of the other sites. Invented sites "
             "count among these.",
             n=policy.colluders,
         )
     if policy.trusted:
-        yield _("It checks the keys of these clients: {names}.", names=", ".join(sorted(policy.trusted)))
+        yield _("It checks the keys of these sites: {names}.", names=", ".join(sorted(policy.trusted)))
     if policy.code_reviewers:
         yield _("It runs offered code that one of these has accepted: {names}.", names=", ".join(policy.code_reviewers))
     if policy.accept_new:
         yield _(
-            "It trusts the key of a new client at first contact. A malicious coordinator could therefore invent "
-            "clients, and read this site's update."
+            "It trusts the key of a new site at first contact. A malicious coordinator could therefore invent "
+            "sites, and read this site's update."
         )
     else:
         yield _("In masked rounds, it accepts only keys that are listed here, or that it already knows.")

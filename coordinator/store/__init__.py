@@ -11,6 +11,7 @@ from .access.credentials import Credentials
 from .access.second_factors import SecondFactors
 from .access.vault import Vault
 from .assignments import Assignments
+from .baselines import RunBaselines
 from .clients import Clients
 from .deletion import Deletion
 from .evaluations import Evaluations
@@ -82,6 +83,7 @@ class Store:
         self.deletion = Deletion(self.db)
         self.storage = Storage(self.db)
         self.simulations = Simulations(self.db)
+        self.baselines = RunBaselines(self.db)
         self.evaluations = Evaluations(self.db)
         self.studies = Studies(self.db)
 

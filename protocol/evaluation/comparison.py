@@ -14,6 +14,7 @@ from pydantic import BaseModel
 
 from ..errors import OperatorError
 from ..metrics import lower_is_better
+from .baseline_values import BaselineValues
 from .pooling import measure
 from .predictions import Predictions
 from .results import Estimate, PeopleKnown, people_known_in
@@ -161,6 +162,35 @@ class Baselines(BaseModel):
         worst_first = sorted(values, reverse=lower_is_better(metric))
         count = math.ceil(round(worst * len(values), 9))  # rounded, so that a floating-point error adds no client
         return fmean(worst_first[:count])
+
+    def main_values(self) -> BaselineValues:
+        """Return each model's accuracy, or else its main metric, as the mean over the clients weighted by people."""
+        metrics = self.common_metrics
+        metric = "accuracy" if "accuracy" in metrics else metrics[0]
+
+        by_site: dict[str, float] = {}
+        for trained_at, tested in self.matrix.items():
+            if all(metric in tested.get(client, ()) for client in self.clients):
+                by_site[trained_at] = self._mean_by_people({client: tested[client][metric] for client in self.clients})
+
+        by_model: dict[str, float] = {}
+        for model in self.overall.metrics:
+            with_model = {client: at_client for client, at_client in self.clients.items() if model in at_client.metrics}
+            values = {client: at_client.metrics[model][metric].value for client, at_client in with_model.items()}
+            by_model[model] = self._mean_by_people(values)
+
+        return BaselineValues(
+            metric=metric,
+            people=self.overall.people,
+            by_site=by_site,
+            alone=by_model[ALONE],
+            federated=by_model[FEDERATED],
+            pooled=by_model.get(POOLED),
+        )
+
+    def _mean_by_people(self, by_client: Mapping[str, float]) -> float:
+        people = {client: self.clients[client].people for client in by_client}
+        return sum(by_client[client] * count for client, count in people.items()) / sum(people.values())
 
 
 def by_name(estimates: Iterable[Estimate]) -> dict[str, Estimate]:

@@ -205,6 +205,14 @@ class RunView(Explained):
         candidates = ("accuracy", *self.recipe.metrics, *sorted(self.best))
         return next((name for name in candidates if name in self.best), "")
 
+    def trained_best(self, metric: str) -> Best | None:
+        """Return a metric's best value, unless it is that of version 0.
+
+        An untrained model can lead in one metric, such as specificity, by always saying no.
+        """
+        best = self.best.get(metric)
+        return best if best and best.version else None
+
     def changed_code(self, round_n: int) -> dict[str, str]:
         """Return the sites whose code in a round was not `code`, each with its own."""
         newest = {change.site: change.code for change in self.code_changes if change.round <= round_n}

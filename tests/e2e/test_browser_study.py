@@ -57,7 +57,7 @@ def test_upload_publish_invite_release_ask_download(tmp_path: Path):
 
         for name, table in TABLES.items():
             page.get_by_text("Invite a site…").click()
-            page.get_by_label("Name of the organization").fill(name)
+            page.get_by_label("Name of the site").fill(name)
             press("Invite")
             enroll = enroll_arguments(page.inner_text("#join"))
             assert not murmur(*enroll, "--dir", tmp_path / name, "--table", EXAMPLE / table).code

@@ -38,7 +38,7 @@ def test_invite_approve_start_watch_promote_download(tmp_path: Path):
         press("Sign in as")
         page.get_by_role("link", name="Invite the first one").click()
         for name, policy in POLICIES.items():
-            page.get_by_label("Name of the organization").fill(name)
+            page.get_by_label("Name of the site").fill(name)
             press("Invite")
             data = f"data={HOSPITALS}/data/processed.{name}.data"
             command = enroll_arguments(page.inner_text("#join"))

@@ -31,11 +31,12 @@ ROUNDS = 3
 
 
 class Done(NamedTuple):
-    """A finished demo: its JSON line, the final model, and the heading of the page behind its last link."""
+    """A finished demo: its JSON line, the final model, the page behind its last link, and the sites' comparisons."""
 
     result: dict[str, Any]
     model: dict[str, np.ndarray[Any, Any]]
     page: str = ""
+    compared_sites: tuple[str, ...] = ()
 
 
 def demo(folder: Path, *arguments: str) -> Done:
@@ -62,13 +63,13 @@ def logs(folder: Path) -> str:
 
 
 def open_link(link: str) -> str:
-    """Press the button behind a one-time link; the heading of the page that follows."""
+    """Press the button behind a one-time link; the text of the page that follows."""
     address = urlsplit(link)
     with httpx.Client(base_url=f"{address.scheme}://{address.netloc}", headers={"sec-fetch-site": "same-origin"}) as c:
         assert "Sign in as operator" in c.get(link).text
         sent = {name: value for name, (value,) in parse_qs(address.query).items()}
         page = c.post("/login", data=sent, follow_redirects=True).text
-    return text_of("".join(re.findall("<h1.*?</h1>", page, re.DOTALL))).strip()
+    return text_of(page[page.index("<h1") :]).strip()
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +87,8 @@ def masked(tmp_path_factory: pytest.TempPathFactory) -> Done:
         finally:
             child.send_signal(signal.SIGINT)
         assert child.wait(60) == 0
-    return Done(result, load_file(folder / "model.safetensors"), page)
+    compared_sites = tuple(sorted(file.parent.name for file in folder.glob("*/comparison.heart.json")))
+    return Done(result, load_file(folder / "model.safetensors"), page, compared_sites)
 
 
 @pytest.fixture(scope="module")
@@ -105,7 +107,8 @@ def test_the_demo_reports_each_hospital_and_the_mean(masked: Done):
 
 
 def test_the_last_line_of_the_demo_signs_in_and_opens_the_run(masked: Done):
-    assert masked.page == "heart Finished"
+    assert masked.page.startswith("heart Finished") and re.search(r"va alone 0\.\d+ .*Federated 0\.", masked.page)
+    assert masked.compared_sites == ("cleveland", "hungarian", "switzerland", "va")
 
 
 def simulated(secure: Any) -> dict[str, np.ndarray[Any, Any]]:
@@ -202,10 +205,9 @@ def test_a_folder_that_is_not_a_demos_is_not_deleted(tmp_path: Path):
 @pytest.mark.parametrize("seed", [1, 8])  # with 8, the lead is the smallest of twenty seeds
 def test_the_demos_comparison_holds_for_other_seeds(seed: int):
     from murmur import simulate
-    from murmur.commands.local.baseline_bars import measured_everywhere
     from murmur.commands.local.demo import EPOCHS, HOSPITALS, MODEL_OPTIONS
 
     settings: dict[str, Any] = {"options": MODEL_OPTIONS | {"seed": seed}, "train": {"epochs": EPOCHS}, "seed": seed}
     baselines = simulate(ROOT / "examples" / "hospitals", **settings, secure=False, baselines=True).baselines
-    best_alone = max(measured_everywhere(baselines, hospital) for hospital in HOSPITALS)
+    best_alone = max(baselines.main_values().by_site[hospital] for hospital in HOSPITALS)
     assert 0.75 < best_alone < baselines.overall.metrics["federated"]["accuracy"].value

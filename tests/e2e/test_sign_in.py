@@ -122,7 +122,7 @@ def test_single_sign_on_a_second_factor_and_training_behind_nginx(tmp_path: Path
         page.wait_for_url(f"{url}/clients")
 
         for k, name in enumerate(NAMES):
-            page.get_by_label("Name of the organization").fill(name)
+            page.get_by_label("Name of the site").fill(name)
             press("Invite")
             command = enroll_arguments(page.inner_text("#join"))
             assert command[2].endswith(f"@localhost:{port}/murmur?ca=system")

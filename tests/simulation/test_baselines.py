@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from stored_runs import recipe
 from torch import nn
 
 import tasks
+from murmur.coordinator.store import Store
 from murmur.protocol.errors import OperatorError
 from murmur.simulation import simulate
 
@@ -84,6 +87,17 @@ def test_baselines_train_as_long_as_the_run_from_its_first_model_without_its_str
         result.clients["a"].metrics["federated"]["rmse"].value - errors[0]
     )
     assert history.to_json()["baselines"]["overall"]["people"] == 36
+
+
+def test_a_stored_simulation_has_its_baselines_for_its_page(tmp_path: Path) -> None:
+    history = simulate({"a": Site(0, 18), "b": Site(5, 20)}, recipe(rounds=1), baselines=True, store=tmp_path)
+    with closing(Store(f"sqlite:///{tmp_path / 'murmur.db'}", clock=time.time)) as store:
+        stored = store.baselines.of(history.run)
+
+    # Both clients have 12 test examples, so they count equally.
+    everywhere = np.mean([metrics["rmse"] for metrics in history.baselines.matrix["a"].values()])
+    assert (stored.metric, stored.people, stored.by_site["a"]) == ("rmse", 24, pytest.approx(everywhere))
+    assert stored.federated == pytest.approx(history.baselines.mean("federated", "rmse"))
 
 
 def test_each_client_is_measured_with_its_own_parts_of_the_model(tmp_path: Path) -> None:

@@ -110,12 +110,15 @@ def test_no_page_scrolls_sideways_on_a_phone(window: Callable, address: str) -> 
         assert hidden == 0, f"a table on {path} is wider than the phone"
 
 
-def test_the_run_page_follows_the_run(window: Callable, address: str, federation: Federation) -> None:
+def test_the_tabs_of_a_run_follow_it(window: Callable, address: str, federation: Federation) -> None:
     page = window()
-    page.goto(address + RUN)
-    page.get_by_text("Live", exact=True).wait_for()
-    cohort = page.get_by_role("table", name="Clients of round 18")
+    sites, rounds, events = (page.context.new_page() for _ in range(3))
+    for tab, path in ((page, ""), (sites, "/sites"), (rounds, "/rounds"), (events, "/events")):
+        tab.goto(address + RUN + path)
+        tab.get_by_text("Live", exact=True).wait_for()
+    cohort = sites.get_by_role("table", name="Participants of round 18")
     assert cohort.get_by_role("row", name="hungarian").inner_text().find("Training, 14 of 20") > 0
+    assert page.locator(".confluence .who.lost").is_visible()
 
     federation.upload("heart-disease", "hungarian")
     federation.advance("heart-disease", State.REVEALING)
@@ -125,26 +128,42 @@ def test_the_run_page_follows_the_run(window: Callable, address: str, federation
     federation.commit_round("heart-disease")
     page.get_by_text("Round 19", exact=False).first.wait_for()
     page.get_by_role("img", name="18 of 25 rounds done").wait_for()
-    page.get_by_role("table", name="Rounds").get_by_role("link", name="Version 18").wait_for()
-    page.get_by_text("Version 18 created from 3 clients").wait_for()
+    rounds.get_by_role("table", name="Rounds").get_by_role("link", name="Version 18").wait_for()
+    events.get_by_text("Version 18 created from 3 updates").wait_for()
     assert page.complaints == []
+
+
+def test_the_first_screen_of_each_page_has_its_answer(window: Callable, address: str) -> None:
+    page = window(viewport={"width": 1280, "height": 800})
+    answers = {
+        "/": (".status", ".alerts", ".uplot"),
+        RUN: (".uplot", ".confluence", ".now-head .left"),
+        "/runs": (".uplot", ".standings", ".runs tbody tr"),
+        "/runs/compare?id=heart-disease&id=heart-pilot": (".uplot", ".standings", ".differing"),
+        "/models": (".candidates",),
+    }
+    for path, selectors in answers.items():
+        page.goto(address + path)
+        for selector in selectors:
+            box = page.locator(selector).first.bounding_box()
+            assert box["y"] + box["height"] <= 800, (path, selector)
 
 
 def test_focus_and_scroll_position_survive_a_replaced_fragment(
     window: Callable, address: str, federation: Federation
 ) -> None:
     page = window()
-    page.goto(address + RUN)
+    page.goto(f"{address}{RUN}/rounds")
     page.get_by_text("Live", exact=True).wait_for()
     page.locator("summary", has_text="Stop run").click()
     page.get_by_role("table", name="Rounds").get_by_role("link", name="Version 17").focus()
-    page.evaluate("document.querySelector('.log-box').scrollTop = 120")
+    page.evaluate("scrollTo({top: 20})")
     federation.fail_client("heart-disease", "hungarian", "task_error: no such column")
     federation.emit("model", run="heart-disease", version=17, contributors=3)
-    page.get_by_text("hungarian failed in round 18").wait_for()
+    page.get_by_text("hungarian: no such column").wait_for()
     assert page.get_by_role("button", name="Stop this run").is_visible()
     assert page.evaluate("document.activeElement.textContent") == "Version 17"
-    assert page.evaluate("document.querySelector('.log-box').scrollTop") == 120
+    assert page.evaluate("scrollY") == 20
 
 
 def test_an_unfolded_budget_stays_unfolded_and_new_audit_entries_are_one_press_away(
@@ -220,6 +239,7 @@ def test_a_pause_is_seen_in_another_window_and_resumed_from_there(
     other.get_by_role("button", name="Resume run").click()
     page.get_by_role("heading", name="heart-disease Running").wait_for()
     page.get_by_role("button", name="Pause run").wait_for()
+    page.get_by_role("link", name="Events").click()
     page.get_by_text("Run resumed by ada").wait_for()
     console.stop_run("heart-disease", "ada")
     page.get_by_role("heading", name="heart-disease Stopped").wait_for()
@@ -268,7 +288,7 @@ def test_an_organization_is_invited_enrols_and_is_approved(
 ) -> None:
     page = window()
     page.goto(address + "/clients")
-    page.get_by_label("Name of the organization").fill("bay-view")
+    page.get_by_label("Name of the site").fill("bay-view")
     page.get_by_role("button", name="Invite").click()
     page.get_by_text("murmur://").wait_for()
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
@@ -277,11 +297,11 @@ def test_an_organization_is_invited_enrols_and_is_approved(
     assert "murmur://" in page.evaluate("navigator.clipboard.readText()")
 
     federation.add_client("bay-view", "pending", online=False)
-    page.get_by_text("2 clients wait for approval").wait_for()
+    page.get_by_text("2 sites wait for approval").wait_for()
     assert page.get_by_role("button", name="Approve bay-view").count() == 0  # the queue only changes on reload
     page.get_by_role("link", name="Show new entries").click()
     page.get_by_role("button", name="Approve bay-view").click()
-    page.get_by_text("1 client waits for approval").wait_for()
+    page.get_by_text("1 site waits for approval").wait_for()
     assert federation.store.clients.state("bay-view") == "active"
     assert page.complaints == []
 
@@ -301,7 +321,7 @@ def test_values_of_all_runs_are_read_by_keyboard_and_stay_selected(
     chart.focus()
     page.keyboard.press("Home")
     said = chart.locator("output").inner_text()
-    assert said.startswith("version 1: heart-disease 0.") and "heart-pilot 0." in said
+    assert said.startswith("version 1: heart-disease · rounds 25, secure.on true 0.") and "secure.on false 0." in said
     page.keyboard.press("ArrowRight")
     assert chart.locator("output").inner_text().startswith("version 2: ")
     assert not page.locator(".plot > svg").first.is_visible()
@@ -374,6 +394,7 @@ def test_the_pages_work_without_a_script(
     assert page.get_by_text("Round 19", exact=False).first.is_visible()
     assert page.get_by_role("button", name="Copy").count() == 0
     page.goto(address + "/models")
+    page.get_by_role("link", name="Versions").click()
     page.get_by_label("Run").select_option("heart-pilot")
     page.get_by_role("button", name="Show").click()
     versions = page.get_by_role("region", name="Versions").locator("tbody").inner_text()
@@ -410,7 +431,7 @@ def test_a_version_is_promoted_and_rolled_back_by_its_buttons(window: Callable, 
     page.get_by_label("Alias").fill("production")
     page.get_by_role("button", name="Promote version 17").click()
     page.get_by_role("heading", name="heart-disease").wait_for()
-    moved = other.get_by_role("table", name="Aliases").locator(".named", has_text="production")
+    moved = other.locator(".candidate", has_text="production")
     moved.get_by_role("link", name="Version 17", exact=True).wait_for()  # without a reload
     page.locator("summary", has_text="Roll back").click()
     page.get_by_role("button", name="Roll back production").click()
@@ -475,7 +496,7 @@ def test_confirmations_and_the_choice_of_columns_can_be_read(window: Callable, a
 @pytest.mark.integration
 def test_a_table_gets_the_focus_only_while_it_scrolls(window: Callable, address: str) -> None:
     page = window(viewport={"width": 200, "height": 800})
-    page.goto(address + RUN)
+    page.goto(f"{address}{RUN}/rounds")
     page.locator(".scroll[tabindex='0']").first.wait_for()
     page.set_viewport_size({"width": 1600, "height": 800})
     page.locator(".scroll[tabindex]").first.wait_for(state="detached")

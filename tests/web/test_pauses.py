@@ -21,16 +21,20 @@ def forms(page: str) -> set[str | None]:
     return {form["action"] for form in Tags(page).all("form")}
 
 
+def tab(browser: TestClient, name: str) -> str:
+    return text_of(browser.get(f"{RUN}/{name}").text)
+
+
 def test_a_run_is_paused_and_resumed_by_one_press_each(admin: TestClient, console: Service) -> None:
     assert {f"{RUN}/pause", f"{RUN}/resume", f"{RUN}/stop"} <= forms(admin.get(RUN).text)
     answer = admin.post(f"{RUN}/pause")
     assert (answer.status_code, answer.headers["location"]) == (303, RUN)
     page = admin.get(RUN).text
-    assert 'data-state="paused"' in page and "Paused by ada. Clients may finish" in text_of(page)
-    assert "Run paused by ada" in text_of(page)
+    assert 'data-state="paused"' in page and "Paused by ada. Sites may finish" in text_of(page)
+    assert "Run paused by ada" in tab(admin, "events")
     assert admin.post(f"{RUN}/resume").status_code == 303
     page = admin.get(RUN).text
-    assert 'data-state="running"' in page and "Run resumed by ada" in text_of(page)
+    assert 'data-state="running"' in page and "Run resumed by ada" in tab(admin, "events")
     assert [e.data["by"] for e in console.recent_events(None, 2)] == ["ada", "ada"]
 
 
@@ -67,36 +71,39 @@ def test_a_pause_by_the_coordinator_gives_its_reason_and_that_it_ends_by_itself(
     federation.store.runs.pause("heart-disease", FULL)
     said = text_of(admin.get(RUN).text)
     assert f"Paused by the coordinator, resumes automatically: {FULL}." in said
-    assert "Run paused by the coordinator: the disk is full: 1.2 GB are free and 3.4 GB are needed" in said
+    assert "Run paused by the coordinator: the disk is full: 1.2 GB are free and 3.4 GB are needed" in tab(
+        admin, "events"
+    )
     for path in ("/", "/runs"):  # rows show its first sentence
         said = text_of(admin.get(path).text)
         assert "3.4 GB are needed" in said and "Free some space" not in said
     federation.store.runs.resume("heart-disease")
-    assert "Run resumed by the coordinator" in text_of(admin.get(RUN).text)
+    assert "Run resumed by the coordinator" in tab(admin, "events")
 
 
 def test_a_paused_run_is_not_over(admin: TestClient, console: Service) -> None:
     console.pause_run("heart-disease", "ada")
     said = text_of(admin.get("/").text)
-    assert "1 of 3 runs, 1 paused" in said and "Round 18 of 25 · paused by ada" in said
+    assert "1 run in progress" in said and "Paused Round 18 of 25 · paused by ada" in said
     page = admin.get(RUN).text
     said = text_of(page)
     assert "Round 18 of 25" in said and "Training, masking, sending" in said
     assert "min left" not in said  # the time of resumption is unknown
-    assert "All 3 remaining clients are needed" in said
+    assert "All 3 remaining sites are needed" in said
     assert "Round 18: paused" in page and page.count('aria-current="step"') == 1
     assert "/runs/heart-disease/versions/17" in page
 
 
 def test_a_round_says_what_it_waits_for(admin: TestClient, federation: Federation) -> None:
-    why = "2 clients are online, 3 are needed"
+    why = "2 sites are online, 3 are needed"
     federation.commit_round("heart-disease")
     federation.store.rounds.explain(federation.attempt("heart-disease").key, why)
     said = text_of(admin.get(RUN).text)
-    assert f"Waiting for clients: {why}" in said
-    assert f"The clients of this round are not chosen yet: {why}." in said
-    assert f"Round 19 waits: {why}" in said and "left" not in said.split("Participation by round")[0]
-    assert f"Choosing clients: {why}" in text_of(admin.get("/").text)
+    assert f"Waiting for sites: {why}" in said
+    assert f"The sites of this round are not chosen yet: {why}." in tab(admin, "sites")
+    assert f"Round 19 waits: {why}" in tab(admin, "events") and "left" not in said
+    overview = text_of(admin.get("/").text)
+    assert "The run heart-disease waits for" in overview and "Choosing sites" in overview
 
 
 def test_no_time_is_promised_while_a_round_waits(console: Service, federation: Federation) -> None:
@@ -109,27 +116,25 @@ def test_no_time_is_promised_while_a_round_waits(console: Service, federation: F
 def test_a_version_tells_who_is_in_it_and_who_is_missing(admin: TestClient) -> None:
     page = admin.get(f"{RUN}/versions/17").text
     said = text_of(page)
-    assert "From 3 of 4 clients" in said and f"va {SAID_SILENT}" in said
+    assert "From 3 of 4 sites" in said and f"va {SAID_SILENT}" in said
     assert "The participants are known, their individual updates are not." in said
     assert all(f'href="/clients/{name}"' in page for name in ("cleveland", "hungarian", "switzerland", "va"))
     whole = text_of(admin.get(f"{RUN}/versions/16").text)
-    assert "4 clients contributed" in whole and SAID_SILENT not in whole
+    assert "From 4 sites" in whole and SAID_SILENT not in whole
     assert "what each of them sent" not in text_of(admin.get("/runs/heart-pilot/versions/9").text)  # it is readable
     first = text_of(admin.get(f"{RUN}/versions/0").text)
     assert "Initial model" in first and "Missing" not in first
 
 
 def test_rows_of_rounds_and_versions_count_who_is_missing(admin: TestClient) -> None:
-    for path in (RUN, f"{RUN}/rounds"):
-        said = text_of(admin.get(path).text)
-        assert f"Committed va: {SAID_SILENT} 3 of 4" in said
+    assert f"Committed va: {SAID_SILENT} 3 of 4" in tab(admin, "rounds")
     assert " 3 of 4 " in text_of(admin.get("/models?run=heart-disease").text)
 
 
 def test_a_run_that_asks_more_clients_than_it_needs_says_so(admin: TestClient, federation: Federation) -> None:
     federation.add_run("large", cohort={"min": 3, "size": 10, "over_select": 1.25})
-    assert "3 to 10, the first of 13 invited" in text_of(admin.get("/runs/large").text)
-    assert "the first of" not in text_of(admin.get("/runs/heart-pilot").text)
+    assert "3 to 10, the first of 13 invited" in text_of(admin.get("/runs/large/recipe").text)
+    assert "the first of" not in text_of(admin.get("/runs/heart-pilot/recipe").text)
 
 
 def test_missing_clients_are_grouped_by_reason_and_many_are_counted() -> None:
@@ -148,7 +153,7 @@ def test_missing_clients_are_grouped_by_reason_and_many_are_counted() -> None:
         (
             "privacy_refusal:summed_before: over 4 clients",
             False,
-            "refused: its update was already summed with other clients (over 4 clients)",
+            "refused: its update was already summed with other sites (over 4 clients)",
         ),
         ("privacy_refusal:of_tomorrow: two moons", True, "refused: two moons"),
         ("privacy_refusal:of_tomorrow: ", False, "refused: of_tomorrow"),
@@ -162,9 +167,9 @@ def test_a_refusal_is_shown_as_text(reason: str, brief: bool, said: str) -> None
 def test_a_refusal_is_explained_in_the_cohort_the_rows_and_the_log(admin: TestClient, federation: Federation) -> None:
     reason = "privacy_refusal:policy_min_clients: 4 clients in the cohort, this site requires 5"
     federation.fail_client("heart-disease", "hungarian", reason)
-    said = text_of(admin.get(RUN).text)
-    asks = "refused: its policy requires more clients in a sum: raise cohort.min"
-    assert f"{asks} (4 clients in the cohort, this site requires 5)" in said
+    said = " ".join(tab(admin, name) for name in ("sites", "rounds", "events"))
+    asks = "refused: its policy requires more sites in a sum: raise cohort.min"
+    assert f"{asks} (4 sites in the cohort, this site requires 5)" in said
     assert f"hungarian: {asks} " in said and f"hungarian failed in round 18: {asks} " in said
     assert "privacy_refusal" not in said
 
@@ -175,5 +180,6 @@ def test_a_pause_touches_the_parts_that_show_it(console: Service, federation: Fe
     console.pause_run("heart-disease", "ada")
     stale = PAGES["run"].stale([federation.last_event])
     drawn = Renderer(console).fragments("run", "heart-disease", stale)
-    assert "Paused by ada" in drawn["run_head"] and "Paused" in drawn["run_now"] and "paused by ada" in drawn["log"]
-    assert {"overview_figures", "overview_runs"} <= set(PAGES["overview"].stale([federation.last_event]))
+    assert "Paused by ada" in drawn["run_head"] and "Paused" in drawn["run_now"]
+    assert "log" in PAGES["run-events"].stale([federation.last_event])
+    assert {"overview_status", "overview_runs"} <= set(PAGES["overview"].stale([federation.last_event]))

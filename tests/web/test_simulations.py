@@ -20,7 +20,7 @@ RUN = "virtual"
 def test_the_name_of_a_virtual_client_is_not_a_link(admin: TestClient, federation: Federation) -> None:
     federation.add_simulation(RUN, 8)
     for run, linked in (("heart-pilot", True), (RUN, False)):
-        for page in (f"/runs/{run}", f"/runs/{run}/rounds/8", f"/runs/{run}/versions/8"):
+        for page in (f"/runs/{run}/sites", f"/runs/{run}/rounds/8", f"/runs/{run}/versions/8"):
             html = admin.get(page).text
             assert "cleveland" in html
             assert ("/clients/" in html) == linked, page
@@ -35,9 +35,9 @@ def test_a_simulation_without_a_process_is_interrupted_and_shows_how_to_resume_i
     for page in ("/", "/runs", "/runs/virtual"):
         html = admin.get(page).text
         assert "Interrupted</span>" in html and why[1:] in html, page
-    assert f"Simulation {why}" in admin.get("/runs/virtual").text  # in its log
+    assert f"Simulation {why}" in admin.get("/runs/virtual/events").text
     assert "Clients may deliver" not in html
-    link = '<a href="/runs/virtual">'
+    link = '<a href="/runs/virtual"'
     assert link in admin.get("/runs?state=interrupted").text and link not in admin.get("/runs?state=paused").text
     admin.cookies.set("murmur-language", "zh-Hans")
     assert "已中断（其进程被终止）：murmur simulate --resume virtual 可继续" in admin.get("/runs").text
@@ -61,8 +61,10 @@ def test_simulated_time_replaces_real_time(console: Service, admin: TestClient, 
     assert (found.seconds, found.down_bytes, found.up_bytes, found.never) == (1200, 12 * 10**6, 6 * 10**6, 0)
     assert found.jain == pytest.approx(47**2 / (4 * (3 * 12**2 + 11**2)))  # va was lost once in twelve rounds
     html = admin.get(f"/runs/{RUN}").text
-    assert "Timeline of round 12 in simulated time" in html and "12.0 MB to the clients, 6.0 MB from them" in html
-    assert "Simulated time" in html and "until 20 min" in html
+    assert "Timeline of round 12 in simulated time" in admin.get(f"/runs/{RUN}/sites").text
+    assert "12.0 MB to the clients, 6.0 MB from them" in html
+    rounds_page = admin.get(f"/runs/{RUN}/rounds").text
+    assert "Simulated time" in rounds_page and "until 20 min" in rounds_page
     assert "after 3 min 20 s" in html  # version 2, in the chart
     page = admin.get(f"/runs/{RUN}/rounds/8").text
     assert "took 1 min 40 s of simulated time, until 13 min 20 s of the run" in page

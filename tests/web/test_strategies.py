@@ -9,7 +9,7 @@ from .federation import Federation
 
 def page(federation: Federation, admin: TestClient, **strategy: object) -> str:
     federation.add_run("other", strategy=strategy)
-    answer = admin.get("/runs/other")
+    answer = admin.get("/runs/other/recipe")
     assert answer.status_code == 200
     return answer.text
 

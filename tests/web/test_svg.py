@@ -103,15 +103,6 @@ def test_a_run_of_ten_thousand_rounds_is_drawn_in_under_60_kilobytes() -> None:
     assert len(picture) < 60_000
 
 
-def test_a_sparkline_goes_from_bottom_left_to_top_right() -> None:
-    root = parse(svg.sparkline([1, 3, math.nan, 2], label="loss", height=28))
-    assert of_class(root, "stroke")[0].get("d") == "M0 24 L50 4 L100 14"  # 4 pixels of margin, 20 of height
-
-
-def test_one_value_is_not_a_sparkline() -> None:
-    assert svg.sparkline([0.5], label="loss") == ""
-
-
 def test_a_strip_has_a_named_cell_per_round() -> None:
     root = parse(
         svg.strip([Cell(tone="ok", title="Round 1: done"), Cell(tone="todo", title="Round 2")], label="1 of 2")
@@ -129,18 +120,18 @@ def test_the_picture_of_the_sum_tells_clients_apart_by_state() -> None:
     assert len(of_class(root, "cross")) == 1
     assert len(of_class(root, "hidden")) == 2
     sent, waiting, lost = (e.get("d") or "" for e in of_class(root, "voice"))
-    # 3 rows of 34 pixels in 114: all lines end in the second row, the centre, 20 before the sum
-    assert sent.startswith("M128 23") and sent.endswith("L298 57")
-    assert waiting.startswith("M128 57") and set(waiting.replace("M", "L").split("L")[1:]) != set()
+    # 3 rows of 42 pixels in 138: all lines end in the second row, the centre, 20 before the sum
+    assert sent.startswith("M116 27") and sent.endswith("L298 69")
+    assert waiting.startswith("M116 69") and set(waiting.replace("M", "L").split("L")[1:]) != set()
     # no noise, because it is not masked
-    assert {part.split()[1] for part in waiting.replace("M", "L").split("L") if part} == {"57"}
-    assert not lost.endswith("L298 57")
+    assert {part.split()[1] for part in waiting.replace("M", "L").split("L") if part} == {"69"}
+    assert not lost.endswith("L298 69")
 
 
 def test_a_large_cohort_is_drawn_without_names() -> None:
     voices = [Voice(name=f"client-{i}", state="sent") for i in range(1000)]
-    root = parse(confluence(voices, label="1000", sum_state="open"))
-    assert len(of_class(root, "voice")) == 48
+    root = parse(confluence([*voices, Voice(name="last", state="lost")], label="1000", sum_state="open"))
+    assert len(of_class(root, "sent")) == 36 and len(of_class(root, "cross")) == 1
     assert not of_class(root, "who")
 
 
@@ -148,11 +139,10 @@ def test_a_large_cohort_is_drawn_without_names() -> None:
     "picture",
     [
         svg.line([Series(name=HOSTILE, points=[Point(x=0, y=1, note=HOSTILE)])], label=HOSTILE, x_range=(0, 1)),
-        svg.sparkline([1, 2], label=HOSTILE),
         svg.strip([Cell(tone="ok", title=HOSTILE)], label=HOSTILE),
         confluence([Voice(name=HOSTILE, state="sent")], label=HOSTILE, sum_state="hidden"),
     ],
-    ids=["line", "sparkline", "strip", "confluence"],
+    ids=["line", "strip", "confluence"],
 )
 def test_a_hostile_name_stays_text(picture: str) -> None:
     root = parse(picture)

@@ -64,6 +64,7 @@ WIDE = Shape(
     interval_y=13,
     characters=34,
 )
+CARD = replace(WIDE, width=600, left=214, plot_width=162, numbers_x=386, characters=30)  # half of a page
 NARROW = Shape(
     width=320,
     left=20,
@@ -122,7 +123,7 @@ def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
     Args:
         fit: The regression.
         headed: Whether to add the formula above the plot and the result's notes below it.
-        shape: The layout: `WIDE`, or `NARROW` for phones.
+        shape: The layout: `WIDE`, `CARD`, or `NARROW` for phones.
     """
     terms = fit.terms_with_references()
     estimates = [term for term in terms if isinstance(term, Estimate)]
@@ -146,7 +147,7 @@ def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
         '<text class="said" x="12" y="20" font-weight="bold" fill="#14282a">{heading}</text>'
     )
     parts = [opening.format(title=fit.formula, heading=fit.formula if headed else "", w=width, h=height)]
-    parts += _draw_axis(effect_axis, top, bottom, label=f"{fit.effect}, 95 % confidence interval")
+    parts += _draw_axis(effect_axis, top, bottom, label=_("{effect}, 95 % confidence interval", effect=_(fit.effect)))
     for index, term in enumerate(terms):
         row_top = top + shape.row_height * index
         parts.append(_draw_name(term.label, row_top, shape))

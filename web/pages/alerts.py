@@ -161,7 +161,7 @@ def _round_alerts(
     ]
     if dropouts and len(dropouts) > DROPOUT_ALERT_SHARE * len(round.assignments):
         text = _(
-            "{lost} of {asked} clients dropped out of {round}",
+            "{lost} of {asked} sites dropped out of {round}",
             lost=len(dropouts),
             asked=len(round.assignments),
             round=round_name,

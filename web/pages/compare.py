@@ -18,8 +18,10 @@ from ..charts.plot import plot
 from ..text import labels
 from ..text.language import _, many
 from . import recipe_form
+from .run_labels import run_labels
 
-MAX_RUNS = 4  # number of runs, limited by the distinguishable colours
+MAIN_CHART_HEIGHT = 300  # pixels
+CHART_HEIGHT = 190
 Axis = Literal["version", "seconds", "bytes"]
 AXES: dict[Axis, str] = {"version": "versions", "seconds": "seconds", "bytes": "bytes"}
 
@@ -45,9 +47,10 @@ class VersionPoint:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Compared:
-    """A run with its colour, its points by metric, and its total cost."""
+    """A run with its label and colour, its points by metric, and its total cost."""
 
     detail: RunDetail
+    label: str
     ink: str
     points: dict[str, list[VersionPoint]]
     seconds: float
@@ -85,13 +88,16 @@ def prepare_runs(
         rounds: All rounds of each run. They are needed if `details` contains only some.
     """
     rounds = [detail.rounds for detail in details] if rounds is None else rounds
+    labels_by_run = run_labels([detail.run for detail in details])
     return [
-        _prepare_run(detail, run_versions, run_rounds, ink)
+        _prepare_run(detail, run_versions, run_rounds, labels_by_run[detail.run.id], ink)
         for detail, run_versions, run_rounds, ink in zip(details, versions, rounds, svg.INKS, strict=False)
     ]
 
 
-def _prepare_run(detail: RunDetail, versions: Sequence[VersionView], rounds: Iterable[RoundView], ink: str) -> Compared:
+def _prepare_run(
+    detail: RunDetail, versions: Sequence[VersionView], rounds: Iterable[RoundView], label: str, ink: str
+) -> Compared:
     """Pair each finite value of a run's metrics with the time and traffic that the run had needed for its version.
 
     Round n sends version n - 1 to its clients, which measure it, and creates version n. In a simulated world, time and
@@ -135,6 +141,7 @@ def _prepare_run(detail: RunDetail, versions: Sequence[VersionView], rounds: Ite
 
     return Compared(
         detail=detail,
+        label=label,
         ink=ink,
         points=points,
         seconds=max(seconds_by_version.values(), default=0.0),
@@ -148,7 +155,7 @@ def metric_names(runs: Sequence[Compared]) -> list[str]:
     return sorted(metrics, key=lambda name: {"accuracy": 0, "loss": 1}.get(name, 2))
 
 
-def chart(runs: Sequence[Compared], name: str, by: Axis, *, log: bool) -> Markup:
+def chart(runs: Sequence[Compared], name: str, by: Axis, *, log: bool, is_main: bool = False) -> Markup:
     """Draw one metric as a line for each run.
 
     Args:
@@ -156,6 +163,7 @@ def chart(runs: Sequence[Compared], name: str, by: Axis, *, log: bool) -> Markup
         name: The name of the metric.
         by: The quantity on the x axis.
         log: Whether the y axis is logarithmic.
+        is_main: Whether it is the page's large chart.
     """
     unit_size, unit = _choose_unit(runs, by)
     x_label = _("version") if by == "version" else ""
@@ -166,19 +174,20 @@ def chart(runs: Sequence[Compared], name: str, by: Axis, *, log: bool) -> Markup
         for point in run.points.get(name, ()):
             note = _(
                 "{run}, version {n}: {value} after {size}, {span}",
-                run=run.detail.run.id,
+                run=run.label,
                 n=point.version,
                 value=labels.number(point.value),
                 size=labels.size(point.bytes),
                 span=labels.format_duration(point.seconds),
             )
             points.append(svg.Point(x=_x_value(point, by) / unit_size, y=point.value, note=note))
-        all_series.append(svg.Series(name=run.detail.run.id, points=points, ink=run.ink))
+        all_series.append(svg.Series(name=run.label, points=points, ink=run.ink))
 
     x_values = [point.x for series in all_series for point in series.points]
     x_range = (min(x_values, default=0.0), max(x_values, default=1.0))
     label = _("{metric} of {runs} over {axis}", metric=name, runs=many(len(runs), "run"), axis=_(AXES[by]))
-    return plot(all_series, label=label, x_range=x_range, x_label=x_label, x_unit=unit, height=300, log=log)
+    height = MAIN_CHART_HEIGHT if is_main else CHART_HEIGHT
+    return plot(all_series, label=label, x_range=x_range, x_label=x_label, x_unit=unit, height=height, log=log)
 
 
 def _choose_unit(runs: Sequence[Compared], by: Axis) -> tuple[float, str]:
@@ -211,7 +220,9 @@ def costs(runs: Sequence[Compared], metric: str) -> tuple[float, list[Cost]] | N
     worst_of = max if should_fall else min
     name, _direction = parse_metric(metric)
 
-    best_by_run = [best_of((point.value for point in run.points.get(name, ())), default=None) for run in runs]
+    # Version 0 is untrained, so it has reached nothing.
+    points_by_run = [[point for point in run.points.get(name, ()) if point.version] for run in runs]
+    best_by_run = [best_of((point.value for point in points), default=None) for points in points_by_run]
     known_bests = [best for best in best_by_run if best is not None]
     if not known_bests:
         return None
@@ -221,8 +232,8 @@ def costs(runs: Sequence[Compared], metric: str) -> tuple[float, list[Cost]] | N
         return point.value <= target if should_fall else point.value >= target
 
     run_costs: list[Cost] = []
-    for run, best in zip(runs, best_by_run, strict=True):
-        first = next((point for point in run.points.get(name, ()) if reaches_target(point)), None)
+    for run, points, best in zip(runs, points_by_run, best_by_run, strict=True):
+        first = next((point for point in points if reaches_target(point)), None)
         run_costs.append(Cost(run=run, best=math.nan if best is None else best, first=first))
     return target, run_costs
 
@@ -258,13 +269,5 @@ def left_out(runs: Sequence[Compared], name: str) -> dict[str, list[str]]:
 
 def differing_settings(runs: Sequence[Compared]) -> list[tuple[str, list[str]]]:
     """Return the settings that differ between the runs, except their names, each with its value in every run."""
-    settings_by_run = [recipe_form.field_texts(run.detail.run.recipe.model_dump(mode="json")) for run in runs]
-    if not settings_by_run:
-        return []
-
-    differences: list[tuple[str, list[str]]] = []
-    for key in settings_by_run[0]:
-        values = [settings[key] for settings in settings_by_run]
-        if key != "name" and len(set(values)) > 1:
-            differences.append((key, values))
-    return differences
+    differences = recipe_form.differing_texts([run.detail.run.recipe for run in runs])
+    return [(key, values) for key, values in differences.items() if key != "name"]

@@ -8,7 +8,8 @@ and one rendering is valid for all roles.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property, partial
@@ -23,6 +24,7 @@ from murmur.protocol.views import (
     RoundView,
     RunDetail,
     RunView,
+    SiteWait,
     VersionView,
 )
 from murmur.protocol.views.budgets import BudgetPage, OwnerBudget
@@ -32,24 +34,34 @@ from murmur.protocol.views.task_files import differing_tasks
 
 from ..console import Console
 from ..run import participation, summary
+from ..run.alone import AloneBars, baseline_bars
 from ..run.world import WorldFigures, world
 from ..text.events import is_step
 from . import run_table, study_results
 from .alerts import Alert, alerts
 from .latest_results import LatestResult, latest_results
+from .model_choice import ModelChoice, model_choice
+from .run_curves import Curves, by_model, curves
+from .run_labels import labels_within_models
 from .run_table import Choice, RunColumn
 from .waiting import Waiting, waiting
 
 LOG_LINES = 40
 EVENTS_READ = 400  # the newest events, from which the log's lines and the alerts are taken
 PAGE_ROWS = 50
-ENDED_SHOWN = 6  # ended runs on the overview, and the newest invitations that are listed even if they have ended
+ENDED_SHOWN = 6  # the newest invitations that are listed even if they have ended
+ENDED_READ = 12  # the newest ended runs, among which the overview finds its curves and results
+CURVES_SHOWN = 3  # models with a chart on the overview
+CHOICES_SHOWN = 3  # models whose candidates are shown; the others have a row
+ROUNDS_READ = participation.ROUNDS + 2  # with the round in progress and the final evaluation
 BUDGETS_SHOWN = 10
 MODELS_SHOWN = 20
 RUNNING_SHOWN = 6  # maximum number of runs in progress on the overview, including paused ones
 
 # Kinds of events. An unknown kind makes everything stale.
-EVENT_KINDS = frozenset(("run", "phase", "client", "progress", "secure", "model", "privacy", "audit", "alias"))
+EVENT_KINDS = frozenset(
+    ("run", "phase", "client", "progress", "secure", "model", "privacy", "audit", "alias", "baselines")
+)
 ROUND_EVENTS = frozenset(("run", "phase", "client"))
 
 
@@ -59,31 +71,39 @@ class Overview:
 
     Attributes:
         running: The first runs in progress, including paused ones.
-        more_running: The number of runs in progress that are not shown.
-        paused: The number of paused runs.
-        unfinished: Of the newest runs that have ended, those that failed or were stopped.
-        results: The latest results of runs and studies.
+        running_count: The number of all runs in progress.
+        curves: The latest runs of the latest models.
+        results: The latest results of studies and evaluations.
         waiting: What waits for a person or a site.
-        newest: The newest model.
-        run_names: By id, the names of the runs that the log mentions.
-        planned: By id, the planned number of rounds of those runs.
     """
 
     now: datetime
     running: list[RunDetail]
-    more_running: int
-    paused: int
-    unfinished: list[RunView]
+    running_count: int
+    has_runs: bool
+    curves: list[Curves]
     results: list[LatestResult]
     waiting: list[Waiting]
-    run_count: int
     clients: list[ClientView]
-    newest: VersionView | None
-    version_count: int
-    run_names: dict[str, str]
-    planned: dict[str, int]
-    log: list[EventView]
     alerts: list[Alert]
+
+    @property
+    def current_alerts(self) -> list[Alert]:
+        return [alert for alert in self.alerts if not alert.past]
+
+    @property
+    def past_alerts(self) -> list[Alert]:
+        return [alert for alert in self.alerts if alert.past]
+
+    @property
+    def running_by_id(self) -> dict[str, RunDetail]:
+        return {detail.run.id: detail for detail in self.running}
+
+    @property
+    def running_without_curve(self) -> list[RunDetail]:
+        """The runs in progress that no chart has in its legend, such as analyses."""
+        charted = {standing.run.id for curves in self.curves for standing in curves.standings}
+        return [detail for detail in self.running if detail.run.id not in charted]
 
     @property
     def active(self) -> list[ClientView]:
@@ -94,32 +114,70 @@ class Overview:
         return sum(client.online for client in self.active)
 
     @property
-    def pending(self) -> int:
-        return sum(client.state == "pending" for client in self.clients)
+    def absences(self) -> list[SiteWait]:
+        """Why sites that are online take no work, for example outside their hours."""
+        return [wait for client in self.active if client.online for wait in client.waits if not wait.run]
+
+    @property
+    def outdated(self) -> int:
+        return sum(client.outdated for client in self.active)
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Activity:
+    """The board of the overview's log.
+
+    Attributes:
+        run_names: By id, the names of the runs that the log mentions.
+        planned: By id, the planned number of rounds of those runs.
+    """
+
+    log: list[EventView]
+    run_names: dict[str, str]
+    planned: dict[str, int]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Runs:
-    """The board of the list of runs."""
+    """The board of the list of runs. `curves` has the best listed runs of the first task."""
 
     now: datetime
     page: RunPage
     choice: Choice
+    curves: Curves | None
+
+    @property
+    def labels(self) -> dict[str, str]:
+        return labels_within_models(self.page.runs)
 
     @property
     def columns(self) -> list[RunColumn]:
         return run_table.columns(self.choice, self.page.runs)
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
+@dataclass(frozen=True, kw_only=True)
 class Run:
-    """The board of one run's page. `log` has its events, and `log_scale` makes the y axes of its charts logarithmic."""
+    """The board of a run's tabs. Each tab reads only what it shows.
+
+    Attributes:
+        log: The run's events.
+        log_scale: Whether the y axes of its charts are logarithmic.
+        baselines: Its comparison with training alone, if it has one.
+        page: The page of its list of rounds, from 1.
+    """
 
     now: datetime
     detail: RunDetail
-    log: list[EventView]
+    log: Sequence[EventView] = ()
     log_scale: bool = False
     world: WorldFigures | None = None
+    baselines: AloneBars | None = None
+    page: int = 1
+
+    @cached_property
+    def charts(self) -> list[summary.Chart]:
+        """The chart of each metric, the main one first."""
+        return summary.charts(self.detail, log=self.log_scale, partial=participation.left_out(self.detail))
 
     @property
     def run(self) -> RunView:
@@ -245,19 +303,46 @@ class Client:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Models:
-    """The board of the page of models. `total` and `model_count` also count unlisted versions and models."""
+    """The board of the page of models.
+
+    Attributes:
+        choices: The first models, with their candidates.
+        other_models: The next ones.
+        unlisted_count: The number of models after these.
+        search: The text that the names of these models contain.
+    """
+
+    now: datetime
+    choices: list[ModelChoice]
+    other_models: list[ModelView]
+    unlisted_count: int
+    search: str
+    aliases: list[AliasView]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Versions:
+    """The board of a page of versions: those of `run`, or of all runs. `total` counts all pages."""
 
     now: datetime
     versions: list[VersionView]
     total: int
     run: RunView | None
-    aliases: list[AliasView]
-    models: list[ModelView]
-    model_count: int
 
-    @property
+    @cached_property
     def metric_names(self) -> list[str]:
         return summary.main_metrics(name for version in self.versions for name in version.metrics)
+
+    @cached_property
+    def usual_basis(self) -> tuple[int, float]:
+        """What most versions were measured on, as `basis` returns it."""
+        counts = Counter(self.basis(version) for version in self.versions if version.metrics)
+        return max(counts, key=counts.__getitem__, default=(0, 0.0))
+
+    def basis(self, version: VersionView) -> tuple[int, float]:
+        """Return the numbers of sites and examples behind a version's first metric; 0 for an unknown one."""
+        name = self.metric_names[0] if self.metric_names else ""
+        return version.sites.get(name, 0), version.examples.get(name, 0.0)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -277,18 +362,46 @@ class Audit:
 
 
 def overview(console: Console, _: str) -> Overview:
-    """Read the content of the overview: runs, their latest results, what waits, clients, the newest model and log.
+    """Read the content of the overview: what waits or needs attention, the latest curves, and the latest results.
 
     The second argument is the subject that every `Page.read` gets. The overview has none.
     """
     # The state "going" selects running and paused runs, and "over" those that have ended.
     in_progress = console.run_page(RunQuery(state="going", limit=RUNNING_SHOWN))
     running = [console.run(run.id, rounds=summary.PACE_ROUNDS) for run in in_progress.runs]
-    state_counts = console.run_states()
-    ended = console.run_page(RunQuery(state="over", limit=ENDED_SHOWN)).runs
+    ended = console.run_page(RunQuery(state="over", limit=ENDED_READ)).runs
+    latest_models = list(by_model([*in_progress.runs, *ended]).values())[:CURVES_SHOWN]
     clients = console.clients()
     studies = console.studies()
+    events, mentioned_runs = _read_events(console)
 
+    return Overview(
+        now=console.now(),
+        running=running,
+        running_count=in_progress.total,
+        has_runs=bool(running or ended),
+        curves=[curves(console, runs) for runs in latest_models],
+        results=latest_results(console, ended, studies),
+        waiting=waiting(running, clients, studies),
+        clients=clients,
+        alerts=alerts(running, mentioned_runs, clients, events, console.notices(), now=console.now()),
+    )
+
+
+def activity(console: Console, _: str) -> Activity:
+    """Read the newest events of all runs and sites."""
+    events, mentioned_runs = _read_events(console)
+    without_model = {run.id for run in mentioned_runs if not run.recipe.run_kind.rules.produces_model}
+    log = [event for event in events if not (event.kind == "model" and event.run in without_model)]
+    return Activity(
+        log=_shorten_log(log),
+        run_names={run.id: run.name for run in mentioned_runs},
+        planned={run.id: run.recipe.total_rounds for run in mentioned_runs},
+    )
+
+
+def _read_events(console: Console) -> tuple[list[EventView], list[RunView]]:
+    """Return the newest events, and the runs that they mention."""
     events = [
         event
         for event in console.recent_events(run=None, limit=EVENTS_READ)
@@ -296,47 +409,11 @@ def overview(console: Console, _: str) -> Overview:
         if event.kind not in ("progress", "secure")
     ]
     run_ids = dict.fromkeys(event.run for event in events if event.run)
-    mentioned_runs = console.runs_by_ids(list(run_ids))
-    without_model = {run.id for run in mentioned_runs if not run.recipe.run_kind.rules.produces_model}
-    log = [event for event in events if not (event.kind == "model" and event.run in without_model)]
-
-    return Overview(
-        now=console.now(),
-        running=running,
-        more_running=in_progress.total - len(in_progress.runs),
-        paused=state_counts["paused"],
-        unfinished=[run for run in ended if run.state != "finished"],
-        results=latest_results(console, studies),
-        waiting=waiting(running, clients, studies),
-        run_count=state_counts.total(),
-        clients=clients,
-        newest=_newest_model(console),
-        version_count=console.count_versions(),
-        run_names={run.id: run.name for run in mentioned_runs},
-        planned={run.id: run.recipe.total_rounds for run in mentioned_runs},
-        log=log[-LOG_LINES:],
-        alerts=alerts(running, mentioned_runs, clients, events, console.notices(), now=console.now()),
-    )
+    return events, console.runs_by_ids(list(run_ids))
 
 
-def _newest_model(console: Console) -> VersionView | None:
-    """Return the model of the last finished run that produced one, or else the newest version of any model."""
-    finished = console.run_page(RunQuery(state="finished", limit=PAGE_ROWS)).runs
-    for finished_run in finished:
-        if finished_run.version and finished_run.recipe.run_kind.rules.produces_model:
-            return console.versions(finished_run.id, most=1)[0]
-
-    candidates, _count = console.model_versions(PAGE_ROWS, skip=0)
-    # An initial model counts only if there is no trained one.
-    return max(candidates, key=lambda version: (version.n > 0, version.created_at), default=None)
-
-
-def _read_log(console: Console, run: str | None, *, hidden: tuple[str, ...]) -> list[EventView]:
-    """Return the newest events, after earlier ones that are no routine steps of a round; up to `LOG_LINES` of each.
-
-    Events of the `hidden` kinds are left out, because they are very frequent.
-    """
-    events = [event for event in console.recent_events(run, EVENTS_READ) if event.kind not in hidden]
+def _shorten_log(events: list[EventView]) -> list[EventView]:
+    """Return the newest events, after earlier ones that are no routine steps of a round; up to `LOG_LINES` of each."""
     earlier_milestones = [event for event in events[:-LOG_LINES] if not is_step(event)]
     return earlier_milestones[-LOG_LINES:] + events[-LOG_LINES:]
 
@@ -344,17 +421,46 @@ def _read_log(console: Console, run: str | None, *, hidden: tuple[str, ...]) -> 
 def runs(console: Console, address: str) -> Runs:
     """Read the runs that the page's query string asks for."""
     choice = run_table.choice(address)
-    return Runs(now=console.now(), page=console.run_page(choice.query), choice=choice)
+    page = console.run_page(choice.query)
+    measured_runs = [run for run in page.runs if run.metric and run.recipe.run_kind.rules.produces_model]
+    of_first_task = [run for run in measured_runs if run.recipe.task == measured_runs[0].recipe.task]
+    best_curves = curves(console, of_first_task, best=True) if of_first_task else None
+    return Runs(now=console.now(), page=page, choice=choice, curves=best_curves)
 
 
 def run(console: Console, id: str, *, log_scale: bool = False) -> Run:
-    """Read the content of one run's page."""
-    log = _read_log(console, id, hidden=("progress",))
-    # Read one more for the round in progress, and one for the final evaluation.
-    detail = console.run(id, rounds=participation.ROUNDS + 2)
+    """Read the content of a run's first tab."""
+    detail = console.run(id, rounds=ROUNDS_READ)
     has_world = any(round.world for round in detail.rounds)
-    world_figures = world(detail, console.all_rounds(id)) if has_world else None
-    return Run(now=console.now(), detail=detail, log=log, log_scale=log_scale, world=world_figures)
+    baselines = console.baselines(id) if detail.run.over else None
+    return Run(
+        now=console.now(),
+        detail=detail,
+        log_scale=log_scale,
+        world=world(detail, console.all_rounds(id)) if has_world else None,
+        baselines=baseline_bars(baselines) if baselines else None,
+    )
+
+
+def run_sites(console: Console, id: str) -> Run:
+    return Run(now=console.now(), detail=console.run(id, rounds=ROUNDS_READ))
+
+
+def run_rounds(console: Console, id: str, page: int = 1) -> Run:
+    """Read a page of a run's rounds. The first page has the newest, so pages count back from the current round."""
+    newest_round = console.run(id, rounds=0).current
+    newest_on_page = (newest_round.n if newest_round else 0) - (page - 1) * PAGE_ROWS
+    row_count = PAGE_ROWS if newest_on_page > 0 else 0
+    return Run(now=console.now(), detail=console.run(id, rounds=row_count, before=newest_on_page + 1), page=page)
+
+
+def run_events(console: Console, id: str) -> Run:
+    events = [event for event in console.recent_events(id, EVENTS_READ) if event.kind != "progress"]
+    return Run(now=console.now(), detail=console.run(id, rounds=0), log=_shorten_log(events))
+
+
+def run_recipe(console: Console, id: str) -> Run:
+    return Run(now=console.now(), detail=console.run(id, rounds=0))
 
 
 def clients(console: Console, address: str) -> Clients:
@@ -367,34 +473,30 @@ def clients(console: Console, address: str) -> Clients:
     )
 
 
-def models(console: Console, run: str, page: int = 1, search: str = "") -> Models:
-    """Read the content of the page of models.
-
-    Args:
-        console: The coordinator's service.
-        run: The id of the run whose versions and model are listed; empty for those of all runs.
-        page: The page of the versions, from 1, with `PAGE_ROWS` on each.
-        search: Text that the names of the listed models contain. With a run, its name is used instead.
-    """
-    selected_run = console.run(run, rounds=0).run if run else None
-    models, model_count = console.models(selected_run.name if selected_run else search, MODELS_SHOWN)
-
-    skip = (page - 1) * PAGE_ROWS
-    if run:
-        versions = console.versions(run, most=PAGE_ROWS, skip=skip)
-        total = console.count_versions(run)
-    else:
-        versions, total = console.model_versions(PAGE_ROWS, skip)
-
+def models(console: Console, search: str) -> Models:
+    """Read the models whose names contain the text `search`."""
+    listed_models, model_count = console.models(search, MODELS_SHOWN)
+    aliases = console.aliases()
     return Models(
         now=console.now(),
-        versions=versions,
-        total=total,
-        run=selected_run,
-        aliases=console.aliases(selected_run.name if selected_run else None),
-        models=models,
-        model_count=model_count,
+        choices=[model_choice(console, model, aliases) for model in listed_models[:CHOICES_SHOWN]],
+        other_models=listed_models[CHOICES_SHOWN:],
+        unlisted_count=model_count - len(listed_models),
+        search=search,
+        aliases=aliases,
     )
+
+
+def versions(console: Console, run: str, page: int = 1) -> Versions:
+    """Read a page of the versions of the run with this id, or of all runs if it is empty. Pages count from 1."""
+    skip = (page - 1) * PAGE_ROWS
+    if not run:
+        listed_versions, total = console.model_versions(PAGE_ROWS, skip)
+        return Versions(now=console.now(), versions=listed_versions, total=total, run=None)
+
+    selected_run = console.run(run, rounds=0).run
+    listed_versions = console.versions(run, most=PAGE_ROWS, skip=skip)
+    return Versions(now=console.now(), versions=listed_versions, total=console.count_versions(run), run=selected_run)
 
 
 def privacy(console: Console, _: str, *, after: str = "", before: str = "", page: int = 1) -> Privacy:
@@ -436,36 +538,47 @@ class Page:
 
 
 LOG_EVENTS = EVENT_KINDS - {"progress"}
-RUN_FRAGMENTS = {
-    "run_head": frozenset(("run", "phase")),
-    "run_now": ROUND_EVENTS,
-    "run_charts": frozenset(("model", "phase", "run")),
-    "run_cohort": ROUND_EVENTS | {"progress"},
-    "run_sum": ROUND_EVENTS | {"secure"},
+VERSION_EVENTS = frozenset(("model", "phase", "run"))
+RUN_HEAD = {"run_head": frozenset(("run", "phase"))}  # on every tab of a run
+RUN_FRAGMENTS = RUN_HEAD | {
+    "run_notices": ROUND_EVENTS,
+    "run_curve": VERSION_EVENTS,
+    "run_now": ROUND_EVENTS | {"secure"},
+    "run_sum": ROUND_EVENTS,
+    "run_baselines": frozenset(("baselines",)),
     "run_privacy": frozenset(("run", "privacy")),
-    "run_rounds": ROUND_EVENTS | {"model"},
-    "run_people": frozenset(("model", "run")),
-    "run_fairness": frozenset(("model", "run")),
-    "log": LOG_EVENTS,
+    "run_charts": VERSION_EVENTS,
 }
+RUN_TIMED = ("run_notices", "run_now")
 PAGES: Mapping[str, Page] = {
     "overview": Page(
         read=overview,
-        timed=("overview_figures", "overview_clients", "overview_alerts", "overview_waiting"),
+        macros="overview_parts.html",
+        timed=("overview_status", "overview_attention"),
         fragments={
-            "overview_figures": frozenset(("run", "client", "model")),
-            "overview_alerts": frozenset(("run", "phase", "client", "model", "privacy")),
-            "overview_waiting": frozenset(("run", "phase", "client", "audit")),
+            "overview_status": ROUND_EVENTS | {"model", "privacy", "audit"},
+            "overview_attention": ROUND_EVENTS | {"model", "privacy", "audit"},
+            "overview_runs": VERSION_EVENTS,
             "overview_results": frozenset(("run",)),
-            "overview_runs": frozenset(("run", "phase", "model")),
-            "overview_clients": frozenset(("client",)),
-            "overview_model": frozenset(("model", "phase", "run")),
-            "log": LOG_EVENTS - {"secure"},
         },
     ),
-    "runs": Page(read=runs, fragments={"runs_table": frozenset(("run", "phase", "model"))}),
-    "run": Page(read=run, one_run=True, fragments=RUN_FRAGMENTS, timed=("run_now",)),
-    "run-log": Page(read=partial(run, log_scale=True), one_run=True, fragments=RUN_FRAGMENTS, timed=("run_now",)),
+    "activity": Page(read=activity, fragments={"log": LOG_EVENTS - {"secure"}}),
+    "runs": Page(read=runs, fragments=dict.fromkeys(("runs_curves", "runs_table"), VERSION_EVENTS)),
+    "run": Page(read=run, one_run=True, fragments=RUN_FRAGMENTS, timed=RUN_TIMED),
+    "run-log": Page(read=partial(run, log_scale=True), one_run=True, fragments=RUN_FRAGMENTS, timed=RUN_TIMED),
+    "run-sites": Page(
+        read=run_sites,
+        one_run=True,
+        fragments=RUN_HEAD
+        | {
+            "run_cohort": ROUND_EVENTS | {"progress"},
+            "run_people": frozenset(("model", "run")),
+            "run_fairness": frozenset(("model", "run")),
+        },
+    ),
+    "run-rounds": Page(read=run_rounds, one_run=True, fragments=RUN_HEAD | {"run_rounds": ROUND_EVENTS | {"model"}}),
+    "run-events": Page(read=run_events, one_run=True, fragments=RUN_HEAD | {"log": LOG_EVENTS}),
+    "run-recipe": Page(read=run_recipe, one_run=True, fragments=RUN_HEAD),
     "clients": Page(
         read=clients,
         timed=("clients_table",),
@@ -474,12 +587,9 @@ PAGES: Mapping[str, Page] = {
             "clients_table": frozenset(("client",)),
         },
     ),
-    "models": Page(
-        read=models,
-        fragments={
-            "aliases_table": frozenset(("alias",)),
-            "models_table": frozenset(("model", "run", "phase", "alias")),
-        },
+    "models": Page(read=models, macros="model_parts.html", fragments={"model_choices": VERSION_EVENTS | {"alias"}}),
+    "versions": Page(
+        read=versions, macros="model_parts.html", fragments={"versions_table": VERSION_EVENTS | {"alias"}}
     ),
     "study": Page(
         read=study_results.board,

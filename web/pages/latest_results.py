@@ -1,9 +1,11 @@
-"""The latest results of runs and studies, each reduced to a few lines for the overview."""
+"""The latest results of studies and evaluations, each reduced to a few lines for the overview."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+
+from markupsafe import Markup
 
 from murmur.protocol.errors import NotFound
 from murmur.protocol.run_kinds import RunKind
@@ -12,14 +14,13 @@ from murmur.protocol.study_results import WARNINGS, Fit, Result, RiskFit
 from murmur.protocol.views import RunView
 from murmur.protocol.views.run_lists import RunQuery
 
+from ..charts.forest import CARD, NARROW, forest
 from ..console import Console
 from ..paper.evaluation import estimate_text, metric_label_of, output_names
-from ..run import summary
-from ..text import labels
 from ..text.language import _, many
 from . import study_results
 
-RUNS_SHOWN = 4
+RUNS_SHOWN = 3
 STUDIES_SHOWN = 3  # the newest studies, whose last answer stays on the page however many runs follow it
 FIGURES_SHOWN = 5  # of one result; its page has all
 
@@ -29,10 +30,11 @@ class LatestResult:
     """What a finished run has found, in the reader's language.
 
     Attributes:
-        title: The question that the run answers, or the model that it has trained.
+        title: The question that the run answers.
         basis: Short statements about the data behind the result.
         heading: What the figures are, if their labels don't say it.
         figures: Pairs of a label and a value, in the result's own order.
+        plots: A forest plot of the figures for wide screens and one for phones, or none.
         warnings: The number of warnings on the result's page.
     """
 
@@ -41,16 +43,21 @@ class LatestResult:
     basis: Sequence[str] = ()
     heading: str = ""
     figures: Sequence[tuple[str, str]] = ()
+    plots: Sequence[Markup] = ()
     warnings: int = 0
 
     @property
     def shown_figures(self) -> Sequence[tuple[str, str]]:
-        return self.figures[:FIGURES_SHOWN]
+        return self.figures if self.plots else self.figures[:FIGURES_SHOWN]
 
 
-def latest_results(console: Console, studies: Sequence[StudyView]) -> list[LatestResult]:
-    """Return the results of the newest finished runs and the last answer of the newest studies, the latest first."""
-    runs = list(console.run_page(RunQuery(state="finished", limit=RUNS_SHOWN)).runs)
+def latest_results(console: Console, ended: Sequence[RunView], studies: Sequence[StudyView]) -> list[LatestResult]:
+    """Return the results of the newest finished runs and the last answer of the newest studies, the latest first.
+
+    `ended` has the newest runs that have ended. Trainings among them are left out, because they have curves.
+    """
+    finished = [run for run in ended if run.state == "finished" and not run.recipe.run_kind.rules.produces_model]
+    runs = finished[:RUNS_SHOWN]
     newest_studies = sorted(studies, key=lambda study: study.published_at, reverse=True)[:STUDIES_SHOWN]
     for study in newest_studies:
         if all(run.recipe.task != study.name for run in runs):
@@ -63,39 +70,36 @@ def latest_results(console: Console, studies: Sequence[StudyView]) -> list[Lates
         if analyses:
             answers |= {run.id: result for run, result in study_results.results(console, study.name, analyses)}
 
-    return [_describe(console, run, answers.get(run.id)) for run in runs]
+    # Only the latest regression gets a picture, which comes first.
+    plotted = next((run for run in runs if isinstance(answers.get(run.id), Fit)), None)
+    runs.sort(key=lambda run: run is not plotted)
+    return [_describe(console, run, answers.get(run.id), with_plot=run is plotted) for run in runs]
 
 
-def _describe(console: Console, run: RunView, answer: Result | None) -> LatestResult:
+def _describe(console: Console, run: RunView, answer: Result | None, *, with_plot: bool) -> LatestResult:
     match run.recipe.run_kind:
-        case RunKind.TRAINING:
-            return _describe_training(run)
         case RunKind.ANALYSIS:
-            return _describe_answer(run, answer)
+            return _describe_answer(run, answer, with_plot=with_plot)
         case RunKind.EVALUATION:
             return _describe_evaluation(console, run)
         case RunKind.SCANS:
             return LatestResult(run=run, title=_("Description of the scans of the task {task}", task=run.recipe.task))
+        case RunKind.TRAINING:  # of a task that has a study's name
+            return LatestResult(run=run, title=run.name)
 
 
-def _describe_training(run: RunView) -> LatestResult:
-    """Describe a training by the metrics of its last version."""
-    basis = [many(run.round, "round")]
-    if run.simulation:
-        basis.append(labels.virtual_clients_text(run.simulation))
-
-    names = summary.main_metrics(run.latest)
-    figures = [(labels.metric(name), labels.number(run.latest[name])) for name in names]
-    return LatestResult(run=run, title=_("Model {name}", name=run.name), basis=basis, figures=figures)
-
-
-def _describe_answer(run: RunView, answer: Result | None) -> LatestResult:
+def _describe_answer(run: RunView, answer: Result | None, *, with_plot: bool) -> LatestResult:
     """Describe an analysis by its question and its main figures. `answer` is None if the result can't be read."""
     title = study_results.question(run)
     basis = [_("Study {name}", name=run.recipe.task)]
     if answer is None:
         return LatestResult(run=run, title=title, basis=basis)
-    basis += [many(answer.rows, "row"), many(answer.sites, "site")]
+
+    plots: list[Markup] = []
+    if with_plot and isinstance(answer, Fit):  # a plot has the numbers of rows and sites
+        plots = [forest(answer, headed=False, shape=shape) for shape in (CARD, NARROW)]
+    else:
+        basis += [many(answer.rows, "row"), many(answer.sites, "site")]
 
     heading = ""
     figures: list[tuple[str, str]] = []
@@ -106,7 +110,9 @@ def _describe_answer(run: RunView, answer: Result | None) -> LatestResult:
         figures = [(_("AUC on held-out rows"), f"{answer.auc:.3f}")]
 
     warnings = sum(key in WARNINGS for key, _values in answer.note_values())
-    return LatestResult(run=run, title=title, basis=basis, heading=heading, figures=figures, warnings=warnings)
+    return LatestResult(
+        run=run, title=title, basis=basis, heading=heading, figures=figures, plots=plots, warnings=warnings
+    )
 
 
 def _describe_evaluation(console: Console, run: RunView) -> LatestResult:

@@ -263,4 +263,5 @@ class Live:
 @lru_cache(maxsize=64)
 def _encode_message(name: str, html: str, id: str | None) -> bytes:
     """Encode a fragment as a server-sent event, once for all its viewers."""
-    return format_sse_event(event=name, data_str=html, id=id)
+    # Browsers ignore an event without data, so a fragment that has become empty would stay on the page.
+    return format_sse_event(event=name, data_str=html or " ", id=id)

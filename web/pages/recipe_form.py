@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import pairwise
 from typing import Any
 
 from pydantic import ValidationError
@@ -33,7 +34,7 @@ FLOWER_APP_SETTINGS = (
 )
 SECTION_TITLES = {
     "": "Run",
-    "cohort": "Clients",
+    "cohort": "Sites",
     "strategy": "Strategy",
     "train": "Local training",
     "parallel": "Parallel training",
@@ -56,9 +57,9 @@ FIELD_TITLES = {  # labels of settings with abbreviated names
     "warmup": "Warm-up",
     "server_lr": "Server learning rate",
     "clip_lr": "Clip learning rate",
-    "min": "Minimum clients",
-    "size": "Clients per round",
-    "patience_s": "Client timeout (seconds)",
+    "min": "Minimum sites",
+    "size": "Sites per round",
+    "patience_s": "Site timeout (seconds)",
     "over_select": "Over-selection",
     "steps": "Steps instead of epochs",
     "qat": "Quantization-aware",
@@ -68,7 +69,7 @@ FIELD_TITLES = {  # labels of settings with abbreviated names
     "on": "Masked updates",
     "threshold": "Shares to unmask",
     "ring_bits": "Bits per value",
-    "degree": "Clients to mask with",
+    "degree": "Sites to mask with",
     "corrupt": "Share that may collude",
     "dropout": "Share that may drop out",
     "budget": "Epsilon budget",
@@ -143,9 +144,9 @@ BASIC_SETTINGS = (
 PRESETS: Mapping[str, Mapping[str, str]] = {  # settings that differ from their defaults
     "Quick test": {"rounds": "3", "train.steps": "5"},
     "Secure aggregation": {"rounds": "20", "cohort.min": "3"},
-    "Many clients": {"rounds": "50", "cohort.size": "50", "cohort.min": "30", "cohort.over_select": "1.3"},
+    "Many sites": {"rounds": "50", "cohort.size": "50", "cohort.min": "30", "cohort.over_select": "1.3"},
     "Example-level privacy (few sites)": {"rounds": "20", "cohort.min": "3", "dp.mode": "local"},
-    "Client-level privacy (many clients)": {
+    "Client-level privacy (many sites)": {
         "rounds": "50",
         "cohort.size": "50",
         "cohort.min": "30",
@@ -243,19 +244,36 @@ def _format_value(value: Any, *, raw: bool) -> str:
 
 def field_texts(values: Mapping[str, Any]) -> dict[str, str]:
     """Return the text of each field, by its dotted key, for a recipe's values, which may be incomplete."""
-    texts: dict[str, str] = {}
-    for field in _all_fields():
-        value: Any = values
-        for name in field.path:
-            value = value.get(name) if isinstance(value, Mapping) else None
+    return {field.key: _field_text(field, values) for field in _all_fields()}
 
-        if value is None:
-            texts[field.key] = field.unset
-        elif field.kind == "list":
-            texts[field.key] = ", ".join(map(str, value))
-        else:
-            texts[field.key] = _format_value(value, raw=field.raw)
-    return texts
+
+def differing_texts(recipes: Sequence[Recipe]) -> dict[str, list[str]]:
+    """Return the settings that differ between recipes, by their dotted keys, each with its text in every recipe."""
+    all_values = [recipe.model_dump(mode="json") for recipe in recipes]
+    # Most tables are equal, and comparing them is much faster than formatting their fields.
+    differing_names = set[str]()
+    for values, next_values in pairwise(all_values):
+        differing_names.update(name for name in values | next_values if values.get(name) != next_values.get(name))
+
+    differences: dict[str, list[str]] = {}
+    for field in _all_fields():
+        if field.path[0] in differing_names:
+            texts = [_field_text(field, values) for values in all_values]
+            if len(set(texts)) > 1:
+                differences[field.key] = texts
+    return differences
+
+
+def _field_text(field: Field, values: Mapping[str, Any]) -> str:
+    value: Any = values
+    for name in field.path:
+        value = value.get(name) if isinstance(value, Mapping) else None
+
+    if value is None:
+        return field.unset
+    if field.kind == "list":
+        return ", ".join(map(str, value))
+    return _format_value(value, raw=field.raw)
 
 
 def changed_settings(recipe: Recipe) -> dict[str, str]:

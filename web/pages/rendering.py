@@ -20,11 +20,10 @@ from murmur import __version__
 from murmur.protocol.run_length import remaining_s
 from murmur.protocol.studies import SiteStatus
 
-from .. import svg
 from ..console import Console
 from ..run import attention, summary
 from ..run.fairness import fairness
-from ..run.participation import left_out, participation_table
+from ..run.participation import participation_table
 from ..run.site_warnings import site_warnings
 from ..run.timeline import timeline
 from ..text import labels
@@ -32,10 +31,10 @@ from ..text.events import describe_event, is_step
 from ..text.language import ENGLISH, LANGUAGES, _, current_language, many, translate_markup, use_language
 from ..text.reasons import translate_reason
 from ..text.refusals import client_reason_text
-from ..text.waits import wait_lines, wait_text
+from ..text.waits import brief_wait_lines, wait_lines, wait_text
 from ..voices import voices
 from . import run_table, study_results
-from .content import PAGES
+from .content import PAGE_ROWS, PAGES
 from .recipe_form import changed_settings
 from .study_questions import family_choices
 
@@ -121,7 +120,7 @@ def environment() -> Environment:
         asset=asset,
         labels=labels,
         summary=summary,
-        svg=svg,
+        page_rows=PAGE_ROWS,
         voices=voices,
         describe_event=describe_event,
         is_step=is_step,
@@ -129,6 +128,7 @@ def environment() -> Environment:
         site_warnings=site_warnings,
         client_reason_text=client_reason_text,
         wait_lines=wait_lines,
+        brief_wait_lines=brief_wait_lines,
         wait_text=wait_text,
         table=run_table,
         question=study_results.question,
@@ -138,7 +138,6 @@ def environment() -> Environment:
         remaining_s=remaining_s,
         timeline=timeline,
         participation_table=participation_table,
-        left_out=left_out,
         fairness=fairness,
     )
 

@@ -115,6 +115,7 @@ class Pages:
             add(path, endpoint, right=None, method=method)
         add("/language", self.choose_language, right=None, method="POST")
         add("/", self.overview, read)
+        add("/activity", self.activity, read)
         add("/live", self.stream, right=None)
 
         add("/runs", self.listing.runs, read)
@@ -122,6 +123,9 @@ class Pages:
         add("/runs/new", self.starting.form, start)
         add("/runs/new", self.starting.submit, start, "POST")
         add("/runs/{id}", self.run, read)
+        add("/runs/{id}/sites", self.run_sites, read)
+        add("/runs/{id}/events", self.run_events, read)
+        add("/runs/{id}/recipe", self.run_recipe, read)
         add("/runs/{id}/rounds", self.rounds, read)
         add("/runs/{id}/rounds/{n:int}", self.round, read)
         add("/runs/{id}/metrics.csv", self.metrics, read)
@@ -161,6 +165,7 @@ class Pages:
                 add(path, endpoint, right, method)
 
         add("/models", self.models, read)
+        add("/models/versions", self.versions, read)
         add("/models/{sha256}.safetensors", self.download, read)
 
     # Authentication
@@ -291,13 +296,11 @@ class Pages:
             stream_url += f"&run={quote(subject, safe='')}"
         return self._html(request, template, b=board, live=stream_url, at=event_id, **values)
 
-    def _read_live_page(
-        self, request: Request, name: str, template: str, study_name: str = "", **values: Any
-    ) -> Response:
-        """Read and render a live page that is not about a run."""
+    def _read_live_page(self, request: Request, name: str, template: str, subject: str = "", **values: Any) -> Response:
+        """Read and render a live page. The arguments are those of `_live_page`."""
         event_id = self._newest_event_id()
-        board = content.PAGES[name].read(self.console, study_name)
-        return self._live_page(request, name, template, board, event_id, subject=study_name, **values)
+        board = content.PAGES[name].read(self.console, subject)
+        return self._live_page(request, name, template, board, event_id, subject=subject, **values)
 
     def _newest_event_id(self) -> int:
         """Return the id of the newest event, or 0 if there is none.
@@ -318,6 +321,9 @@ class Pages:
 
     def overview(self, request: Request) -> Response:
         return self._read_live_page(request, "overview", "overview.html")
+
+    def activity(self, request: Request) -> Response:
+        return self._read_live_page(request, "activity", "activity.html")
 
     def run(
         self, request: Request, id: str, scale: Literal["linear", "log"] | None = None, details: bool = False
@@ -342,27 +348,23 @@ class Pages:
             answer = study_results.answer(self.console, board.run)
             return live_page("run", "study_run.html", answer=answer)
 
-        may_delete = is_allowed(self.console, account, Right.DELETE, id=id)
         page = "run-log" if log_scale else "run"  # the same live page with logarithmic axes
-        return live_page(page, "run.html", may_delete=may_delete)
+        return live_page(page, "run.html")
+
+    def run_sites(self, request: Request, id: str) -> Response:
+        return self._read_live_page(request, "run-sites", "run_sites.html", id)
 
     def rounds(self, request: Request, id: str, page: PageNumber = 1) -> Response:
-        newest_round = self.console.run(id, rounds=0).current
-        total = newest_round.n if newest_round else 0
+        if page > 1:  # only the first page is live
+            return self._html(request, "rounds.html", b=content.run_rounds(self.console, id, page))
+        return self._read_live_page(request, "run-rounds", "rounds.html", id)
 
-        # The first page has the newest rounds, so pages count back from the current round.
-        newest_on_page = total - (page - 1) * content.PAGE_ROWS
-        row_count = content.PAGE_ROWS if newest_on_page > 0 else 0
-        detail = self.console.run(id, rounds=row_count, before=newest_on_page + 1)
-        return self._html(
-            request,
-            "rounds.html",
-            run=detail.run,
-            rows=detail.rounds[::-1],
-            page=page,
-            total=total,
-            size=content.PAGE_ROWS,
-        )
+    def run_events(self, request: Request, id: str) -> Response:
+        return self._read_live_page(request, "run-events", "run_events.html", id)
+
+    def run_recipe(self, request: Request, id: str) -> Response:
+        may_delete = is_allowed(self.console, request.state.account, Right.DELETE, id=id)
+        return self._read_live_page(request, "run-recipe", "run_recipe.html", id, may_delete=may_delete)
 
     def round(self, request: Request, id: str, n: int) -> Response:
         """One round with its timeline."""
@@ -402,7 +404,7 @@ class Pages:
         clients = self.console.clients()
         client = next((candidate for candidate in clients if candidate.id == id), None)
         if client is None:
-            raise NotFound(_("There is no client {client}.", client=id))
+            raise NotFound(_("There is no site {client}.", client=id))
 
         # The page shows the state of the client's table for each study that it takes part in.
         statuses = [
@@ -431,25 +433,22 @@ class Pages:
         return FileResponse(self.console.version_file(newest.sha256), filename=filename)
 
     def models(self, request: Request, run: str = "", page: PageNumber = 1, name: Search = "") -> Response:
-        event_id = self._newest_event_id()
-        board = content.models(self.console, run, page, name.strip())
+        if run or page > 1:  # these addresses are those of lists of versions
+            return self.versions(request, run, page)
+        if name:  # only the page of all models is live
+            return self._html(request, "models.html", b=content.models(self.console, name.strip()))
+        return self._read_live_page(request, "models", "models.html")
 
+    def versions(self, request: Request, run: str = "", page: PageNumber = 1) -> Response:
         runs = self.console.run_page(RunQuery()).runs
         if run:  # list the selected run first, even if it is not among the newest
             other_runs = [other for other in runs if other.id != run]
             runs = (*self.console.runs_by_ids([run]), *other_runs)
 
-        values: dict[str, Any] = {
-            "runs": runs,
-            "run_id": run,
-            "subject": run,
-            "page": page,
-            "size": content.PAGE_ROWS,
-            "search": name,
-        }
-        if page > 1 or name:  # only the first page of all models is live
-            return self._html(request, "models.html", b=board, live="", at=event_id, **values)
-        return self._live_page(request, "models", "models.html", board, event_id, **values)
+        values: dict[str, Any] = {"runs": runs, "run_id": run, "page": page}
+        if page > 1:  # only the first page is live
+            return self._html(request, "versions.html", b=content.versions(self.console, run, page), **values)
+        return self._read_live_page(request, "versions", "versions.html", run, **values)
 
     def download(self, sha256: str) -> Response:
         """The file of a version by its hash; links to it suggest a readable file name."""
@@ -607,7 +606,7 @@ class Pages:
             NotFound: There is no such run or study.
             BadRequest: The query string of the list of runs is invalid.
         """
-        if content.PAGES[page].one_run or (subject and page == "models"):
+        if content.PAGES[page].one_run or (subject and page == "versions"):
             self.console.run(subject, rounds=0)
             return subject
         if page == "study":

@@ -147,8 +147,7 @@ def cells(run: RunView, table_columns: Sequence[RunColumn]) -> list[tuple[str, s
         kind, _dot, metric = column.key.partition(".")
         if not column.measured:
             row.append((settings.get(column.key, "–"), ""))
-        elif kind == "best" and metric in run.best:
-            best = run.best[metric]
+        elif kind == "best" and (best := run.trained_best(metric)):
             row.append((labels.number(best.value), _("version {n}", n=best.version)))
         else:
             value = run.latest.get(metric) if kind == "metric" else None

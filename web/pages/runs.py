@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from urllib.parse import quote
 
 from fastapi import Query
+from markupsafe import Markup
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -18,6 +19,7 @@ from ..paper.report import section_html
 from ..text import labels
 from ..text.language import _
 from . import compare, content, recipe_form, run_table
+from .run_curves import MAX_RUNS, standings
 from .tagged_runs import compare_tagged
 
 RUNS_OFFERED = 60  # newest runs that can be selected for comparison
@@ -55,7 +57,6 @@ class Listing:
             tasks=self._console.run_tasks(),
             states=labels.RUN,
             groups=column_groups,
-            most=compare.MAX_RUNS,
         )
 
     def comparison(
@@ -69,6 +70,7 @@ class Listing:
         first: Annotated[str, Query(max_length=4000)] = "",
         target: Annotated[str, Query(max_length=40)] = "",
         best: bool = False,
+        tab: Literal["summary", "values"] = "summary",
     ) -> Response:
         """The selected runs in common charts; without any, only the list to choose from.
 
@@ -80,35 +82,47 @@ class Listing:
             choices = {"tag": tag, "target": target, "best": best}
             return self._html(request, "compare_seeds.html", tagged=tagged, shown=shown, **choices)
 
-        run_ids = list(dict.fromkeys(id or ()))[: compare.MAX_RUNS]
+        run_ids = list(dict.fromkeys(id or ()))[:MAX_RUNS]
         details = [self._read_with_all_metrics(run_id) for run_id in run_ids]
         versions = [self._console.versions(run_id) for run_id in run_ids]
         rounds = [self._console.all_rounds(run_id) for run_id in run_ids]
         runs = compare.prepare_runs(details, versions, rounds)
         metrics = compare.metric_names(runs)
+        main_metric = metrics[0] if metrics else ""
+        points_by_run = {detail.run.id: detail.metrics for detail in details}
 
         # The list to choose from has the selected runs first.
         newest_runs = self._console.run_page(RunQuery(limit=RUNS_OFFERED)).runs
         offered = [detail.run for detail in details] + [run for run in newest_runs if run.id not in run_ids]
 
-        charts = [(metric, compare.chart(runs, metric, by, log=scale == "log")) for metric in metrics]
-        # A cost is the time and traffic that a run needed for the best value that all runs reached.
-        costs = [(metric, compare.costs(runs, metric)) for metric in metrics[:2]]
+        # By run, the clients that did not measure the first metric for its best or final version.
+        left_out = compare.left_out(runs, main_metric)
+        charts: list[tuple[str, Markup]] = []
+        costs: list[tuple[str, tuple[float, list[compare.Cost]]]] = []
+        if tab == "summary":
+            for metric in metrics:
+                charts.append((metric, compare.chart(runs, metric, by, log=scale == "log", is_main=not charts)))
+        else:
+            # A cost is the time and traffic that a run needed for the best value that all runs reached.
+            costs = [(metric, found) for metric in metrics[:2] if (found := compare.costs(runs, metric))]
+
         return self._html(
             request,
             "compare.html",
             runs=runs,
+            tab=tab,
+            metrics=metrics,
+            standings=standings([detail.run for detail in details], main_metric, points_by_run),
             charts=charts,
-            costs=[(metric, metric_costs) for metric, metric_costs in costs if metric_costs],
-            # By run, the clients that did not measure the first metric for its best or final version.
-            left_out=compare.left_out(runs, metrics[0]) if metrics else {},
+            costs=costs,
+            left_out=left_out,
             differing=compare.differing_settings(runs),
             offered=offered,
             by=by,
             scale=scale,
             axes=compare.AXES,
-            most=compare.MAX_RUNS,
-            too_many=len(id or ()) > compare.MAX_RUNS,
+            most=MAX_RUNS,
+            too_many=len(id or ()) > MAX_RUNS,
             query="&".join(f"id={quote(run_id, safe='')}" for run_id in run_ids),
         )
 

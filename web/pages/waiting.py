@@ -12,7 +12,7 @@ from murmur.protocol.views import ClientView, RunDetail
 from ..run import summary
 from ..text import refusals
 from ..text.language import _
-from ..text.waits import wait_lines
+from ..text.waits import brief_wait_lines
 
 MOST_REASONS = 4  # of one entry; its page has all
 
@@ -43,7 +43,7 @@ def waiting(running: Sequence[RunDetail], clients: Sequence[ClientView], studies
 
 def _new_clients(clients: Sequence[ClientView]) -> Iterator[Waiting]:
     if names := [client.title for client in clients if client.state == "pending"]:
-        text = _("New clients wait for an admin to approve their keys: {names}", names=refusals.names(names))
+        text = _("New sites wait for an admin to approve their keys: {names}", names=refusals.names(names))
         yield Waiting(text=text, address="/clients")
 
 
@@ -61,9 +61,9 @@ def _held_runs(running: Sequence[RunDetail]) -> Iterator[Waiting]:
         elif detail.waits:
             sites = refusals.names([wait.client for wait in detail.waits])
             text = _("The run {run} waits for {sites}", run=run.name, sites=sites)
-            yield Waiting(text=text, address=address, reasons=wait_lines(detail.waits))
+            yield Waiting(text=text, address=address, reasons=brief_wait_lines(detail.waits))
         elif reason := summary.waits_for(detail.current):
-            yield Waiting(text=_("The run {run} waits for clients", run=run.name), address=address, reasons=[reason])
+            yield Waiting(text=_("The run {run} waits for sites", run=run.name), address=address, reasons=[reason])
 
 
 def _unready_studies(studies: Sequence[StudyView], clients: Sequence[ClientView]) -> Iterator[Waiting]:

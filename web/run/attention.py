@@ -92,13 +92,13 @@ def waiting(run: RunView, round: RoundView | None, now: datetime) -> Wait | None
 def _describe_consequence(round: RoundView, silent_count: int) -> str:
     """Say what happens if the silent clients do not come back, and what to do."""
     if round.n == 0:
-        return _("Another client is then asked for the first model.")
+        return _("Another site is then asked for the first model.")
 
     count = summary.cohort(round)
     left = count.left - silent_count
     if count.needed and left < count.needed:
         return _(
-            "Ask the site to check its agent: {left} clients would be left, {needed} are needed.",
+            "Ask the site to check its agent: {left} sites would be left, {needed} are needed.",
             left=left,
             needed=count.needed,
         )

@@ -117,7 +117,7 @@ def _draw_dot_plot(metric: str, scores: list[tuple[str, float]]) -> Markup:
     label = _(
         "{metric} of {clients}, from {low} to {high}",
         metric=metric,
-        clients=many(len(scores), "client"),
+        clients=many(len(scores), "site"),
         low=low_text,
         high=high_text,
     )

@@ -21,9 +21,9 @@ STRIP_CELLS = 120  # with more rounds, neighbours share a cell
 TABLE_CLIENTS = 40  # rows of the cohort's table; the others are only counted
 SENT_STATES = ("uploaded", "counted")
 PACE_ROUNDS = 12  # rounds to read for an estimate of the remaining time
-SPARK_VALUES = 80  # maximum number of values in a sparkline
+MAIN_CHART_HEIGHT = 270  # pixels
+CHART_HEIGHT = 170
 METRIC_RANK = {"accuracy": 0, "loss": 1}  # these metrics come first, others in the recipe's order
-METRIC_INK = {"accuracy": "a", "loss": "b"}  # other metrics alternate between the inks c and d
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -62,7 +62,6 @@ class Chart:
         newest: Its newest value.
         change: The difference from the value before that; None if there is only one.
         version: The version with the newest value.
-        ink: The colour of its line.
         marked: The names of the clients that the marked points were measured without.
     """
 
@@ -71,7 +70,6 @@ class Chart:
     change: float | None
     version: int
     picture: Markup
-    ink: str
     best: Best | None
     marked: str = ""
 
@@ -105,6 +103,17 @@ def steps(round: RoundView | None, *, secure: bool) -> list[PhaseStep]:
     return phases
 
 
+def step_progress(round: RoundView) -> str:
+    """Return how many clients have done their part of the current phase, as in "2 of 3"; empty if they have none."""
+    count = cohort(round)
+    if round.state == "collecting":
+        return _("{n} of {of}", n=count.sent, of=count.asked)
+    if round.state in ("keys", "shares", "agreeing", "revealing"):
+        answered_count = sum(bool(assignment.answered) for assignment in round.assignments)
+        return _("{n} of {of}", n=answered_count, of=count.left)
+    return ""
+
+
 def _measures_for_training(run: RunView) -> bool:
     return bool(run.recipe.strategy.measuring_rounds) and run.round < run.rounds
 
@@ -129,7 +138,7 @@ def position(detail: RunDetail) -> tuple[str, str]:
 def describe_creator(round: RoundView | None) -> str:
     """Return a sentence about who creates the run's first model."""
     if round is None or not round.assignments:
-        return _("Choosing a client to create the first model.")
+        return _("Choosing a site to create the first model.")
     return _("{client} is creating the first model.", client=round.assignments[0].client)
 
 
@@ -150,10 +159,10 @@ def groups(round: RoundView) -> list[tuple[str, str]]:
     descriptions: list[tuple[str, str]] = []
     for group in round.groups:
         if group.left == group.clients:
-            status = many(group.clients, "client")
+            status = many(group.clients, "site")
             tone = "mute"
         elif group.left:
-            status = _("{n} of {clients}", n=group.left, clients=many(group.clients, "client"))
+            status = _("{n} of {clients}", n=group.left, clients=many(group.clients, "site"))
             tone = "warn"
         else:
             status = translate_reason(group.why) or _("lost")
@@ -182,12 +191,12 @@ def summed_before(round: RoundView) -> bool:
 def describe_loss_margin(count: CohortCount, *, secure: bool) -> tuple[str, str]:
     """Return a sentence about how many more clients the attempt can lose, and the sentence's tone."""
     if not count.asked:
-        return _("The clients of this round are not chosen yet."), "mute"
+        return _("The sites of this round are not chosen yet."), "mute"
     if not count.needed:
-        return _("{clients} taking part.", clients=many(count.left, "client")), "mute"
+        return _("{clients} taking part.", clients=many(count.left, "site")), "mute"
 
     spare = count.left - count.needed
-    clients = many(count.left, "client")
+    clients = many(count.left, "site")
     if secure:
         consequence = _("this attempt is dropped and no update of it can be read")
     else:
@@ -196,7 +205,7 @@ def describe_loss_margin(count: CohortCount, *, secure: bool) -> tuple[str, str]
     if spare < 0:
         return _("{clients} left, {n} needed: {end}.", clients=clients, n=count.needed, end=consequence), "bad"
     if spare == 0:
-        sentence = _("All {n} remaining clients are needed. If one more is lost, {end}.", n=count.left, end=consequence)
+        sentence = _("All {n} remaining sites are needed. If one more is lost, {end}.", n=count.left, end=consequence)
         return sentence, "warn"
     return _("{clients} taking part; the round can lose {n} more.", clients=clients, n=spare), "ok"
 
@@ -259,7 +268,7 @@ def progress_strip(detail: RunDetail) -> Markup:
 
 
 def charts(detail: RunDetail, *, log: bool = False, partial: Mapping[int, set[str]] = {}) -> list[Chart]:
-    """Return a chart for each metric with values: accuracy and loss first, then in the recipe's order.
+    """Return a chart for each metric with values: the run's main one, accuracy and loss, then the recipe's order.
 
     Args:
         detail: The run with its metrics.
@@ -273,12 +282,13 @@ def charts(detail: RunDetail, *, log: bool = False, partial: Mapping[int, set[st
     recipe_metrics = detail.run.recipe.metrics
     names = [name for name in recipe_metrics if name in points_by_metric]
     names += [name for name in points_by_metric if name not in recipe_metrics]
+    names.sort(key=lambda name: (name != detail.run.metric, _metric_rank(name)))
 
     metric_charts: list[Chart] = []
-    for i, name in enumerate(sorted(names, key=_metric_rank)):
+    for i, name in enumerate(names):
         points = sorted(points_by_metric[name], key=lambda point: point.x)
-        ink = METRIC_INK.get(name, "cd"[i % 2])
-        metric_charts.append(_draw_chart(detail, name, points, ink=ink, log=log, missing_by_round=partial))
+        height = CHART_HEIGHT if i else MAIN_CHART_HEIGHT
+        metric_charts.append(_draw_chart(detail, name, points, height=height, log=log, missing_by_round=partial))
     return metric_charts
 
 
@@ -302,7 +312,7 @@ def _draw_chart(
     name: str,
     points: list[svg.Point],
     *,
-    ink: str,
+    height: int,
     log: bool,
     missing_by_round: Mapping[int, set[str]],
 ) -> Chart:
@@ -312,9 +322,7 @@ def _draw_chart(
     """
     oldest = points[0]
     newest = points[-1]
-    best = detail.run.best.get(name)
-    if best and not best.version:  # an untrained model can lead in one metric, such as specificity, by always saying no
-        best = None
+    best = detail.run.trained_best(name)
 
     missing_by_version: dict[float, set[str]] = {}
     for point in points:
@@ -334,10 +342,10 @@ def _draw_chart(
     )
     # Fill at least a quarter of the axis, so that a long run's first rounds are visible.
     axis_end = min(detail.run.recipe.total_rounds, max(4 * newest.x, 8))
-    series = svg.Series(
-        name=name, points=points, ink=ink, best=best.version if best else None, marks=tuple(missing_by_version)
+    series = svg.Series(name=name, points=points, best=best.version if best else None, marks=tuple(missing_by_version))
+    picture = plot(
+        [series], label=label, x_range=(oldest.x, max(axis_end, newest.x)), x_label=_("version"), height=height, log=log
     )
-    picture = plot([series], label=label, x_range=(oldest.x, max(axis_end, newest.x)), x_label=_("version"), log=log)
 
     return Chart(
         name=name,
@@ -345,7 +353,6 @@ def _draw_chart(
         change=newest.y - points[-2].y if len(points) > 1 else None,
         version=int(newest.x),
         picture=picture,
-        ink=ink,
         best=best,
         marked=refusals.names(sorted(missing_clients)),
     )
@@ -360,26 +367,21 @@ def _metric_rank(name: str) -> int:
     return METRIC_RANK.get(name, 2)
 
 
-def trend(detail: RunDetail, name: str) -> list[float]:
-    """Return the values of one metric by version, for a sparkline.
+def picture_of_sum(detail: RunDetail, round: RoundView | None) -> Markup:
+    """Draw a round as one line for each client, and the sum in which the lines join. It is empty without any client.
 
-    Many versions are divided into `SPARK_VALUES` equal buckets, and each bucket gives its newest value.
+    The picture shows whose update has arrived, who was lost, and whether the sum is known. Until the round's clients
+    are chosen, it has those of the round before, and those that the run waits for.
     """
-    points = sorted((point for point in detail.metrics if point.name == name), key=lambda point: point.version)
-    version_count = points[-1].version + 1 if points else 1
+    run = detail.run
+    masked = run.recipe.secure.on
+    if round is None or not round.assignments:
+        earlier = next((earlier.assignments for earlier in reversed(detail.rounds) if earlier.assignments), ())
+        names = sorted({assignment.client for assignment in earlier} | {wait.client for wait in detail.waits})
+        lines = [Voice(name=name, state="waiting") for name in names]
+        label = _("The sites of this round are not chosen yet.")
+        return confluence(lines, label=label, sum_state="hidden") if lines else Markup()
 
-    newest_by_bucket: dict[int, float] = {}
-    for point in points:
-        bucket = point.version * SPARK_VALUES // max(version_count, SPARK_VALUES)
-        newest_by_bucket[bucket] = point.value
-    return list(newest_by_bucket.values())
-
-
-def picture_of_sum(round: RoundView) -> Markup:
-    """Draw a masked round as one line for each client, and the sum in which the lines join.
-
-    The picture shows whose masked update has arrived, who was lost, and whether the sum is unmasked.
-    """
     line_states = {"failed": "lost", "dropped": "lost", "uploaded": "sent", "counted": "sent"}
     lines = [
         Voice(name=assignment.client, state=line_states.get(assignment.state, "waiting"))
@@ -388,9 +390,11 @@ def picture_of_sum(round: RoundView) -> Markup:
 
     count = cohort(round)
     numbers = {"n": count.sent, "of": count.asked, "lost": count.lost}
-    is_unmasked = round.state in ("aggregating", "committed")
-    if is_unmasked:
-        label = _("{n} of {of} masked updates received, {lost} clients lost, the sum is unmasked", **numbers)
+    is_summed = round.state in ("aggregating", "committed")
+    if not masked:
+        label = _("{n} of {of} updates received, {lost} lost", **numbers)
+    elif is_summed:
+        label = _("{n} of {of} masked updates received, {lost} lost, the sum is unmasked", **numbers)
     else:
-        label = _("{n} of {of} masked updates received, {lost} clients lost, the sum is still masked", **numbers)
-    return confluence(lines, label=label, sum_state="open" if is_unmasked else "hidden")
+        label = _("{n} of {of} masked updates received, {lost} lost, the sum is still masked", **numbers)
+    return confluence(lines, label=label, sum_state="open" if is_summed else "hidden", masked=masked)

@@ -295,7 +295,7 @@ def _describe_status(
 
     has_only_waited = not assignment.answered and {phase.name for phase in assignment.phases} == {"waiting"}
     if clock.now_s > NOT_STARTED_S and has_only_waited:
-        return (_("Not started"), "warn"), _("Its organization may need to approve the run first, on its own page.")
+        return (_("Not started"), "warn"), _("Its site may need to approve the run first, on its own page.")
 
     if typical_s is not None and clock.now_s > SLOW_FACTOR * typical_s:
         status_text, _tone = status

@@ -2,6 +2,7 @@
 // brings. Without this file, and in print, the SVG stays.
 
 const inks = { a: "--accent", b: "--violet", c: "--warn", d: "--ok" };
+const dashes = { a: [], b: [8, 4], c: [2, 4], d: [10, 4, 2, 4] }; // so that lines differ without colour
 const drawn = new Map();
 // Live updates replace the charts. By the names of its lines: where a chart was zoomed to, and where the keyboard was.
 const zooms = new Map();
@@ -29,6 +30,7 @@ function draw(box) {
   const style = getComputedStyle(box);
   const colour = (name) => style.getPropertyValue(name).trim();
   const axis = { size: 30, stroke: colour("--ink-3"), font: "11px sans-serif", grid: { stroke: colour("--line"), width: 1 }, ticks: { show: false } };
+  const isAlone = told.lines.length === 1;
   const tables = told.lines.map((line) => [line.points.map(([x]) => x), line.points.map(([, y]) => y)]);
   const whole = told.lines.every((line) => line.points.every(([x]) => Number.isInteger(x)));
   const spoken = document.createElement("output");
@@ -37,14 +39,14 @@ function draw(box) {
   const live = box.closest("[data-part]");
   const options = {
     width: box.clientWidth,
-    height: told.height + 30,
+    height: told.height,
     scales: { x: { time: false, range: (_, low, high) => (low === high ? [low - 1, high + 1] : [low, high]) }, y: { distr: told.log ? 3 : 1 } },
-    axes: [{ ...axis, ...(whole && { incrs: [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10000] }) }, { ...axis, size: 54, values: (_, ticks) => ticks.map((t) => (t == null ? "" : String(Number(t.toPrecision(3))))) }],
+    axes: [{ ...axis, size: 24, grid: { show: false }, ...(whole && { incrs: [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10000] }) }, { ...axis, size: 44, values: (_, ticks) => ticks.map((t) => (t == null ? "" : String(Number(t.toPrecision(3))))) }],
     cursor: { dataIdx: (chart, line, index) => (line ? nearest(chart, line, index) : index), y: false, sync: { key: "runs", setSeries: false } },
     legend: { live: true },
     series: [
       { label: told.x, value: (_, x) => (x == null ? "" : String(Number(x.toPrecision(6)))) },
-      ...told.lines.map((line) => ({ label: line.name, stroke: colour(inks[line.ink]), width: 2, spanGaps: true, points: { show: line.points.length < 3 }, value: (_, y, _line, index) => (index == null ? "" : number(y)) })),
+      ...told.lines.map((line) => ({ label: line.name, stroke: colour(inks[line.ink]), fill: isAlone ? `${colour(inks[line.ink])}14` : null, dash: isAlone ? [] : dashes[line.ink].map((length) => length * devicePixelRatio), width: 2, spanGaps: true, points: { show: line.points.length < 3 }, value: (_, y, _line, index) => (index == null ? "" : number(y)) })),
     ],
     hooks: {
       setScale: [

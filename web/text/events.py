@@ -30,9 +30,9 @@ EVENTS = {
     ("run", "ended"): ("mute", "Run ended, and was resumed later"),
     ("run", "deleted"): ("warn", "Run deleted by {by}"),
     ("run", "failed"): ("bad", "Run failed: {reason}"),
-    ("phase", "selecting"): ("live", "{where}: choosing clients"),
+    ("phase", "selecting"): ("live", "{where}: choosing sites"),
     ("phase", "waiting"): ("warn", "{where} waits: {reason}"),
-    ("phase", "keys"): ("mute", "{where}: {cohort} clients chosen, exchanging keys"),
+    ("phase", "keys"): ("mute", "{where}: {cohort} sites chosen, exchanging keys"),
     ("phase", "shares"): ("mute", "{where}: storing secret shares"),
     ("phase", "collecting"): ("mute", "{where}: training and sending"),
     ("phase", "measuring"): ("mute", "{where}: measuring and sending"),
@@ -64,36 +64,37 @@ EVENTS = {
     ("secure", "agree"): ("mute", "{client} confirmed the participants of {round}"),
     ("secure", "reveal"): ("mute", "{client} helped to unmask the sum of {round}"),
     ("privacy", ""): ("mute", "Privacy spent: epsilon {value} at delta {delta}, {level}, by {accountant}"),
-    ("model", ""): ("ok", "Version {version} created from {contributors} clients"),
-    ("phase", "creating"): ("mute", "{where}: a client was asked to create it"),
+    ("model", ""): ("ok", "Version {version} created from {contributors} updates"),
+    ("phase", "creating"): ("mute", "{where}: a site was asked to create it"),
     ("phase", "checking"): ("mute", "{where}: checking it against the recipe"),
     ("client", "creating"): ("mute", "{client} is creating the first model"),
     ("client", "created"): ("ok", "{client} sent the first model"),
     ("model", "first"): ("ok", "Version 0 created by {client}"),
     ("model", "clipped"): (
         "warn",
-        "Version {version} created from {contributors} clients; {clipped} of their values were clipped to "
+        "Version {version} created from {contributors} updates; {clipped} of their values were clipped to "
         "secure.clip_value",
     ),
     ("model", "tensor_clipped"): (
         "warn",
-        "Version {version} created from {contributors} clients; {clipped} of the values of {tensor} were clipped to "
+        "Version {version} created from {contributors} updates; {clipped} of the values of {tensor} were clipped to "
         "secure.clip_value",
     ),
     ("model", "capped"): (
         "warn",
-        "Version {version} created from {contributors} clients; the weight of large clients was capped. Set "
+        "Version {version} created from {contributors} updates; the weight of large participants was capped. Set "
         "strategy.max_weight above their size",
     ),
     ("model", "coarse"): (
         "warn",
-        "Version {version} created from {contributors} clients; the change of {coarse} has a rounding error of "
+        "Version {version} created from {contributors} updates; the change of {coarse} has a rounding error of "
         "{rounding}. Lower secure.clip_value",
     ),
     ("model", "unmoved"): (
         "warn",
         "Version {version} has the weights of the one before: no site's training changed them",
     ),
+    ("baselines", ""): ("ok", "Compared with training alone"),
     ("alias", "promoted"): ("ok", "{model}: version {version} promoted to {alias} by {by}"),
     ("alias", "rolled_back"): ("warn", "{model}: {alias} rolled back to version {version} by {by}"),
     ("alias", "removed"): ("warn", "{model}: {alias} removed by {by} (was version {version})"),

@@ -33,12 +33,12 @@ CLIENT = TranslatedLabels(
 
 # The phases of a round in order: state, label while it is current, label afterwards.
 PLAIN = (
-    ("selecting", "Choosing clients", "Clients chosen"),
+    ("selecting", "Choosing sites", "Sites chosen"),
     ("collecting", "Training and sending", "Updates received"),
     ("aggregating", "Creating the new version", "New model version"),
 )
 SECURE = (
-    ("selecting", "Choosing clients", "Clients chosen"),
+    ("selecting", "Choosing sites", "Sites chosen"),
     ("keys", "Exchanging keys", "Keys exchanged"),
     ("shares", "Storing secret shares", "Secret shares stored"),
     ("collecting", "Training, masking, sending", "Masked updates received"),
@@ -155,7 +155,7 @@ def reason_of(run: RunView) -> str:
     why = _upper_first(why)
     if run.simulation:
         return _("{said}.", said=why)
-    return _("{why}. Clients may finish their current work; nothing new starts.", why=why)
+    return _("{why}. Sites may finish their current work; nothing new starts.", why=why)
 
 
 def headline(run: RunView) -> str:
@@ -190,7 +190,7 @@ def privacy_text(spent: PrivacyView) -> str:
 def privacy_mode(dp: Dp) -> str:
     """Return sentences that say who adds how much noise, in a run that uses differential privacy."""
     if dp.mode == "local":
-        return _("Each client adds noise while it trains.")
+        return _("Each participant adds noise while it trains.")
 
     if dp.adaptive:
         clipping = _("Each update is clipped to a norm that adapts to the updates.")
@@ -201,7 +201,8 @@ def privacy_mode(dp: Dp) -> str:
         noise = _("The coordinator adds noise of {times:g} times this norm to the sum.", times=dp.noise_multiplier)
     else:
         noise = _(
-            "Under the masks, the clients add noise of {times:g} times this norm to the sum.", times=dp.noise_multiplier
+            "Under the masks, the participants add noise of {times:g} times this norm to the sum.",
+            times=dp.noise_multiplier,
         )
     return f"{clipping} {noise}"
 
@@ -306,3 +307,12 @@ def change(value: float) -> str:
 def virtual_clients_text(simulation: SimulationView) -> str:
     """Return the number of a simulated run's clients, as in "20 virtual clients"."""
     return many(simulation.clients, "virtual client")
+
+
+def participants(count: int, run: RunView) -> str:
+    """Return a number of a run's participants: "4 sites", or in a simulation "4 clients"."""
+    return many(count, "client") if run.simulation else many(count, "site")
+
+
+def participants_heading(run: RunView) -> str:
+    return _("Clients") if run.simulation else _("Sites")

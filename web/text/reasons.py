@@ -8,7 +8,7 @@ from .language import ENGLISH, _, current_language
 
 # How a reason names the state of a round.
 STATES = {
-    "selecting": "choosing clients",
+    "selecting": "choosing sites",
     "keys": "exchanging keys",
     "shares": "storing secret shares",
     "collecting": "training and sending",
@@ -33,5 +33,5 @@ def translate_reason(text: str) -> str:
     if "state" in values:
         values["state"] = _(STATES.get(str(values["state"]), str(values["state"])))
     if current_language() == ENGLISH and str(values.get("n")) == "1":
-        template = template.replace("{n} clients are", "{n} client is")
+        template = template.replace("{n} sites are", "{n} site is")
     return fill(_(template), values)

@@ -8,8 +8,10 @@ from murmur.protocol.views import SiteWait
 
 from .language import _
 from .reasons import translate_reason
+from .refusals import names
 
 MOST_LINES = 20  # further sites are counted
+MOST_BRIEF_LINES = 4
 
 
 def wait_lines(waits: Sequence[SiteWait]) -> list[str]:
@@ -17,6 +19,22 @@ def wait_lines(waits: Sequence[SiteWait]) -> list[str]:
     lines = [_("{names}: {reason}", names=wait.client, reason=wait_text(wait)) for wait in waits[:MOST_LINES]]
     if len(waits) > MOST_LINES:
         lines.append(_("and {n} more", n=len(waits) - MOST_LINES))
+    return lines
+
+
+def brief_wait_lines(waits: Sequence[SiteWait]) -> list[str]:
+    """Return the `wait_lines` for a page's first screen: of many sites, those with the same reason share a line."""
+    if len(waits) <= MOST_BRIEF_LINES:
+        return wait_lines(waits)
+
+    sites_by_text: dict[str, list[str]] = {}
+    for wait in waits:
+        sites_by_text.setdefault(wait_text(wait), []).append(wait.client)
+
+    groups = list(sites_by_text.items())
+    lines = [_("{names}: {reason}", names=names(sites), reason=text) for text, sites in groups[:MOST_BRIEF_LINES]]
+    if other_count := sum(len(sites) for _text, sites in groups[MOST_BRIEF_LINES:]):
+        lines.append(_("and {n} more", n=other_count))
     return lines
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 import sys
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -23,12 +24,15 @@ from murmur.protocol.system.locks import try_lock
 if TYPE_CHECKING:
     from murmur.commands.local.federation import LocalFederation
     from murmur.protocol.evaluation.comparison import Baselines
+    from murmur.protocol.evaluation.predictions import Predictions
     from murmur.protocol.recipe import Recipe
+    from murmur.protocol.views import VersionView
     from murmur.study_results import RegressionResult
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 MARKER_FILE = ".murmur-demo"  # marks a folder in which the next demo may delete the `OUTPUTS`
 OUTPUTS = (*HOSPITALS, "coordinator", "logs", "first.safetensors", "model.safetensors", "regression.csv", "forest.svg")
+TASK_NAME = "heart"
 STUDY_NAME = "heart-disease"
 FORMULA = "ill ~ age + sex + rate + angina + st"  # columns that all hospitals measured
 # The example's model without its hidden layer is a logistic regression, for which one epoch in a round is enough.
@@ -149,7 +153,7 @@ class Demo:
             folder.mkdir()
             shutil.copy(example / "data" / f"processed.{name}.data", folder / "patients.csv")
             options = {"data": str(folder / "patients.csv"), "seed": self.seed} | MODEL_OPTIONS
-            tasks = {"heart": TaskEntry(reference=f"{example / 'task.py'}:Heart", options=options)}
+            tasks = {TASK_NAME: TaskEntry(reference=f"{example / 'task.py'}:Heart", options=options)}
             if self.with_study:
                 shutil.copy(example / "data" / "study.toml", folder)
                 shutil.copy(example / "data" / "map.toml", folder)
@@ -184,9 +188,32 @@ class Demo:
             predictions, cross_site_metrics, notes = train_baselines(hospitals, recipe)
         self._follow(federation, run_id)
 
-        federation.client.pull(federation.client.versions(run_id)[0].sha256, final_model)
+        final_version = federation.client.versions(run_id)[0]
+        federation.client.pull(final_version.sha256, final_model)
         predictions[FEDERATED] = predict_at_clients(hospitals, recipe, final_model)
-        return run_id, Baselines.of(predictions, cross_site_metrics, notes)
+        baselines = Baselines.of(predictions, cross_site_metrics, notes)
+        federation.add_baselines(run_id, baselines.main_values())
+        self._keep_comparisons(predictions, final_version)
+        return run_id, baselines
+
+    def _keep_comparisons(self, predictions: Mapping[str, Mapping[str, Predictions]], version: VersionView) -> None:
+        """Give each hospital its own comparison for its page. `predictions` are by model and hospital."""
+        from murmur.clients.settings import load_settings
+        from murmur.clients.site.comparisons import keep_comparison
+        from murmur.protocol.evaluation.comparison import ALONE, FEDERATED, SiteComparison
+
+        for name in HOSPITALS:
+            comparison = SiteComparison.of(
+                {model: predictions[model][name] for model in (ALONE, FEDERATED)},
+                task=TASK_NAME,
+                model=f"{version.run}@{version.n}",
+                sha256=version.sha256,
+                created_at=version.created_at,
+                rounds=self.rounds,
+                fine_tune=0,
+                other_start=False,
+            )
+            keep_comparison(load_settings(self.folder / name), comparison)
 
     def _load_recipe(self) -> Recipe:
         from murmur.protocol.recipe import load_recipe

@@ -21,7 +21,7 @@ def show_accuracies(baselines: Baselines, screen: Console) -> None:
     overall = {model: metrics["accuracy"].value for model, metrics in baselines.overall.metrics.items()}
     patients = baselines.overall.people
     columns = ("Trained on the patients of", f"Correct for the {patients} test patients of all four")
-    screen.print(baseline_bars(baselines, "accuracy", TITLES, "all four", columns))
+    screen.print(baseline_bars(baselines.main_values(), TITLES, "all four", columns))
 
     screen.print(
         "\nA hospital may gain nothing on its own patients: there, the hospitals' own\n"

@@ -24,6 +24,7 @@ from murmur.protocol.system.children import Children
 
 if TYPE_CHECKING:
     from murmur.clients.settings import SitePolicy, TaskEntry
+    from murmur.protocol.evaluation.baseline_values import BaselineValues
     from murmur.protocol.views import ClientView
 
 AGENT = "murmur.clients.agent.agent"
@@ -120,6 +121,15 @@ class LocalFederation:
         from murmur.commands.coordinator.accounts import sign_in_link
 
         return sign_in_link(self.data, to=page, lifetime_s=LINK_LIFETIME_S)
+
+    def add_baselines(self, run_id: str, values: BaselineValues) -> None:
+        """Store a run's comparison with training alone, for its page. It goes to the database: no route accepts one."""
+        from murmur.coordinator.settings import Settings
+        from murmur.coordinator.store import Store
+
+        settings = Settings.read(data=self.data)
+        with closing(Store(settings.database_url, clock=time.time)) as store:
+            store.baselines.add(run_id, values)
 
     def require_alive(self) -> None:
         """Raise OperatorError if the coordinator or an agent has ended."""

@@ -113,10 +113,8 @@ class SiteBaselines:
 
 
 def _print_bars(baselines: Baselines) -> None:
-    metrics = baselines.common_metrics
-    metric = "accuracy" if "accuracy" in metrics else metrics[0]
-    titles = {site: site for site, tested in baselines.matrix.items() if tested.keys() >= baselines.clients.keys()}
-    out.print(baseline_bars(baselines, metric, titles, f"all {len(baselines.matrix)}", _columns(metric)))
+    values = baselines.main_values()
+    out.print(baseline_bars(values, {}, f"all {len(baselines.matrix)}", _columns(values.metric)))
     for note in baselines.notes:
         out.print(plain(note), soft_wrap=True)
 

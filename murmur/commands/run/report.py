@@ -228,7 +228,8 @@ def show_comparison(
     Raises:
         OperatorError: No run has this metric.
     """
-    from murmur.web.pages.compare import MAX_RUNS, costs, differing_settings, left_out, metric_names, prepare_runs
+    from murmur.web.pages.compare import costs, differing_settings, left_out, metric_names, prepare_runs
+    from murmur.web.pages.run_curves import MAX_RUNS
 
     if not 2 <= len(details) <= MAX_RUNS:
         fail(f"name two to {MAX_RUNS} runs", USAGE)

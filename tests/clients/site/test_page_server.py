@@ -2,18 +2,21 @@
 
 import json
 import math
+import re
 import threading
 import time
 import urllib.request
 from dataclasses import replace
 
 import httpx
+import numpy as np
 import pytest
 from starlette.testclient import TestClient
 
 from murmur.clients.agent.studies import SiteStudies
 from murmur.clients.settings import SitePolicy, parse_settings
 from murmur.clients.site import page_content
+from murmur.clients.site.comparisons import keep_comparison
 from murmur.clients.site.page_links import is_link, signed_link
 from murmur.clients.site.page_routes import _Site, site_app
 from murmur.clients.site.page_server import SitePage, new_link
@@ -25,6 +28,8 @@ from murmur.privacy.dp.accounting import epsilon
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.evaluation.comparison import ALONE, FEDERATED, SiteComparison
+from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.recipe_privacy import Dp
 from murmur.protocol.recipe_training import Train
 from murmur.web.text.language import LANGUAGES
@@ -40,7 +45,9 @@ PORT, KEY = 8470, "k" * 64
 KEY_OF_BETA = "0123 4567 89ab cdef 0123 4567 89ab cdef"
 URL = f"http://127.0.0.1:{PORT}"
 # keys and values of client.toml, which the policy form quotes
-POLICY_WORDS = "|".join((*SitePolicy.model_fields, "mon-fri|Europe/Paris|model|random|place|differences|pad"))
+POLICY_WORDS = "|".join(
+    (*SitePolicy.model_fields, "mon-fri|Europe/Paris|share_totals|model|random|place|differences|pad")
+)
 OWN = {"sec-fetch-site": "same-origin"}
 
 
@@ -111,9 +118,17 @@ def test_every_answer_has_the_policy_that_keeps_scripts_out(somebody):
 # Content
 
 
-def test_the_first_page_has_the_runs_the_messages_and_the_policy(somebody):
-    text = somebody.get("/").text
-    assert 'href="/runs/r"' in text and "Refusal or error" in text and describe_policy(SitePolicy())[0] in text
+def test_the_first_page_has_the_runs_and_leads_to_the_messages_and_the_policy(somebody, site):
+    first_page = somebody.get("/").text
+    assert all(f'href="{path}"' in first_page for path in ("/runs/r", "/sent", "/policy"))
+    assert (
+        "No update has left this site yet. 1 message, " in text_of(first_page) and "Refusal or error" not in first_page
+    )
+    (site.settings.directory / "client.toml").write_text('name = "alpha"\ncoordinator = "http://127.0.0.1:1"\n')
+    assert describe_policy(SitePolicy())[0] in somebody.get("/policy").text
+
+    text = somebody.get("/sent").text
+    assert "Refusal or error" in text and 'action="/receipt"' in text
     assert "&lt;b&gt;it is late&lt;/b&gt;" in text and "<b>it" not in text  # messages are escaped
     assert "x:y" not in text  # codes are for programs; pages have texts
 
@@ -244,7 +259,7 @@ def test_its_language_is_chosen_by_a_button_and_kept(furnished, stranger):
     chosen = {"language": "zh-Hans", "back": "/sent?page=1"}
     answer = furnished.post("/language", data=chosen, headers=OWN, follow_redirects=False)
     assert (answer.status_code, answer.headers["location"]) == (303, "/sent?page=1")
-    assert "发出的消息" in furnished.get("/").text
+    assert "迄今已发送" in furnished.get("/").text
     assert furnished.post("/language", data={"language": "tlh"}, headers=OWN).status_code == 422
     assert furnished.post("/language", data=chosen).status_code == 403
     assert "/language" not in stranger.get(signed_link("", KEY)).text  # the link would not open a second time
@@ -286,6 +301,30 @@ def test_the_first_page_asks_about_totals_until_the_staff_answer(somebody, site)
     assert site.settings.share_totals == "yes" and 'action="/totals"' not in somebody.get("/").text
     policy_page = somebody.get("/policy").text
     assert 'value="yes" required checked' in policy_page and 'name="totals_agreed"' not in policy_page
+
+
+def test_the_question_about_totals_is_one_line_below_the_requests(somebody, site):
+    assert site.record.consent(A) == "waiting"
+    page = somebody.get("/").text
+    assert page.index("/approve/") < page.index('<details class="prompt">') < page.index('action="/totals"')
+
+
+def test_the_first_page_draws_whether_joining_paid_off(somebody, site):
+    labels = np.arange(200) % 2
+    logits = np.concatenate([0.5 - labels[:20], labels[20:] - 0.5])  # wrong for a tenth
+    models = {
+        ALONE: Predictions.of("binary", np.zeros(200), labels),
+        FEDERATED: Predictions.of("binary", logits, labels),
+    }
+    about = {"task": "t", "model": "m", "sha256": "a" * 64, "created_at": page_content.now()}
+    keep_comparison(site.settings, SiteComparison.of(models, rounds=3, fine_tune=0, other_start=False, **about))
+    page = somebody.get("/").text
+    assert re.search(r"Joining paid off: .* Alone 0\.500 .* Federated 0\.900 ", text_of(page))
+    assert '<rect width="50.0%"' in page and not flaws(page, "en")
+
+    (site.settings.directory / "comparison.t.json").write_text("{")
+    page = somebody.get("/").text
+    assert "is damaged" in page and 'action="/stop"' in page
 
 
 def test_a_run_that_waits_is_answered_as_it_was_shown(somebody, site):
@@ -368,6 +407,7 @@ def test_the_first_page_names_runs_in_words_and_explains_messages_and_their_byte
     post(site, f"/v1/assignments/{A.id}/answers/reveal", {"shares": "x" * 1000})
     text = text_of(somebody.get("/").text)
     assert "Train a model with this site&#39;s task t" in text
+    text = text_of(somebody.get("/sent").text)
     assert "Unmasking key shares that let the coordinator read the sum" in text
     assert "Keys and signatures for masking 1.0 kB" in text
 

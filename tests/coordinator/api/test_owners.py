@@ -192,7 +192,7 @@ def test_a_run_from_before_the_upgrade_is_stopped_by_its_owner_and_deleted_by_an
     with parts.store.db.write() as transaction:
         transaction.execute(update(tables.run).values(admins_delete=True))
     api(app, "rhea").stop_run("hers")
-    assert "Delete this run" not in page(app, "rhea").get("/runs/hers").text
+    assert "Delete this run" not in page(app, "rhea").get("/runs/hers/recipe").text
     with pytest.raises(NotAllowed, match="only an admin may delete it"):
         api(app, "rhea").delete_run("hers")
     api(app, "ada").delete_run("hers")

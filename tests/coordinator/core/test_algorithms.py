@@ -52,7 +52,7 @@ def test_a_run_waits_for_clients_that_have_its_algorithm(world: World) -> None:
     run = world.start(secure=PLAIN, strategy={"name": "feddyn"})
     world.tick()
     current = world.store.runs.detail(run).current
-    assert current is not None and current.reason.startswith("0 clients are online with the algorithm feddyn (")
+    assert current is not None and current.reason.startswith("0 sites are online with the algorithm feddyn (")
 
 
 def test_rounds_that_only_measure_leave_the_model_as_it_is(world: World) -> None:

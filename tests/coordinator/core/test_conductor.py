@@ -282,7 +282,7 @@ def test_the_run_fails_with_a_reason_after_the_last_attempt(world: World, agents
         world.tick()
         world.tick(seconds=11)
     view = world.store.runs.detail(run).run
-    assert (view.state, view.reason) == ("failed", "too few clients remained while collecting: 0 of the 4 needed")
+    assert (view.state, view.reason) == ("failed", "too few sites remained while collecting: 0 of the 4 needed")
     (entry,) = world.store.audit.entries(what="run failed")
     assert (entry.by, entry.subject, entry.details) == ("coordinator", run, {"reason": view.reason})
     assert not world.store.rounds.open()

@@ -125,7 +125,7 @@ def test_a_round_that_cannot_be_unmasked_is_given_up_before_its_sum_is_begun(
     if state == State.REVEALING:  # some have helped to unmask it, and refuse a sum over others
         current = world.store.runs.detail(run).current
         assert current and (current.state, current.attempt) == ("revealing", 1)
-        assert current.reason.startswith("too few clients are online to unmask the sum; offline: ")
+        assert current.reason.startswith("too few sites are online to unmask the sum; offline: ")
     else:
         gives_up(world, run, state)
 

@@ -163,7 +163,7 @@ def test_a_group_that_loses_a_member_is_dropped_and_the_others_continue(world: W
     found = {a.client: (a.state, a.reason) for a in world.store.runs.detail(run).rounds[0].assignments}
     assert {state for name, (state, _) in found.items() if placed[name] == 2} == {"dropped"}
     assert "no contact for 10 s" in found[lost[0].name][1]
-    assert found[lost[1].name][1].startswith("its group 2 was dropped: too few clients remained while")
+    assert found[lost[1].name][1].startswith("its group 2 was dropped: too few sites remained while")
     version = world.store.runs.versions(run)[0]
     assert set(version.who) == {name for name, n in placed.items() if n != 2}
     assert {m.client for m in version.missing} == {a.name for a in lost}
@@ -220,7 +220,7 @@ def test_with_too_few_groups_the_attempt_fails_with_a_reason_and_another_one_is_
     assert failed.state == "failed"
     current = world.store.runs.detail(run).current
     assert current and (current.attempt, current.state) == (2, "selecting")
-    assert current.reason == "12 clients are online, 15 are needed"  # all previous clients are still online
+    assert current.reason == "12 sites are online, 15 are needed"  # all previous sites are still online
     events = [e.data for e in world.store.events.since(0, run, 1000) if e.kind == "phase"]
     assert any(e.get("reason") == "too few groups remained while keys: 2 of the 3 needed" for e in events)
     for agent in agents:

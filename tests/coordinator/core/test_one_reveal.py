@@ -106,7 +106,7 @@ def test_no_attempt_is_used_up_while_a_site_that_must_take_part_again_is_away(wo
         for member in group[:3]:
             assert member.agent.poll() is None
     view = world.store.runs.detail(run)
-    why = "only the same clients can repeat a sum that was partly unmasked; offline: d"
+    why = "only the same sites can repeat a sum that was partly unmasked; offline: d"
     assert view.current and (view.current.attempt, view.current.reason, view.run.state) == (2, why, "running")
     group[3].agent.poll()
     attempt(world, group)
@@ -137,7 +137,7 @@ def test_sites_that_disappear_while_a_sum_is_unmasked_are_waited_for(world: Worl
         world.tick(20)
     current = world.store.runs.detail(run).current
     assert current and (current.state, current.attempt) == ("revealing", 1)
-    assert current.reason == "too few clients are online to unmask the sum; offline: c, d"
+    assert current.reason == "too few sites are online to unmask the sum; offline: c, d"
     group[2].agent.poll(busy=True)
     group[2].go_on()  # its connection is back, and three of four are enough
     world.tick()

@@ -64,7 +64,7 @@ def test_a_denied_run_fails_only_if_too_few_others_exist(world: World, agents: l
     assert world.state(run) == "selecting"
     report(agents[2], decisions={run: "denied"})
     world.tick()
-    assert world.store.runs.view(run).reason == "the run was denied at c, d, and 3 clients are needed"
+    assert world.store.runs.view(run).reason == "the run was denied at c, d, and 3 sites are needed"
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,7 @@ def test_only_clients_with_the_task_are_asked_and_counted(small: World) -> None:
     small.conductor.tick()
     current = small.store.runs.detail(run).current
     assert current is not None
-    assert current.reason == "3 clients are online with the task t, 4 are needed"
+    assert current.reason == "3 sites are online with the task t, 4 are needed"
     run = start(small, cohort={"min": 3})
     small.conductor.tick()
     assert [agent.poll() is not None for agent in agents] == [True, True, True, False]

@@ -30,7 +30,7 @@ def test_rows_events_and_json_have_the_code_and_values(world: World):
     left = {"code": "clients_left", "values": {"n": 0, "state": "collecting", "needed": 1}}
     assert stored.current and stored.run.cause
     assert stored.run.reason_data == stored.current.reason_data == left
-    assert stored.run.reason == "too few clients remained while collecting: 0 of the 1 needed"
+    assert stored.run.reason == "too few sites remained while collecting: 0 of the 1 needed"
     refused, silent = stored.current.assignments
     assert silent.reason_data == {"code": "no_contact", "values": {"s": 10, "state": "collecting"}}
     why = {"code": "cohort_too_small", "values": {"n": "3", "asked": "5"}}

@@ -103,7 +103,7 @@ def test_a_loss_of_more_than_a_third_of_a_cohort_is_shown_without_late_clients(
     quiet.drop(RUN, "b", reason=LATE)
     assert alerts([console.run(RUN)], [], [], []) == []
     quiet.drop(RUN, "b")
-    assert texts(quiet) == ["2 of 3 clients dropped out of round 3"]
+    assert texts(quiet) == ["2 of 3 sites dropped out of round 3"]
 
 
 def test_a_run_paused_by_the_coordinator_is_shown_but_not_one_paused_by_a_user(

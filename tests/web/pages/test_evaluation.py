@@ -42,6 +42,7 @@ def test_the_pages_show_the_figures_and_a_file_name_stays_text(
     federation.store.run_sites.add_omitted("e", "x", Omitted(left_out=10))
     assert "about 10 examples were left out at x" in text_of(viewer.get("/runs/e").text)
     assert "AUC 0.750 (" in text_of(viewer.get("/").text)
+    assert "Version 17 14 s ago AUC 0.750 (" in text_of(viewer.get("/models").text)
     assert "x 0.750 (" in text_of(viewer.get("/models/named/heart-disease").text)
 
 
@@ -49,10 +50,10 @@ def test_the_pages_show_the_figures_and_a_file_name_stays_text(
 def test_the_newest_model_is_no_evaluation_or_description_of_scans(
     algorithm: str, console: Service, federation: Federation
 ) -> None:
-    trained = overview(console, "").newest
+    trained = [curves.model for curves in overview(console, "").curves]
     recipe = parse_recipe({"name": "measured", "task": "heart-disease", "strategy": {"name": algorithm}})
     federation.store.runs.start("m", recipe, sha256="e" * 64, size=1, by="ada")
     with federation.store.db.write() as t:
         add_version(t, {"run": "m", "n": 1, "sha256": "f" * 64, "bytes": 1, "contributors": [], "optimizer": None})
         end_run(t, "m", "finished", by="coordinator")
-    assert trained is not None and overview(console, "").newest == trained
+    assert trained and [curves.model for curves in overview(console, "").curves] == trained

@@ -34,7 +34,7 @@ def test_an_admin_promotes_a_version_and_the_model_says_who_and_what_was_before(
     assert "production" in text_of(admin.get("/models").text)
     told = federation.last_event
     assert (told.kind, told.data["alias"], told.data["version"]) == ("alias", "production", 17)
-    assert "heart-disease: version 17 promoted to production by ada" in text_of(admin.get("/").text)
+    assert "heart-disease: version 17 promoted to production by ada" in text_of(admin.get("/activity").text)
 
 
 def test_one_press_rolls_back_and_the_same_press_again_does_not(admin: TestClient, console: Service) -> None:
@@ -62,7 +62,7 @@ def test_an_alias_is_removed_once_and_its_history_stays(admin: TestClient, conso
         assert admin.post(f"{MODEL}/remove", data=wanted).status_code == 404
     page = text_of(admin.get(MODEL).text)
     assert "No alias yet" in page and re.search(r"staging removed nothing ada", page)
-    assert "heart-disease: staging removed by ada (was version" in text_of(admin.get("/").text)
+    assert "heart-disease: staging removed by ada (was version" in text_of(admin.get("/activity").text)
 
 
 def test_a_viewer_sees_what_a_rollback_would_lead_to_and_may_not(viewer: TestClient, console: Service) -> None:

@@ -13,10 +13,10 @@ from murmur.coordinator.service.service import Service
 from murmur.protocol.availability import Availability
 from murmur.protocol.run_length import remaining_s
 from murmur.protocol.studies import StudyView
-from murmur.web.pages.content import overview
-from murmur.web.pages.latest_results import RUNS_SHOWN
+from murmur.web.pages.content import ENDED_READ, activity, overview
 
 from ..federation import Federation
+from ..harness import ONLY_USERS
 from ..markup import text_of
 from ..results import FIT, VALUES, result_file
 
@@ -45,9 +45,10 @@ def test_a_viewer_sees_the_estimates_of_a_study_and_the_metrics_of_a_model(
     viewer: TestClient, console: Service, study: StudyView
 ):
     page = viewer.get("/").text
-    results = text_of(page.partition('id="h-results"')[2].partition("</section>")[0])
+    results = text_of(page.partition('data-part="overview_runs"')[2])
     assert "Odds ratio (95 % CI)" in results and "1.24 (1.10 to 1.38), p = 0.004" in results
-    assert f"Accuracy {console.run('heart-pilot').run.latest['accuracy']:.3f}" in results
+    assert f"heart-pilot {console.run('heart-pilot').run.latest['accuracy']:.3f}" in results
+    assert 'class="forest"' in page and page.count("data-plot=") == 3
     assert "<b>Cholesterol" not in page
 
 
@@ -57,27 +58,27 @@ def test_an_analysis_is_no_model_on_the_overview(federation: Federation, console
     add_result(federation, "heart-fit", FIT, tmp_path)
 
     after = overview(console, "")
-    assert (after.newest, after.version_count) == (before.newest, before.version_count)
-    assert not [event for event in after.log if event.kind == "model" and event.run == "heart-fit"]
+    assert after.curves == before.curves
+    assert not [event for event in activity(console, "").log if event.kind == "model" and event.run == "heart-fit"]
 
 
 def test_later_trainings_do_not_push_out_the_last_answer_of_a_study(
     federation: Federation, console: Service, study: StudyView
 ):
-    for n in range(RUNS_SHOWN):
+    for n in range(ENDED_READ):
         federation.now += 3600
         federation.add_run(f"later-{n}", 1, rounds=1)
         federation.choose(f"later-{n}", "va", "cleveland", "hungarian")
         federation.commit_round(f"later-{n}")
     runs = [result.run.id for result in overview(console, "").results]
-    assert runs == ["later-3", "later-2", "later-1", "later-0", "heart-fit"]
+    assert runs == ["heart-fit"]
 
 
 def test_a_result_that_cannot_be_read_keeps_its_question_on_the_overview(
     federation: Federation, viewer: TestClient, study: StudyView, tmp_path: Path
 ):
     add_result(federation, "heart-new", FIT | {"estimates": [{"new": 1}]}, tmp_path)
-    assert '<h3><a class="clamped" href="/runs/heart-new"' in viewer.get("/").text
+    assert '<h2><a class="clamped" href="/runs/heart-new"' in viewer.get("/").text
 
 
 def test_the_overview_says_who_has_to_act(
@@ -87,7 +88,7 @@ def test_the_overview_says_who_has_to_act(
     federation.poll("va", studies={"heart": {"sha256": "b" * 64, "red": [], "yellow": []}})
 
     new_clients, paused_run, unready_study = waiting_texts(console)
-    assert new_clients.startswith("New clients wait for an admin")
+    assert new_clients.startswith("New sites wait for an admin")
     assert paused_run == "The run heart-disease waits for ada or an admin to resume it"
     assert unready_study == "The study heart waits for va"
     assert "va: has accepted an earlier dictionary" in text_of(viewer.get("/").text)
@@ -116,3 +117,14 @@ def test_a_tag_links_to_the_runs_with_this_tag(console: Service, viewer: TestCli
     (address,) = re.findall(r'class="pill mute" href="([^"]+)">paper', viewer.get("/runs/heart-pilot").text)
     listed = viewer.get(address).text
     assert 'href="/runs/heart-pilot"' in listed and 'href="/runs/heart-disease"' not in listed
+
+
+@ONLY_USERS
+def test_the_overview_says_that_all_is_well_only_while_it_is(federation: Federation, viewer: TestClient):
+    federation.add_client("va")
+    federation.add_simulation("virtual", 2)
+    assert "All is well 1 of 1 site online" in text_of(viewer.get("/").text)
+
+    federation.add_client("st-mary", "pending")
+    page = text_of(viewer.get("/").text)
+    assert "1 thing needs attention" in page and "All is well" not in page

@@ -94,14 +94,16 @@ def test_the_versions_table_says_who_measured_each_metric(admin, federation):
     for sites in (HOSPITALS, HOSPITALS[:3]):
         federation.choose("fewer", *sites)
         federation.commit_round("fewer")
-    last, first, _ = words(admin.get("/models?run=fewer")).split(" Version ")[-3:]
-    assert "4 sites, 920 examples" in first and "3 sites, " in last and "4 sites" not in last
+    above, *_, last, first, _ = words(admin.get("/models?run=fewer")).split(" Version ")
+    assert "Accuracy was measured on 3 sites, 720 examples, unless a row says otherwise" in above
+    assert "4 sites, 920 examples" in first and "sites" not in last
 
 
-@pytest.mark.parametrize("path", ["/", "/clients", "/runs/new"])
+@pytest.mark.parametrize("path", ["/clients", "/runs/new"])
 def test_a_stopped_site_is_not_shown_as_online(admin, federation, path):
     federation.store.sites.report("cleveland", Availability(site=Wait(code="stopped")))
     assert re.search("cleveland [^A-Z]*Not available [^A-Z]*stopped by its staff", words(admin.get(path)))
+    assert "Not available cleveland: stopped by its staff" in words(admin.get("/"))
 
 
 def test_a_task_file_that_differs_is_named(admin, federation):

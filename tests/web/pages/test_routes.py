@@ -23,11 +23,15 @@ from ..markup import HOSTILE, Tags, text_of
 
 PAGES = [
     "/",
+    "/activity",
     "/runs",
     "/runs/heart-disease",
     "/runs/heart-pilot",
     "/runs/heart-first-try",
+    "/runs/heart-disease/sites",
     "/runs/heart-disease/rounds",
+    "/runs/heart-disease/events",
+    "/runs/heart-disease/recipe",
     "/runs/heart-disease/versions/17",
     "/runs/heart-disease/versions/0",
     "/clients",
@@ -93,7 +97,7 @@ def test_a_viewer_sees_every_page_and_no_action(viewer: TestClient, path: str) -
     assert answer.status_code == 200
     forms = {a["action"] or "" for a in Tags(answer.text).all("form")}
     own = {"/settings/password", "/settings/tokens"} | {f for f in forms if f.startswith("/settings/credentials/")}
-    assert forms - own <= {"/logout", "/language", "/models", "/runs", "/runs/compare", "/clients", "/audit"}
+    assert forms - own <= {"/logout", "/language", "/models/versions", "/runs", "/runs/compare", "/clients", "/audit"}
 
 
 @pytest.mark.parametrize(
@@ -118,9 +122,9 @@ def test_a_run_in_groups_shows_each_with_its_size_or_why_it_was_dropped(
     federation.choose("grouped", *HOSPITALS, groups=(1, 2, 2, 2))
     why = "its group 1 was dropped: 2 clients left while keys, 3 needed"
     federation.store.rounds.drop_group(federation.attempt("grouped").key, 1, why)
-    said = text_of(admin.get("/runs/grouped").text)
-    assert "Group 1: dropped: too few clients remained while exchanging keys: 2 of the 3 needed" in said
-    assert "Group 2: 3 clients" in said and "hungarian group 2" in said
+    said = text_of(admin.get("/runs/grouped/sites").text)
+    assert "Group 1: dropped: too few sites remained while exchanging keys: 2 of the 3 needed" in said
+    assert "Group 2: 3 sites" in said and "hungarian group 2" in said
 
 
 def test_a_run_shows_its_round_phases_cohort_and_sum(admin: TestClient) -> None:
@@ -131,16 +135,21 @@ def test_a_run_shows_its_round_phases_cohort_and_sum(admin: TestClient) -> None:
         "about 2 min left",
         "Training, masking, sending",
         "Accuracy",
-        "Training, 14 of 20",
         "no progress for 60 s",
-        "All 3 remaining clients are needed",
-        "Needed to unmask",
-        "va dropped out of round 18",
-        "All 18 rounds",
+        "All 3 remaining sites are needed",
     ):
         assert words in said
     assert html.count('aria-current="step"') == 1
     assert html.count('class="chart"') == 2
+    assert "Timeline" not in said and "Committed" not in said  # records are in tabs
+
+    for tab, words in (
+        ("sites", "Training, 14 of 20"),
+        ("events", "va dropped out of round 18"),
+        ("rounds", "Committed"),
+    ):
+        assert f'href="/runs/heart-disease/{tab}"' in html
+        assert words in text_of(admin.get(f"/runs/heart-disease/{tab}").text)
 
 
 def test_a_step_of_secure_aggregation_counts_who_has_answered(admin: TestClient, federation: Federation) -> None:
@@ -153,12 +162,12 @@ def test_a_step_of_secure_aggregation_counts_who_has_answered(admin: TestClient,
 
 def test_a_run_without_masks_says_that_updates_can_be_read(admin: TestClient) -> None:
     said = text_of(admin.get("/runs/heart-pilot").text)
-    assert "Secure aggregation is off for this run: the coordinator can read each client" in said
+    assert "Secure aggregation is off for this run: the coordinator can read each site" in said
     assert "Only the sum of all updates is visible" not in said
 
 
 def test_a_failed_run_says_why(admin: TestClient) -> None:
-    assert "too few clients remained while training and sending: 2 of the 3 needed" in text_of(
+    assert "too few sites remained while training and sending: 2 of the 3 needed" in text_of(
         admin.get("/runs/heart-first-try").text
     )
 
@@ -171,9 +180,9 @@ def test_no_page_shows_a_metric_of_one_client(admin: TestClient) -> None:
 @ONLY_USERS
 def test_a_new_coordinator_says_what_to_do_next(admin: TestClient) -> None:
     assert "Invite the first one" in text_of(admin.get("/").text)
-    assert "Invite and approve clients" in text_of(admin.get("/runs").text)
+    assert "Invite and approve sites" in text_of(admin.get("/runs").text)
     assert "No model yet" in text_of(admin.get("/models").text)
-    assert "No client is approved yet" in text_of(admin.get("/clients").text)
+    assert "No site is approved yet" in text_of(admin.get("/clients").text)
 
 
 def test_a_run_that_just_began_has_a_page(admin: TestClient, federation: Federation) -> None:
@@ -259,7 +268,7 @@ def test_versions_come_fifty_to_a_page(admin: TestClient, federation: Federation
 def test_models_of_one_run_leave_out_the_others(admin: TestClient) -> None:
     page = admin.get("/models?run=heart-pilot").text
     assert sha("heart-pilot", 12) in page and sha("heart-disease", 17) not in page
-    assert sha("heart-disease", 17) in admin.get("/models").text
+    assert sha("heart-disease", 17) in admin.get("/models/versions").text
 
 
 def test_a_version_shows_its_line_of_parents(admin: TestClient) -> None:
@@ -303,7 +312,7 @@ def test_the_manifest_of_a_round_is_one_click_away(admin: TestClient) -> None:
 
 def test_all_manifests_of_a_run_come_as_one_file(admin: TestClient) -> None:
     link = "/runs/heart-disease/manifests.jsonl"
-    assert f'href="{link}"' in admin.get("/runs/heart-disease").text
+    assert f'href="{link}"' in admin.get("/runs/heart-disease/rounds").text
     assert admin.get(link).text.splitlines()[:2] == ['{"round":1}', '{"round":2}']
     assert admin.get("/runs/no-such-run/manifests.jsonl").status_code == 404
 
@@ -347,12 +356,14 @@ def test_the_same_fragment_is_first_painted_and_streamed(admin: TestClient) -> N
     """Every part of a live page is a fragment of its stream, and vice versa."""
     from murmur.web.pages.content import PAGES as LIVE
 
-    for name, path in {"overview": "/", "runs": "/runs", "run": "/runs/heart-disease"}.items():
-        parts = {a["data-part"] for _, a in Tags(admin.get(path).text).tags if "data-part" in a}
+    paths = {"overview": "/", "run": "/runs/heart-disease", "versions": "/models/versions"}
+    paths |= {name: f"/{name}" for name in ("activity", "runs", "clients", "models")}
+    paths |= {f"run-{tab}": f"/runs/heart-disease/{tab}" for tab in ("sites", "rounds", "events", "recipe")}
+    for name, path in paths.items():
+        html = admin.get(path).text
+        parts = {a["data-part"] for _, a in Tags(html).tags if "data-part" in a}
         assert parts == set(LIVE[name].fragments)
-    for name, path in {"clients": "/clients", "models": "/models"}.items():
-        parts = {a["data-part"] for _, a in Tags(admin.get(path).text).tags if "data-part" in a}
-        assert parts == set(LIVE[name].fragments)
+        assert re.search(f'data-live="/live[?]page={name}["&]', html)
 
 
 def test_no_fragment_holds_something_to_press_or_to_fill_in(console: Service) -> None:
@@ -378,7 +389,7 @@ def test_static_files_may_be_kept_under_the_address_of_their_content(admin: Test
 
 
 def test_the_page_of_a_private_run_says_what_its_epsilon_rests_on(admin: TestClient, federation: Federation) -> None:
-    assert "Off: nothing limits" in admin.get("/runs/heart-disease").text
+    assert "Off: nothing limits" in admin.get("/runs/heart-disease/recipe").text
     dp = {"mode": "central", "noise_multiplier": 1.5, "clip_norm": 2.0, "budget": 8.0}
     for run, rounds, lasts in (("short", 1, True), ("long", 25, False)):
         federation.add_run(run, rounds=rounds, dp=dp)

@@ -204,7 +204,7 @@ def test_the_form_begins_with_basic_settings_and_tasks_that_sites_offer(admin: T
     assert len(first.fields) == 13
     assert sorted(f.key for s in (first, *others) for f in s.fields) == sorted(keys())
     page = admin.get("/runs/new?rounds=3&secure.on=false").text
-    assert "heart-disease (3 clients online)" in page and page.count("<details") > 5
+    assert "heart-disease (3 sites online)" in page and page.count("<details") > 5
     assert page.count('<details class="card" open>') == 1 and 'value="3"' in page
 
 

@@ -72,7 +72,8 @@ def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: 
 def test_a_run_shows_its_answer_and_has_downloads(viewer: TestClient, study: StudyView):
     page = viewer.get("/runs/heart-1").text
     assert "1.24 (1.10 to 1.38), p = 0.004" in page and "No metrics" not in page and not flaws(page, "en")
-    assert "Participation by round" in viewer.get("/runs/heart-1?details=1").text
+    assert 'href="/runs/heart-1/sites"' in viewer.get("/runs/heart-1?details=1").text
+    assert "Participation by round" in viewer.get("/runs/heart-1/sites").text
     links = re.findall(r'href="(/runs/heart-1/result/[^"]+)"', page)
     files = {link.rpartition("/")[2]: viewer.get(link) for link in links}
     assert all(file.headers["content-disposition"].startswith("attachment") for file in files.values())

@@ -35,10 +35,10 @@ def test_the_page_names_the_silent_client_first_and_what_follows(admin: TestClie
     said = text_of(page)
     assert "Waiting for late-0, silent for 40 s , dropped in 20 s ." in said
     assert "The round then continues without it." in said
-    assert page.index("Waiting for late-0") < page.index('id="h-cohort"')
+    assert page.index("Waiting for late-0") < page.index('class="hero"')
     wait_for(federation, "few", 40, sent=2)
     said = text_of(admin.get("/runs/few").text)
-    assert "Ask the site to check its agent: 2 clients would be left, 3 are needed." in said
+    assert "Ask the site to check its agent: 2 sites would be left, 3 are needed." in said
 
 
 def test_the_last_ones_that_others_wait_for_are_named(console: Service, federation: Federation) -> None:
@@ -107,13 +107,15 @@ def test_an_untrained_model_is_never_marked_as_the_best(admin: TestClient, feder
     for path in (RUN, f"{RUN}/versions/0", "/models?run=heart-disease"):
         page = admin.get(path).text
         assert "Best:" not in page and 'class="pill ok">Best' not in page, path
+    for path in ("/runs", "/models", "/models/named/heart-disease", "/runs/compare?id=heart-disease&tab=values"):
+        assert "version 0" not in text_of(admin.get(path).text), path
 
 
 def test_the_card_of_a_recipe_lists_every_setting_that_differs_from_its_default(
     admin: TestClient, federation: Federation
 ) -> None:
     federation.add_run("decayed", train={"optimizer_options": {"weight_decay": 0.005}})
-    card = text_of(admin.get("/runs/decayed").text.partition('id="h-recipe"')[2].partition("</section>")[0])
+    card = text_of(admin.get("/runs/decayed/recipe").text.partition('id="h-recipe"')[2].partition("</section>")[0])
     assert "strategy.mu 0.1" in card and "train.optimizer_options {weight_decay = 0.005}" in card
     assert "train.lr" not in card and "dp.mode" not in card
     assert "1 min without contact" in card

@@ -43,9 +43,9 @@ def test_the_cohort_is_counted_by_state() -> None:
 @pytest.mark.parametrize(
     ("states", "tone", "said"),
     [
-        (["working"] * 5, "ok", "5 clients taking part; the round can lose 2 more."),
-        (["working"] * 3 + ["dropped"], "warn", "All 3 remaining clients are needed."),
-        (["working"] * 2, "bad", "2 clients left, 3 needed"),
+        (["working"] * 5, "ok", "5 sites taking part; the round can lose 2 more."),
+        (["working"] * 3 + ["dropped"], "warn", "All 3 remaining sites are needed."),
+        (["working"] * 2, "bad", "2 sites left, 3 needed"),
         ([], "mute", "not chosen yet"),
     ],
 )
@@ -101,7 +101,7 @@ def test_accuracy_comes_before_loss_and_other_metrics(console: Service) -> None:
     detail = console.run("heart-disease")
     extra = detail.metrics[0].model_copy(update={"name": "auc"})
     found = summary.charts(detail.model_copy(update={"metrics": (extra, *detail.metrics)}))
-    assert [(c.name, c.ink) for c in found] == [("accuracy", "a"), ("loss", "b"), ("auc", "c")]
+    assert [c.name for c in found] == ["accuracy", "loss", "auc"]
     assert found[0].version == 17 and found[2].change is None
 
 
@@ -118,9 +118,9 @@ def test_groups_are_shown_with_their_sizes_and_reasons() -> None:
     rows += [AssignmentView(client=f"d{k}", state="failed" if k else "uploaded", group=3) for k in range(4)]
     round = round_of().model_copy(update={"assignments": tuple(rows)})
     assert summary.groups(round) == [
-        ("Group 1: 3 clients", "mute"),
-        ("Group 2: dropped: too few clients remained while exchanging keys: 2 of the 3 needed", "bad"),
-        ("Group 3: 1 of 4 clients", "warn"),
+        ("Group 1: 3 sites", "mute"),
+        ("Group 2: dropped: too few sites remained while exchanging keys: 2 of the 3 needed", "bad"),
+        ("Group 3: 1 of 4 sites", "warn"),
     ]
     assert summary.cohort(round).needed == 0  # not applicable, because each group has its own minimum
     assert summary.groups(round_of("working", "failed")) == []

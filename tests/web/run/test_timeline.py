@@ -137,6 +137,6 @@ def test_names_and_reasons_are_escaped() -> None:
 def test_a_rounds_page_shows_its_timeline(admin: TestClient) -> None:
     page = admin.get(f"{RUN}/rounds/17").text
     assert "Round 17" in page and 'class="gantt"' in page and "Dropped out" in page
-    assert f'href="{RUN}/rounds/17"' in admin.get(RUN).text
+    assert f'href="{RUN}/rounds/17"' in admin.get(f"{RUN}/rounds").text
     assert admin.get(f"{RUN}/rounds/99").status_code == 404
     assert admin.get(f"{RUN}/rounds/{1 << 63}").status_code == 404

@@ -101,7 +101,7 @@ def test_a_phase_names_the_attempt_only_if_it_is_not_the_first() -> None:
 @pytest.mark.parametrize(
     ("kind", "data", "said"),
     [
-        ("phase", {"state": "selecting"}, "Final evaluation: choosing clients"),
+        ("phase", {"state": "selecting"}, "Final evaluation: choosing sites"),
         ("phase", {"state": "collecting"}, "Final evaluation: measuring and sending"),
         ("phase", {"state": "committed", "attempt": 2}, "Final evaluation, attempt 2 committed"),
         ("client", {"client": "va", "state": "uploaded"}, "va sent its update for the final evaluation"),
@@ -121,7 +121,7 @@ def test_an_epsilon_in_the_log_names_its_accountant_as_elsewhere() -> None:
 
 def test_a_cohort_is_counted_and_not_listed() -> None:
     said, _ = event("phase", round=1, attempt=1, state="keys", cohort=["a", "b", "c"])
-    assert said == "Round 1: 3 clients chosen, exchanging keys"
+    assert said == "Round 1: 3 sites chosen, exchanging keys"
 
 
 def test_every_phase_has_a_sentence() -> None:
@@ -155,12 +155,12 @@ def test_a_long_value_is_cut() -> None:
 
 def test_a_version_of_which_many_values_were_cut_says_so() -> None:
     facts = {"version": 3, "contributors": 4, "sha256": "ab"}
-    assert event("model", **facts, clipped=0.001)[0] == "Version 3 created from 4 clients"
+    assert event("model", **facts, clipped=0.001)[0] == "Version 3 created from 4 updates"
     assert "2.00% of the values of 0.bias" in event("model", **facts, clipped=0.02, **{"clipped.0.bias": 0.02})[0]
     assert "max_weight" in event("model", **facts, capped=1.0)[0]
-    assert event("model", **facts, rounding=1e-7)[0] == "Version 3 created from 4 clients"
+    assert event("model", **facts, rounding=1e-7)[0] == "Version 3 created from 4 updates"
     coarse = {"rounding": 0.28, "rounding.0.bias": 0.28}
     assert "0.bias has a rounding error of 28%" in event("model", **facts, **coarse)[0]
     said, tone = event("model", **facts, clipped=0.0234)
-    assert said == "Version 3 created from 4 clients; 2.34% of their values were clipped to secure.clip_value"
+    assert said == "Version 3 created from 4 updates; 2.34% of their values were clipped to secure.clip_value"
     assert tone == "warn"

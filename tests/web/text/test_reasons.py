@@ -12,9 +12,9 @@ from murmur.web.text.refusals import client_reason_text
 def test_a_reason_of_a_known_shape_keeps_its_numbers_and_another_stays() -> None:
     assert (
         translate_reason("1 clients left while collecting, 3 needed")
-        == "too few clients remained while training and sending: 1 of the 3 needed"
+        == "too few sites remained while training and sending: 1 of the 3 needed"
     )
-    assert translate_reason("11 clients are online, 12 are needed") == "11 clients are online, 12 are needed"
+    assert translate_reason("11 clients are online, 12 are needed") == "11 sites are online, 12 are needed"
     reason = "no contact for 60 s while collecting"
     assert translate_reason(reason) == "no contact for 60 s while training and sending"
     with use_language("zh-Hans"):

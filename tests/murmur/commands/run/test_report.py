@@ -132,14 +132,14 @@ def test_pauses_and_waiting_are_printed():
     states = [state for _, state in watching.follow(Scripted(*STORY), RunDetail(run=view(), current=None), screen)]
     assert states[3:7] == ["paused", "running", "paused", "running"] and states[-1] == "finished"
     assert screen.file.getvalue().splitlines() == [
-        "round 1 waits: 2 clients are online, 3 are needed",
+        "round 1 waits: 2 sites are online, 3 are needed",
         "paused by ada",
         "resumed by bob",
         f"paused: {FULL}",
         "resumed by the coordinator",
         "va: no contact for 60 s",
         "before training  loss 0.7",
-        "final evaluation waits: 2 clients are online, 3 are needed",
+        "final evaluation waits: 2 sites are online, 3 are needed",
         "round 1 of 2 committed  train_loss 0.6123, loss 0.5",
         "final evaluation done",
     ]
@@ -156,7 +156,7 @@ def test_pauses_and_waiting_are_printed():
         (
             "failed",
             "2 clients left while keys, 3 needed",
-            "failed: too few clients remained while exchanging keys: 2 of the 3 needed",
+            "failed: too few sites remained while exchanging keys: 2 of the 3 needed",
         ),
     ],
 )

@@ -1,0 +1,85 @@
+"""Tells runs apart by the settings in which they differ, as in "lr 0.1"."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from murmur.protocol.views import RunView
+
+from . import recipe_form, study_results
+
+MOST_SETTINGS = 3  # in one label
+LONGEST_VALUE = 24  # characters
+LONGEST_QUESTION = 64
+NOTES = ("name", "description", "tags")  # these settings don't change a result
+SEED = "seed"
+
+
+def run_labels(runs: Sequence[RunView]) -> dict[str, str]:
+    """Return a label for each run, by its id. It has the run's name only if the names differ.
+
+    Runs that nothing else tells apart also get their id.
+    """
+    has_one_name = len({run.name for run in runs}) == 1
+    differences = _differences(runs)
+    labels: dict[str, str] = {}
+    for run in runs:
+        parts = [differences[run.id]] if has_one_name else [run.name, differences[run.id]]
+        labels[run.id] = " · ".join(filter(None, parts)) or run.name
+
+    counts = Counter(labels.values())
+    for run in runs:
+        if counts[labels[run.id]] > 1:
+            labels[run.id] = " · ".join(filter(None, (differences[run.id], run.id)))
+    return labels
+
+
+def labels_within_models(runs: Iterable[RunView]) -> dict[str, str]:
+    """Return, by id, what tells each run from the others of its name; nothing for the only one.
+
+    Runs that train no model differ in their questions, not in settings, so they get these.
+    """
+    by_name: dict[str, list[RunView]] = {}
+    labels: dict[str, str] = {}
+    for run in runs:
+        if run.recipe.run_kind.rules.produces_model:
+            by_name.setdefault(run.name, []).append(run)
+        else:
+            question = study_results.question(run) if study_results.is_study_run(run) else run.description
+            labels[run.id] = _shortened(question, LONGEST_QUESTION) or run.id
+
+    for namesakes in by_name.values():
+        labels |= run_labels(namesakes) if len(namesakes) > 1 else {namesakes[0].id: ""}
+    return labels
+
+
+def _differences(runs: Sequence[RunView]) -> dict[str, str]:
+    """Return, by id, a run's values of the settings that differ. Of too many, it has those that are rarest."""
+    differing = recipe_form.differing_texts([run.recipe for run in runs])
+    values_by_key = {key: values for key, values in differing.items() if key not in NOTES}
+    counts_by_key = {key: Counter(values) for key, values in values_by_key.items()}
+
+    settings_by_run = [{key: values[index] for key, values in values_by_key.items()} for index in range(len(runs))]
+    unseeded_by_run = [{key: value for key, value in settings.items() if key != SEED} for settings in settings_by_run]
+
+    differences: dict[str, str] = {}
+    for run, settings, unseeded in zip(runs, settings_by_run, unseeded_by_run, strict=True):
+        # The coordinator often chooses the seed, so it is only named if no other setting tells a run apart.
+        needs_seed = unseeded_by_run.count(unseeded) > 1
+        differences[run.id] = _describe(settings if needs_seed else unseeded, counts_by_key)
+    return differences
+
+
+def _describe(settings: Mapping[str, str], counts_by_key: Mapping[str, Counter[str]]) -> str:
+    keys = [key for key, value in settings.items() if value]
+    rarest_first = sorted(keys, key=lambda key: counts_by_key[key][settings[key]])
+    shown_keys = [key for key in keys if key in rarest_first[:MOST_SETTINGS]]
+    parts = [f"{key.removeprefix('train.')} {_shortened(settings[key], LONGEST_VALUE)}" for key in shown_keys]
+    if len(keys) > MOST_SETTINGS:
+        parts.append("…")
+    return ", ".join(parts)
+
+
+def _shortened(text: str, length: int) -> str:
+    return text if len(text) <= length else text[: length - 1] + "…"
