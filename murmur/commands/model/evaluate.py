@@ -64,7 +64,8 @@ def evaluate(
             specificities=specificity or (),
             any_code=any_code,
         )
-        evaluation = _evaluate(client, start, has_fixed_sites=pooled_sites is not None)
+        present = {known.id for known in client.clients() if known.online and not known.waits}
+        evaluation = _evaluate(client, start, replaceable=present if pooled_sites is None else set())
 
         if (alert_rate or specificity) and not evaluation.targets:
             err.print("This coordinator is too old to find thresholds: upgrade it.", style="yellow")
@@ -81,27 +82,31 @@ def evaluate(
         print_section(section)
 
 
-def _evaluate(client: Client, start: Callable[[], str], *, has_fixed_sites: bool) -> Evaluation:
-    """Start an evaluation and wait for its result. If a site goes away meanwhile, let the coordinator choose again."""
+def _evaluate(client: Client, start: Callable[[], str], replaceable: set[str]) -> Evaluation:
+    """Start an evaluation and wait for its result.
+
+    If one of the `replaceable` sites goes away meanwhile, the coordinator chooses the sites again.
+    """
+    from murmur.protocol.reasons import Why
     from murmur.run_waits import watch_aloud
     from murmur.web.paper.evaluation import notes_on_sites
 
-    present = {site.id for site in client.clients() if site.online}
     run = start()
     err.print(f"Started {run}.")
-    evaluation = client.evaluation(run, wait=False)
-    for note in notes_on_sites(evaluation):
+    for note in notes_on_sites(client.evaluation(run, wait=False)):
         err.print(plain(note), soft_wrap=True)
 
-    replaceable = set[str]() if has_fixed_sites else present.intersection(evaluation.sites or ())
     for event in watch_aloud(client, run):
         if not event.data.get("reason"):
             continue
-        gone = replaceable.difference(site.id for site in client.clients() if site.online)
-        if gone and not client.run(run, rounds=0).run.over:
+        detail = client.run(run, rounds=1)
+        gone = replaceable & {
+            wait.client for wait in detail.waits if wait.why.code in (Why.OFFLINE, Why.AGENT_SHUT_DOWN)
+        }
+        if gone and not detail.run.over:
             err.print(f"{', '.join(sorted(gone))} went offline, so the sites are chosen again.")
             client.stop_run(run)
-            return _evaluate(client, start, has_fixed_sites=False)
+            return _evaluate(client, start, replaceable - gone)
     return client.evaluation(run)
 
 
