@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from murmur.protocol.views import RunView
 
+from ..text.language import _
 from . import recipe_form, study_results
 
 MOST_SETTINGS = 3  # in one label
@@ -75,10 +76,16 @@ def _describe(settings: Mapping[str, str], counts_by_key: Mapping[str, Counter[s
     keys = [key for key, value in settings.items() if value]
     rarest_first = sorted(keys, key=lambda key: counts_by_key[key][settings[key]])
     shown_keys = [key for key in keys if key in rarest_first[:MOST_SETTINGS]]
-    parts = [f"{key.removeprefix('train.')} {_shortened(settings[key], LONGEST_VALUE)}" for key in shown_keys]
+    parts = [f"{_name_of(key)} {_shortened(settings[key], LONGEST_VALUE)}" for key in shown_keys]
     if len(keys) > MOST_SETTINGS:
         parts.append("…")
     return ", ".join(parts)
+
+
+def _name_of(key: str) -> str:
+    """Return a setting's key without its usual table, or in words if the key alone says nothing."""
+    in_words = {"dp.mode": _("differential privacy"), "secure.on": _("secure aggregation")}
+    return in_words.get(key, key.removeprefix("train."))
 
 
 def _shortened(text: str, length: int) -> str:

@@ -38,6 +38,10 @@ def add_sweep(federation: Federation, *rounds: int) -> None:
     ("changes", "labels"),
     [
         ([{"seed": 1, "train": {"lr": 0.1}}, {"train": {"lr": 0.02}}], ["lr 0.1", "lr 0.02"]),
+        (
+            [{"secure": {"on": False}}, {"secure": {"on": True}}],
+            ["secure aggregation false", "secure aggregation true"],
+        ),
         ([{"description": "first"}, {}], ["run-0", "run-1"]),
         ([{"seed": 1}, {"seed": 1}, {"seed": 2}], ["seed 1 · run-0", "seed 1 · run-1", "seed 2"]),
         ([{"name": "a", "rounds": 3}, {"name": "b"}], ["a · rounds 3", "b · rounds 25"]),
