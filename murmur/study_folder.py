@@ -19,7 +19,7 @@ from murmur.tables.columns import event_of
 from murmur.tables.dictionaries import Imported, import_dictionary
 from murmur.tables.grid import find
 from murmur.tables.infer import names_follow_up
-from murmur.tables.joint_dictionary import MOST_CODES, propose_jointly
+from murmur.tables.joint_dictionary import MOST_CODES, NAMES_SITE, propose_jointly
 from murmur.tables.matches import TableMatches, match_tables
 from murmur.tables.read import Table, read_table
 from murmur.tables.study import (
@@ -156,7 +156,15 @@ class StudyFolder:
         """Do what `write_report` does, and return the results without the crude estimates."""
         return self.write_report(formulas, event=event, where=where).results
 
-    def write_report(self, formulas: Sequence[str] = (), *, event: str = "", where: str = "") -> Answers:
+    def write_report(
+        self,
+        formulas: Sequence[str] = (),
+        *,
+        event: str = "",
+        where: str = "",
+        family: str = "auto",
+        site_effects: bool = False,
+    ) -> Answers:
         """Answer the questions in questions.toml, and replace the report in the subfolder `report`.
 
         A new questions.toml begins with Table 1, by outcome if that has categories. For a question or a column that
@@ -167,6 +175,8 @@ class StudyFolder:
                 and if the file has only statistics, a regression on all columns that have such an estimate.
             event: The outcome's category that these regressions model; by default the dictionary's, or the likely one.
             where: A filter for the rows of these regressions.
+            family: Their family, as for `Analyses.fit`.
+            site_effects: Whether each site has its own intercept in them.
 
         Returns:
             The `results` in the order of the questions, the `crude` estimates, and what is `unanswered`.
@@ -195,7 +205,8 @@ class StudyFolder:
         answers = report.answers
 
         # The new regressions come first, so that a mistake in a formula is found without a wait.
-        new_questions = self._new_regressions(questions, formulas, event, where)
+        template = FitQuestion(formula="", event=event, where=where, family=family, site_effects=site_effects)
+        new_questions = self._new_regressions(questions, formulas, template)
         new_results: list[StudyResult] = []
         for question in new_questions:
             try:
@@ -209,7 +220,7 @@ class StudyFolder:
         answers.results += new_results
 
         if not formulas and self.dictionary.outcome:
-            on_all_columns = report.add_crude_estimates(event=event, where=where)
+            on_all_columns = report.add_crude_estimates(template)
             if on_all_columns and has_only_statistics:
                 fitted = report.add_with_usable_terms(on_all_columns)
                 is_event_guessed = not event and self.outcomes_without_event()
@@ -290,17 +301,21 @@ class StudyFolder:
         return StatsQuestion(by=self.dictionary.outcome if outcome and outcome.categories else "")
 
     def _new_regressions(
-        self, questions: Sequence[Question], formulas: Sequence[str], event: str, where: str
+        self, questions: Sequence[Question], formulas: Sequence[str], template: FitQuestion
     ) -> list[FitQuestion]:
-        """Return the regressions that are to be added to `questions`."""
+        """Return the regressions that are to be added to `questions`, with the options of the template."""
         from murmur.study.first_report import with_likely_event
 
         regressions = [question for question in questions if isinstance(question, FitQuestion)]
+        options = {"where", "family", "site_effects"}
         known_formulas = {
-            question.formula for question in regressions if event in ("", question.event) and question.where == where
+            question.formula
+            for question in regressions
+            if template.event in ("", question.event)
+            and question.model_dump(include=options) == template.model_dump(include=options)
         }
         new_formulas = [formula for formula in dict.fromkeys(formulas) if formula not in known_formulas]
-        new_questions = [FitQuestion(formula=formula, event=event, where=where) for formula in new_formulas]
+        new_questions = [template.model_copy(update={"formula": formula}) for formula in new_formulas]
         return [with_likely_event(self.dictionary, question) for question in new_questions]
 
     def _split(self, formulas: Sequence[str]) -> list[Roles]:
@@ -467,10 +482,20 @@ def _create_dictionary(
         raise OperatorError(f"name the outcome with --outcome; the columns are {', '.join(imported.columns)}")
     if outcome in imported.left_out:
         raise OperatorError(f"{outcome} can't be the outcome: {imported.left_out[outcome]}")
+    _refuse_left_out_terms(formulas, imported)
 
     study = make_study(study_name(file.resolve().parent.name), imported.columns, outcome, imported.person)
     file.write_text(study_text(study), encoding="utf-8")
     return imported
+
+
+def _refuse_left_out_terms(formulas: Sequence[str], imported: Imported) -> None:
+    for formula in formulas:
+        terms = split_formula(formula, [*imported.columns, *imported.left_out]).terms
+        for name, reason in imported.left_out.items():
+            if any(name in term.names for term in terms):
+                remedy = "leave it out, and add --site-effects" if reason == NAMES_SITE else "leave it out"
+                raise OperatorError(f"{name} can't be a term, because {reason}: {remedy}")
 
 
 def _read_site_table(map_file: Path) -> Table:

@@ -28,6 +28,7 @@ from .read import Table
 from .redcap_export import STRUCTURE_NAMES
 
 MOST_CODES = 5  # whole numbers with no more distinct values may be the codes of categories
+NAMES_SITE = "it is constant within each table"  # why such a column is left out
 MIN_PEOPLE_IN_STUDY = 30  # no sum has fewer; and with fewer rows, a measurement can differ in every row by chance
 
 
@@ -71,7 +72,7 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_form
             joint.columns[name] = Column(type="text")
             joint.notes.append(f"{name} is taken to identify people")
         elif name != outcome and _is_constant(sites):
-            joint.left_out[name] = "it is constant within each table"
+            joint.left_out[name] = NAMES_SITE
         elif name == names[0] and name != outcome and _is_serial_number(sites):
             joint.left_out[name] = "it looks like a row number"
         elif is_personal or (names_identifier(name) and not _has_shared_codes(sites)):

@@ -114,20 +114,24 @@ class FirstReport:
             else:
                 return question
 
-    def add_crude_estimates(self, *, event: str, where: str) -> FitQuestion | None:
+    def add_crude_estimates(self, template: FitQuestion) -> FitQuestion | None:
         """Add a crude estimate for each column, and return the regression on all columns that have one, if any do.
+
+        They have the template's options.
 
         Raises:
             OperatorError: The event or the filter is invalid.
         """
         study = self._study
-        outcome, event = _outcome_and_event(study, event)
+        outcome, event = _outcome_and_event(study, template.event)
 
         def regression_on(terms: Sequence[str]) -> FitQuestion:
-            return FitQuestion(formula=f"{outcome} ~ {' + '.join(terms)}", event=event, where=where)
+            return template.model_copy(update={"formula": f"{outcome} ~ {' + '.join(terms)}", "event": event})
 
         names = [name for name in describable(study) if name not in (study.outcome, study.time, study.event)]
-        if event or where:  # a mistake in these would be the reason for every dash
+        if (
+            event or template.where or template.family != "auto"
+        ):  # a mistake in these would be the reason for every dash
             analysis_of(study, regression_on([*map(quoted, names[:1])] or ["1"]))
 
         columns: list[Fit | Unanswered] = []

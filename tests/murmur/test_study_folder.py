@@ -140,6 +140,17 @@ def test_the_first_report_passes_over_row_numbers_follow_up_times_and_redundant_
     assert study.report([time.reason.split("'")[1].replace("…", "age")])[-1].family == "cox"
 
 
+def test_a_formula_with_the_centre_gets_site_effects_by_the_named_remedy():
+    for number, table in enumerate(TABLES):
+        change_column(table, 3, lambda _, centre=number: centre)
+    centre = Path(TABLES[0]).read_text().partition("\n")[0].split(",")[3]
+    refused = try_study(*TABLES, "--formula", f"age ~ ill + {centre}")
+    assert " ".join(refused.err.split()).endswith("leave it out, and add --site-effects")
+
+    done = try_study(*TABLES, "--formula", "age ~ ill", "--site-effects", "--family", "poisson")
+    assert "Poisson regression" in done.out and "site_effects = true" in Path("heart/questions.toml").read_text()
+
+
 def test_a_status_with_three_codes_is_not_regressed_linearly():
     for table in TABLES:
         change_column(table, 2, lambda age: int(age) % 3)

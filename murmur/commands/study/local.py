@@ -6,9 +6,11 @@ import sys
 from pathlib import Path
 from typing import Annotated
 
+import click
 import typer
 
 from murmur.commands.output import err, exit_on_error, out, plain, shell_command
+from murmur.protocol.families import FAMILY_DESCRIPTIONS
 
 from .confirmation import choose_events, choose_time_units, confirm_matches, show_dictionary, show_matches
 
@@ -25,6 +27,10 @@ def try_(
     ] = None,
     event: Annotated[str, typer.Option(help="category of the outcome to model \\[default: the dictionary's]")] = "",
     where: Annotated[str, typer.Option(help="condition for the rows of the regressions, as in 'age >= 65'")] = "",
+    family: Annotated[
+        str, typer.Option(click_type=click.Choice(["auto", *FAMILY_DESCRIPTIONS]), help="poisson for counts")
+    ] = "auto",
+    site_effects: Annotated[bool, typer.Option("--site-effects", help="fit an intercept for each table")] = False,
     folder: Annotated[Path, typer.Option("--out", help="folder for the dictionary, maps, questions and report")] = Path(
         "murmur-study"
     ),
@@ -50,7 +56,7 @@ def try_(
             study, event = choose_events(study, formulas, asks=asks)
         study = choose_time_units(study, formulas, asks=asks)
         with err.status("Computing the report"):
-            answers = study.write_report(formulas, event=event, where=where)
+            answers = study.write_report(formulas, event=event, where=where, family=family, site_effects=site_effects)
 
     from murmur.commands.study.show import show_answers
 
