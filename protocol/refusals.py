@@ -18,6 +18,9 @@ REASONS: dict[str, str] = {
     "threshold_high": "unmasking would need more shares than there are",
     "min_clients_range": "the minimum number of updates in a sum is out of range",
     "not_in_cohort": "a site took part without an invitation",
+    # an evaluation's result
+    "small_site": "earlier results would reveal the metrics of too few people at one site",
+    "withdrawn": "a site no longer agrees to reveal its results",
     # the client's own policy
     "policy_plain": "its policy requires secure aggregation",
     "policy_dp": "its policy requires local differential privacy",

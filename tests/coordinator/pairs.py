@@ -9,6 +9,7 @@ from murmur.coordinator.app import create_app
 from murmur.coordinator.blobs import open_blobs
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import Store
+from murmur.coordinator.store.sql.database import Transaction
 from murmur.protocol.recipe import parse_recipe
 
 
@@ -37,9 +38,16 @@ def old_federation(settings: Settings, *models: bytes) -> Settings:
     """Create the storage of release 0.3.0, with a run for each model."""
     add_runs(settings, *models)
     with open_store(settings) as store, store.db.write() as transaction:
-        transaction.execute(text("DROP TABLE storage"))
-        transaction.execute(text("UPDATE alembic_version SET version_num = '0028'"))
+        downgrade_to_0_3_0(transaction)
     return settings
+
+
+def downgrade_to_0_3_0(transaction: Transaction) -> None:
+    """Undo the migrations after that release."""
+    transaction.execute(text("DROP TABLE storage"))
+    transaction.execute(text("ALTER TABLE client DROP COLUMN totals_answer"))
+    transaction.execute(text("ALTER TABLE run DROP COLUMN baselines"))
+    transaction.execute(text("UPDATE alembic_version SET version_num = '0028'"))
 
 
 def contents(folder: Path) -> dict[Path, bytes | None]:

@@ -31,7 +31,8 @@ def test_an_analysis_counts_then_computes_then_is_published(names: str, phase: s
         ("weights adjusted", "start"),
         ("weights started unadjusted", "fit"),
         ("weights started fitted", "check"),
-        ("weights started fitted checked", "random_effects"),
+        ("weights started fitted checked", "fixed_effects"),
+        ("weights started fitted checked averaged", "random_effects"),
     ],
 )
 def test_a_regression_is_in_the_phase_after_its_latest_marker(names: str, phase: str):

@@ -178,7 +178,7 @@ def test_the_table_and_the_forest_plot_have_reference_levels_and_counts(study: F
     fit = study.fit("ill ~ lab + sex")
     rows = part(fit, "estimates").rows
     assert [row[0] for row in rows[1:]] == ["Lab", "Sex: Female", "Sex: Male"]
-    assert rows[2] == ["Sex: Female", "Reference", ""]
+    assert rows[2] == ["Sex: Female", "82/154", "Reference", ""]
 
     svg = part(fit, "forest").svg
     assert svg.index("Lab") < svg.index("Sex: Female") < svg.index(">Reference<") < svg.index("Sex: Male")

@@ -96,4 +96,5 @@ def test_a_note_says_why_a_site_is_not_in_the_heterogeneity(tmp_path: Path):
     tables = dict.fromkeys("abcd", rows) | {"e": [row | {"drug": 1} for row in rows]}
     study = Federation(tmp_path / "study", DICTIONARY, tables)
     fit = study.run(plan.regression(study.study, "age ~ drug", site_effects=True))
-    assert any(note.startswith("The heterogeneity is that of 4 of the 5 sites.") for note in fit.notes)
+    assert (fit.heterogeneity[0].sites, fit.sites) == (4, 5)
+    assert any(note.startswith("The heterogeneity of some terms is that of fewer sites.") for note in fit.notes)

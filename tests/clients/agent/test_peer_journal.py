@@ -32,7 +32,7 @@ def test_what_is_remembered_survives_a_restart(tmp_path):
     again = PeerJournal(tmp_path)
     assert again.peers == {"beta": OLD} and again.has_joined("aa") and not again.has_joined("bb")
     again.check_sum(assignment(attempt=2), ["a", "b"])
-    with pytest.raises(PrivacyRefusal, match="summed with 2 clients"):
+    with pytest.raises(PrivacyRefusal, match="summed with 2 sites"):
         again.check_sum(assignment(attempt=2), ["a", "b", "c"])
 
 
@@ -50,7 +50,7 @@ def test_a_second_run_of_the_same_work_is_the_same_update(tmp_path, changes):
     again = assignment(**changes).model_copy(update={"model": assignment().model})
     memory.check_sum(again, ["c", "b", "a"])
     with pytest.raises(
-        PrivacyRefusal, match="on this model with these settings was already summed with 3 clients"
+        PrivacyRefusal, match="on this model with these settings was already summed with 3 sites"
     ) as refused:
         PeerJournal(tmp_path).check_sum(again, ["a", "b"])
     assert refused.value.reason == "summed_before"
@@ -69,7 +69,7 @@ def test_a_second_run_of_the_same_work_is_the_same_update(tmp_path, changes):
 def test_settings_that_change_no_number_are_no_way_around(tmp_path, changes):
     memory, kind = PeerJournal(tmp_path), changes.get("kind", Kind.TRAIN)
     memory.remember_sum(assignment(kind=kind), ["a", "b", "c"])
-    with pytest.raises(PrivacyRefusal, match="was already summed with 3 clients"):
+    with pytest.raises(PrivacyRefusal, match="was already summed with 3 sites"):
         memory.check_sum(assignment(run="r2", **changes), ["a", "b"])
 
 
@@ -93,7 +93,7 @@ def test_sums_that_an_earlier_release_noted_still_count(tmp_path):
     old = sha256_hex(canonical_json(["t", "train", f"{1:064x}", assignment().settings_sha256()]))
     names = sha256_hex(canonical_json(["a", "b", "c"]))
     (tmp_path / "journal.json").write_text(json.dumps({"computed": {old: f"3 {names}"}}))
-    with pytest.raises(PrivacyRefusal, match="was already summed with 3 clients"):
+    with pytest.raises(PrivacyRefusal, match="was already summed with 3 sites"):
         PeerJournal(tmp_path).check_sum(assignment(run="r2"), ["a", "b"])
 
 
@@ -110,7 +110,7 @@ def test_other_work_is_another_update(tmp_path, changes):
 def test_within_a_round_other_settings_are_no_way_around(tmp_path, changes):
     memory = PeerJournal(tmp_path)
     memory.remember_sum(assignment(), ["a", "b", "c"])
-    with pytest.raises(PrivacyRefusal, match="update of round 1 was already summed with 3 clients"):
+    with pytest.raises(PrivacyRefusal, match="update of round 1 was already summed with 3 sites"):
         memory.check_sum(assignment(attempt=2, **changes), ["a", "b"])
 
 
@@ -129,10 +129,10 @@ def test_the_journal_of_release_0_1_0_is_understood(tmp_path):
     (tmp_path / "journal.json").write_text('{"joined": ["aa"], "summed": {"r/1/train": ["a", "b"]}}')
     memory = PeerJournal(tmp_path)
     memory.check_sum(assignment(), ["b", "a"])
-    with pytest.raises(PrivacyRefusal, match="summed with 2 clients"):
+    with pytest.raises(PrivacyRefusal, match="summed with 2 sites"):
         memory.check_sum(assignment(), ["a", "c"])
     memory.join("bb")
-    with pytest.raises(PrivacyRefusal, match="summed with 2 clients"):
+    with pytest.raises(PrivacyRefusal, match="summed with 2 sites"):
         PeerJournal(tmp_path).check_sum(assignment(), ["a", "c"])
 
 

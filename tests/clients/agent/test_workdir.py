@@ -116,6 +116,6 @@ def test_a_site_whose_working_folder_is_not_mounted_remembers_its_sums(tmp_path:
     agent = open_agent(tmp_path / "a", "a", tmp_path / "volume")
     assert "check that its volume is mounted" in caplog.text
     assert agent._site.local_state.lost_before(A.run, A.round + 1) == A.round
-    with pytest.raises(PrivacyRefusal, match="already summed with 4 clients"):
+    with pytest.raises(PrivacyRefusal, match="already summed with 4 sites"):
         agent._site.journal.check_sum(A, "abc")
     agent._close()

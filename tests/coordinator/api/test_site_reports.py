@@ -37,7 +37,8 @@ def test_an_outdated_agent_is_marked_and_ready_only_with_all_analyses(
     (status,) = site_statuses(parts.service.clients(), study)
     assert (status.outdated, status.ready, "upgrade needed" in status.why()) == (outdated, ready, not ready)
     parts.people.add("ada", "admin", None)
-    for path in ("/", "/clients", "/clients/a", "/runs/new", "/studies/heart"):
+    assert ("1 outdated agent" in page(http.app, "ada").get("/").text) == outdated
+    for path in ("/clients", "/clients/a", "/runs/new", "/studies/heart"):
         assert ("Outdated agent" in page(http.app, "ada").get(path).text) == outdated, path
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from sqlalchemy import select, text, update
+from sqlalchemy import select, update
 
 from murmur.coordinator.blobs import FolderBlobs, Mark
 from murmur.coordinator.core import cleanup, first_model
@@ -23,6 +23,7 @@ from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.views.registry import Retention
 
 from ..harness import Agent, World
+from ..pairs import downgrade_to_0_3_0
 
 
 @pytest.fixture
@@ -247,8 +248,7 @@ def test_the_migration_erases_the_small_updates_of_closed_attempts(world: World,
     agents[0].upload_inline(2.0, 1)
     with world.store.db.write() as transaction:
         transaction.execute(update(tables.update).values(data=b"update"))
-        transaction.execute(text("DROP TABLE storage"))
-        transaction.execute(text("UPDATE alembic_version SET version_num = '0028'"))
+        downgrade_to_0_3_0(transaction)
 
     migrate(world.store.db.engine)
     with world.store.db.read() as connection:

@@ -280,7 +280,7 @@ def test_a_round_waits_with_a_reason_while_too_few_groups_have_three_online(worl
     world.agent("c16")
     world.tick()
     current = world.store.runs.detail(run).current
-    assert current and current.reason == "2 of 5 groups have 3 clients online, 3 groups are needed"
+    assert current and current.reason == "2 of 5 groups have 3 sites online, 3 groups are needed"
 
 
 def test_a_masked_grouped_round_survives_restarts_of_the_coordinator(world: World, agents: list[Agent]):

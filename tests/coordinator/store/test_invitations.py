@@ -73,7 +73,7 @@ def test_a_user_is_not_named_like_a_client_or_one_that_is_invited(world: World):
     assert enrols(world, "first")
     invite(world, "second", name="south")
     for name in ("north", "South"):
-        with pytest.raises(Conflict, match="client"):
+        with pytest.raises(Conflict, match="site"):
             world.store.accounts.add(name, "viewer", None, by="ada")
     world.now += 61
     world.store.accounts.add("South", "viewer", None, by="ada")  # the invitation has expired

@@ -90,7 +90,7 @@ def test_a_logarithmic_axis_over_little_has_round_numbers() -> None:
 def test_of_several_lines_each_point_is_pointed_at_for_itself(admin: TestClient) -> None:
     page = admin.get(BOTH).text
     assert page.count('<rect class="hit"') == 0 and page.count('<circle class="hit"') > 20
-    assert "secure.on false, version 12:" in page and "secure.on true, version 17:" in page
+    assert "secure aggregation false, version 12:" in page and "secure aggregation true, version 17:" in page
 
 
 def test_runs_are_compared_over_versions_seconds_and_bytes(viewer: TestClient) -> None:
