@@ -321,7 +321,10 @@ def test_values_of_all_runs_are_read_by_keyboard_and_stay_selected(
     chart.focus()
     page.keyboard.press("Home")
     said = chart.locator("output").inner_text()
-    assert said.startswith("version 1: heart-disease · rounds 25, secure.on true 0.") and "secure.on false 0." in said
+    assert (
+        said.startswith("version 1: heart-disease · rounds 25, secure aggregation true 0.")
+        and "secure aggregation false 0." in said
+    )
     page.keyboard.press("ArrowRight")
     assert chart.locator("output").inner_text().startswith("version 2: ")
     assert not page.locator(".plot > svg").first.is_visible()
