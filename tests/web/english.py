@@ -41,7 +41,7 @@ NAMES = re.compile(
     r"[0-9a-f]{12,}|([0-9a-f]{4} ?)+$|[0-9a-f]{4} [0-9a-f]{4}"
     r"|heart-[a-z-]+|UTC|[CG]PU|cleveland|hungarian|switzerland|\bva\b|st-mary|old-clinic|north-bay|\bada\b|production|staging"
     r"|accuracy|loss|Murmur|English|SHA-256|TOML|SGD|FedProx|true|false|CSV|fp32|epoch|torch\.optim|<[^>]*>"
-    r"|rounds \d+|secure\.on"  # settings in the labels of runs
+    r"|rounds \d+|(cohort|dp|secure|strategy)\.[a-z_.]+ [\w.-]+"  # settings in the labels of runs
     r"|\brhea\b|\bvera\b|nightly export|API|RDP|PLD|distributed|dp\.mode = .local.|（(admin|researcher|viewer)）"
     r"|^(coordinator|operator)$"  # reserved names in the audit log, by which it is filtered
 )
