@@ -420,9 +420,12 @@ def _no_causes(*_: Any, **__: Any) -> Iterator[Any]:
     return iter(())
 
 
-def _crossed_with_all_rows(design: Design, data: SiteData, rows: Any, crossed: Any, cells: Any = guards.cells) -> Any:
-    by_key = cells(design, data, rows, crossed).items()
-    return {key: [rows] * len(masks) if key[0] == "crossed" else masks for key, masks in by_key}
+def _crossed_with_all_rows(self: Regression, data: SiteData, cells: Any = Regression.cells) -> Any:
+    """No category by outcome looks small. The counts by level, which would be wrong, are suppressed."""
+    rows = data.rows["complete"]
+    instead = {"crossed": rows, "unused rows": rows & (np.cumsum(rows) == 1)}
+    by_key = cells(self, data).items()
+    return {key: [instead[key[0]]] * len(masks) if key[0] in instead else masks for key, masks in by_key}
 
 
 def _all_compared(categories: Any, strata: Any, divisions: Any = comparisons._divisions) -> Any:
@@ -446,7 +449,7 @@ GUARDS_OF_ONE_RESULT: Guards = {
     "curves through few values": (0, Regression, "cells", _without("curve")),
     "performance with few risks": (0, performance, "reveals_small_cell", _nothing),
     "tables by outcome": (0, statistics, "_without_small_lines", _all_published_lines),
-    "terms by outcome": (0, guards, "cells", _crossed_with_all_rows),
+    "terms by outcome": (0, Regression, "cells", _crossed_with_all_rows),
     "derived numbers": (0, guards, "dominated_numbers", _no_causes),
     "relations between terms": (0, relations, "causes", _no_causes),
     "nearly constant outcomes": (0, Regression, "cells", _without("varied")),

@@ -32,6 +32,7 @@ from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.catch_up import PastAssignment, SiteMemory
 from murmur.protocol.data_names import Fingerprint, FoundNames
 from murmur.protocol.encoding import sha256_hex
+from murmur.protocol.evaluation.baseline_values import BaselineValues
 from murmur.protocol.messages import AnswerKind, Progress
 from murmur.protocol.offers import Offer, OfferAnswer
 from murmur.protocol.omitted import Omitted
@@ -196,6 +197,9 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "run_sites.record_columns": lambda s: s.run_sites.record_columns("open", PLAIN),
     "run_sites.add_test_only": lambda s: s.run_sites.add_test_only("open", "a"),
     "totals_answers.add": lambda s: s.totals_answers.add("a", SignedAnswer.sign("a", "yes", 1, KEY_OF_A)),
+    "baselines.add": lambda s: s.baselines.add(
+        "open", BaselineValues(metric="loss", people=9, by_site={}, alone=2.0, federated=1.0)
+    ),
     "offers.add": lambda s: s.offers.add(OFFER, by="ada"),
     "offers.answer": lambda s: s.offers.answer(OFFER.sha256, "a", OfferAnswer(state="ready")),
     "run_sites.add_code": lambda s: s.run_sites.add_code("open", "a", 1, "a" * 64 + ":Task"),
