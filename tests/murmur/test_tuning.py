@@ -204,7 +204,7 @@ class Runs:
     def stop_run(self, run: str) -> None:
         self.stopped.append(run)
 
-    def watch(self, run: str) -> Iterator[EventView]:
+    def watch(self, run: str, timeout_s: float | None = None) -> Iterator[EventView]:
         for version in range(1, self.started[run].rounds + 1):
             self.version = version
             yield EventView(id=1, run=run, kind="model", data={"version": self.version}, at=datetime.now(UTC))
@@ -254,7 +254,7 @@ def test_a_coordinator_that_cannot_be_reached_fails_no_trial(tmp_path: Path):
     class Away(Runs):
         away = True
 
-        def watch(self, run: str) -> Iterator[EventView]:
+        def watch(self, run: str, timeout_s: float | None = None) -> Iterator[EventView]:
             if self.away:
                 raise Unavailable("it is away")
             return super().watch(run)

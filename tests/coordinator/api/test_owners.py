@@ -178,7 +178,7 @@ def test_another_researcher_changes_nothing_of_a_run(app: FastAPI, parts: Parts,
 def test_the_owner_deletes_her_run_and_its_files(app: FastAPI, parts: Parts):
     rhea = api(app, "rhea")
     rhea.stop_run("hers")
-    for path, button in (("/runs/hers", "Delete this run"), ("/runs/hers/versions/0", "Delete file…")):
+    for path, button in (("/runs/hers/recipe", "Delete this run"), ("/runs/hers/versions/0", "Delete file…")):
         assert [name for name in ROLES if button in page(app, name).get(path).text] == ["ada", "rhea"]
     assert "Promote version" not in page(app, "rhea").get("/runs/hers/versions/0").text
 
