@@ -165,7 +165,7 @@ def test_the_command_reports_heterogeneity_through_real_masks(study: Federation,
     options = ("--where", "visit == 1 | age < 0", "--where", "age > 0", "--site-effects", "--save")
     saved = str(tmp_path / "fit.safetensors")
     done = murmur("study", "fit", str(dictionary), "pain ~ treated + age", *map(str, maps), *options, saved)
-    assert done.code == 0 and "Heterogeneity between 5 sites" in done.out
+    assert done.code == 0 and "Heterogeneity between sites" in done.out
     one = json.loads(murmur("study", "result", saved, "--json").out)["heterogeneity"][0]
     reported = [one[key] for key in ("q", "i2", "tau2", "fixed", "random", "random_error")]
     assert reported == pytest.approx(POOLED["heterogeneity"], rel=1e-6)

@@ -142,7 +142,8 @@ def test_a_large_rate_ratio_and_large_counts_are_fitted(usual: int, rare: int):
     ],
 )
 def test_a_fit_without_an_exact_estimate_names_the_cause(x: str, y: str, rows: list[str], family: str, said: str):
-    done = fit_rows(f"x = {x}\ny = {y}", rows, "--family", family, "--no-merge-rare")
+    merging = "--no-merge-rare" if "determines" in said else "--merge-rare"
+    done = fit_rows(f"x = {x}\ny = {y}", rows, "--family", family, merging)
     assert done.code == 1 and said in " ".join((done.out + done.err).split())
 
 
