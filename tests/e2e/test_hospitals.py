@@ -144,7 +144,7 @@ def test_masked_and_plain_runs_end_in_the_same_model(plain: Done):
 
 @pytest.mark.slow
 def test_two_training_processes_reach_the_accuracy_of_one(tmp_path: Path, plain: Done):
-    result, model, _ = demo(tmp_path / "demo", "--rounds", str(ROUNDS), "--plain", "--processes", "2")
+    result, model, *_ = demo(tmp_path / "demo", "--rounds", str(ROUNDS), "--plain", "--processes", "2")
     for name, array in plain.model.items():
         np.testing.assert_allclose(model[name], array, atol=1e-4, rtol=0, err_msg=name)
     assert result["mean"]["federated"] == pytest.approx(plain.result["mean"]["federated"], abs=0.01)
