@@ -90,7 +90,7 @@ def test_hospitals_accept_offers_and_keep_them(tmp_path: Path):
             page.evaluate("document.querySelectorAll('details').forEach(details => details.open = true)")
             page.fill("[name=trusted]", f"{REVIEWER} = {reviewer_key}")
             page.fill("[name=code_reviewers]", REVIEWER)
-            page.get_by_role("button", name="Save").click()
+            page.get_by_role("button", name="Save", exact=True).click()
             page.wait_for_url("**/policy?saved")
 
         second = start(sites, "--offer", widest, "--set", "rounds=1")
