@@ -101,11 +101,13 @@ def infer_column(name: str, table: Table) -> dict[str, Any] | str:
 def in_order(categories: Iterable[str]) -> list[str]:
     """Return categories in the order of the alphabet, or by size if all are classes such as <=20, 20-50 and >50."""
     alphabetical = sorted(categories)
-    classes = [_CLASS.match(category) for category in alphabetical]
-    positions = [(float(found["limit"]), _SIDES.get(found["side"], 0)) for found in classes if found]
-    if len(positions) < len(alphabetical):
-        return alphabetical
-    return [category for _, category in sorted(zip(positions, alphabetical, strict=True))]
+    position_by_category: dict[str, tuple[float, int]] = {}
+    for category in alphabetical:
+        match = _CLASS.match(category)
+        if not match:
+            return alphabetical
+        position_by_category[category] = (float(match["limit"]), _SIDES.get(match["side"], 0))
+    return sorted(alphabetical, key=position_by_category.__getitem__)
 
 
 def without_missing(cells: Iterable[str]) -> list[str]:

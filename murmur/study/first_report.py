@@ -129,9 +129,8 @@ class FirstReport:
             return template.model_copy(update={"formula": f"{outcome} ~ {' + '.join(terms)}", "event": event})
 
         names = [name for name in describable(study) if name not in (study.outcome, study.time, study.event)]
-        if (
-            event or template.where or template.family != "auto"
-        ):  # a mistake in these would be the reason for every dash
+        has_options = event or template.where or template.family != "auto"
+        if has_options:  # a mistake in these would be the reason for every dash
             analysis_of(study, regression_on([*map(quoted, names[:1])] or ["1"]))
 
         columns: list[Fit | Unanswered] = []

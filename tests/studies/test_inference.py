@@ -167,6 +167,7 @@ def test_the_command_reports_heterogeneity_through_real_masks(study: Federation,
     done = murmur("study", "fit", str(dictionary), "pain ~ treated + age", *map(str, maps), *options, saved)
     assert done.code == 0 and "Heterogeneity between sites" in done.out
     one = json.loads(murmur("study", "result", saved, "--json").out)["heterogeneity"][0]
+    assert one["sites"] == 5
     reported = [one[key] for key in ("q", "i2", "tau2", "fixed", "random", "random_error")]
     assert reported == pytest.approx(POOLED["heterogeneity"], rel=1e-6)
     refused = murmur("predict", saved, str(study.folder / "0.csv"), "--out", str(tmp_path / "risk.csv"))
