@@ -14,12 +14,13 @@ from murmur.protocol.formula_syntax import Roles, quoted, split_formula
 from murmur.protocol.questions import FitQuestion, Question, StatsQuestion
 from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.system import toml
+from murmur.study.site_terms import WithoutSiteTerms, remove_site_terms
 from murmur.study_results import StudyResult
 from murmur.tables.columns import event_of
 from murmur.tables.dictionaries import Imported, import_dictionary
 from murmur.tables.grid import find
 from murmur.tables.infer import names_follow_up
-from murmur.tables.joint_dictionary import MOST_CODES, NAMES_SITE, propose_jointly
+from murmur.tables.joint_dictionary import MOST_CODES, NAMES_SITE, propose_jointly, site_columns
 from murmur.tables.matches import TableMatches, match_tables
 from murmur.tables.read import Table, read_table
 from murmur.tables.study import (
@@ -171,8 +172,9 @@ class StudyFolder:
         can't be analysed, the report gives the reason. A regression is added to the file once it has been fitted.
 
         Args:
-            formulas: Regressions to add. Without them, the report has a crude estimate for each column,
-                and if the file has only statistics, a regression on all columns that have such an estimate.
+            formulas: Regressions to add. A term that names the site becomes site effects. Without formulas, the report
+                has a crude estimate for each column, and if the file has only statistics, a regression on all columns
+                that have such an estimate.
             event: The outcome's category that these regressions model; by default the dictionary's, or the likely one.
             where: A filter for the rows of these regressions.
             family: Their family, as for `Analyses.fit`.
@@ -235,6 +237,16 @@ class StudyFolder:
             _append_question(questions_file, question)
         replace_report(self.report_file.parent, self.dictionary.name, answers)
         return answers
+
+    def without_site_terms(self, formula: str) -> WithoutSiteTerms:
+        """Return a formula without its terms that are constant within each table. Site effects replace them."""
+        (roles,) = self._split([formula])
+        unknown_names = {name for term in roles.terms for name in term.names} - self.dictionary.columns.keys()
+        if not unknown_names:
+            return WithoutSiteTerms(formula, [])
+
+        tables = [_read_site_table(site.map) for site in self.sites]
+        return remove_site_terms(formula, site_columns(tables, unknown_names), self._known_columns())
 
     def needed_columns(self, formulas: Sequence[str] = ()) -> list[str]:
         """Return the columns without which there is no report: the person, the outcome, and those of the formulas."""
@@ -307,19 +319,26 @@ class StudyFolder:
         from murmur.study.first_report import with_likely_event
 
         regressions = [question for question in questions if isinstance(question, FitQuestion)]
-        options = {"where", "family", "site_effects"}
-        known_formulas = {
-            question.formula
-            for question in regressions
-            if template.event in ("", question.event)
-            and question.model_dump(include=options) == template.model_dump(include=options)
-        }
-        new_formulas = [formula for formula in dict.fromkeys(formulas) if formula not in known_formulas]
-        new_questions = [template.model_copy(update={"formula": formula}) for formula in new_formulas]
-        return [with_likely_event(self.dictionary, question) for question in new_questions]
+        options = {"formula", "where", "family", "site_effects"}
+        known_settings = [
+            question.model_dump(include=options) for question in regressions if template.event in ("", question.event)
+        ]
+
+        new_questions: list[FitQuestion] = []
+        for formula in dict.fromkeys(formulas):
+            fitted_formula, site_names = self.without_site_terms(formula)
+            site_effects = template.site_effects or bool(site_names)
+            question = template.model_copy(update={"formula": fitted_formula, "site_effects": site_effects})
+            if question.model_dump(include=options) not in known_settings:
+                new_questions.append(with_likely_event(self.dictionary, question))
+        return new_questions
 
     def _split(self, formulas: Sequence[str]) -> list[Roles]:
-        return [split_formula(formula, self.dictionary.columns) for formula in formulas]
+        return [split_formula(formula, self._known_columns()) for formula in formulas]
+
+    def _known_columns(self) -> list[str]:
+        """Return the columns of the dictionary, and those that only the tables have."""
+        return [*self.dictionary.columns, *(name for site in self.sites for name in site.columns.unused)]
 
     def _coded_columns(self) -> list[str]:
         """Return the whole numbers without a unit that have so few values in all tables that they may be codes."""
@@ -490,12 +509,14 @@ def _create_dictionary(
 
 
 def _refuse_left_out_terms(formulas: Sequence[str], imported: Imported) -> None:
+    columns = [*imported.columns, *imported.left_out]
+    constant_columns = [name for name, reason in imported.left_out.items() if reason == NAMES_SITE]
     for formula in formulas:
-        terms = split_formula(formula, [*imported.columns, *imported.left_out]).terms
+        fitted_formula = remove_site_terms(formula, constant_columns, columns).formula
+        terms = split_formula(fitted_formula, columns).terms
         for name, reason in imported.left_out.items():
             if any(name in term.names for term in terms):
-                remedy = "leave it out, and add --site-effects" if reason == NAMES_SITE else "leave it out"
-                raise OperatorError(f"{name} can't be a term, because {reason}: {remedy}")
+                raise OperatorError(f"a term has {name}, but {reason}: leave out that term")
 
 
 def _read_site_table(map_file: Path) -> Table:

@@ -24,6 +24,7 @@ LEVEL = 0.95  # of confidence intervals
 NORMAL_CRITICAL_VALUE = (
     1.959963984540054  # the standard errors on each side of such an interval, for a normal distribution
 )
+SMALL_SHIFT = 0.5  # of z; p = 0.07 and p = 0.04 are the same conclusion
 LARGE_CHANGE = 0.2  # of a coefficient; with many rows, even a trivial change leaves the confidence interval
 
 # A paper states findings. These replace the notes that address the analyst; an empty text leaves a note out.
@@ -206,8 +207,10 @@ def changed_conclusions(pooled: Sequence[Estimate], adjusted: Sequence[Estimate]
 
 
 def _changes_direction(pooled: Estimate, adjusted: Estimate) -> bool:
-    """Return whether the interval excludes 0 in one fit only, or on different sides."""
-    return (pooled.low > 0, pooled.high < 0) != (adjusted.low > 0, adjusted.high < 0)
+    """Return whether the interval excludes 0 in one fit only, or on different sides, and not just narrowly."""
+    sides_differ = (pooled.low > 0, pooled.high < 0) != (adjusted.low > 0, adjusted.high < 0)
+    shift = abs(pooled.coefficient / pooled.error - adjusted.coefficient / adjusted.error)
+    return sides_differ and shift > SMALL_SHIFT
 
 
 def _changes_size(pooled: Estimate, adjusted: Estimate) -> bool:

@@ -98,6 +98,8 @@ def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]
         message = f"no column {mapping.name_in_table(name)!r}: set from = …; the table has {listed_header}"
         if name == study.person:
             message += ". If each row is another person, add a column that numbers the rows"
+        else:
+            message += ". If it was never recorded, add an empty column"
         checks[name] = ColumnCheck(name=name, level=Level.RED, message=message)
     return table, [checks[name] for name in study.columns]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -47,7 +47,7 @@ class _SiteColumn:
 
     @cached_property
     def distinct_cells(self) -> set[str]:
-        return set(without_missing(set(self.cells)))
+        return _distinct_cells(self.cells)
 
 
 def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_formula: bool = False) -> Imported:
@@ -96,6 +96,26 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_form
     if joint.person not in filter(names_person, names):
         joint.notes.append('If people have several rows, set person = "…" in the dictionary to their identifier')
     return joint
+
+
+def site_columns(tables: Sequence[Table], names: Iterable[str]) -> list[str]:
+    """Return those of the columns that all tables have, and that are constant within each."""
+    constant_names: list[str] = []
+    for name in names:
+        columns = [_column_named(table, name) for table in tables]
+        if all(cells is not None and len(_distinct_cells(cells)) <= 1 for cells in columns):
+            constant_names.append(name)
+    return constant_names
+
+
+def _column_named(table: Table, name: str) -> list[str] | None:
+    headers = list(table.columns)
+    positions = find(headers, name)
+    return table.columns[headers[positions[0]]] if positions else None
+
+
+def _distinct_cells(cells: Sequence[str]) -> set[str]:
+    return set(without_missing(set(cells)))
 
 
 def _find_person(sites_by_name: Mapping[str, Sequence[_SiteColumn]], outcome: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from statistics import median, quantiles
 from typing import NamedTuple
 
@@ -40,6 +41,7 @@ class Match:
         is_confirmed: Whether a person has checked it.
         median: The median in the study's unit; None unless the column has numbers. If it is 0, that of the others.
         usual_range: The 20th and 80th percentile of its numbers other than 0; None if there are too few.
+        span: Its lowest and highest value, if it has whole numbers.
         few_values: Its distinct values if they are so few that they may be codes; otherwise empty.
         common_values: Those of the few values that many rows have.
     """
@@ -54,6 +56,7 @@ class Match:
     is_confirmed: bool = False
     median: float | None = None
     usual_range: tuple[float, float] | None = None
+    span: tuple[float, float] | None = None
     few_values: frozenset[str] = frozenset()
     common_values: frozenset[str] = frozenset()
 
@@ -210,6 +213,7 @@ def _match(check: ColumnCheck, column: Column, source: Source, table: Table, mis
         is_confirmed=source.confirmed,
         median=table_median or _median_without_zeros(numbers),
         usual_range=_usual_range(numbers),
+        span=(min(numbers), max(numbers)) if numbers and column.type == "whole" else None,
         few_values=frozenset(counts),
         common_values=frozenset(value for value, count in counts.items() if count >= least_common_count),
     )
@@ -238,9 +242,21 @@ def _median_without_zeros(numbers: Sequence[float]) -> float | None:
 
 def _compare(match: Match, in_all_tables: Sequence[Match]) -> Match:
     """Return the match with more doubts if its column differs from that of most other tables."""
+    if _numbers_parts_of_sites(in_all_tables):
+        return match
     others = [other for other in in_all_tables if other is not match]
     doubts = (_range_doubt(match, others), _constant_doubt(match, others), _codes_doubt(match, others))
     return replace(match, doubts=(*match.doubts, *filter(None, doubts)))
+
+
+def _numbers_parts_of_sites(in_all_tables: Sequence[Match]) -> bool:
+    """Return whether each table has its own stretch of whole numbers, as for wards, regions or years of enrollment.
+
+    Tables with other units or codes would not all differ from each other.
+    """
+    spans = sorted(match.span for match in in_all_tables if match.span)
+    are_apart = all(lower[1] < upper[0] for lower, upper in pairwise(spans))
+    return len(spans) == len(in_all_tables) > 2 and are_apart
 
 
 def _range_doubt(match: Match, others: Sequence[Match]) -> str:

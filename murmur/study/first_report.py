@@ -81,20 +81,16 @@ class FirstReport:
                 raise OperatorError(f"{name} is left out: {self._unusable[name]}")
         return self._tables.answer(analysis, masked=masked)
 
-    def add(self, question: Question, subject: str) -> bool:
-        """Add a question's result, or why it has none, and return whether it has one.
-
-        A table whose groups are refused describes all rows instead.
-        """
+    def add(self, question: Question, subject: str) -> None:
+        """Add a question's result, or why it has none. A table whose groups are refused describes all rows instead."""
         try:
             self.answers.results.append(self.ask(question))
         except OperatorError as error:
             if isinstance(question, StatsQuestion) and question.by:
                 self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
-                return self.add(question.model_copy(update={"by": "", "tests": False}), subject)
-            self.answers.unanswered.append(Unanswered(subject, error.detail))
-            return False
-        return True
+                self.add(question.model_copy(update={"by": "", "tests": False}), subject)
+            else:
+                self.answers.unanswered.append(Unanswered(subject, error.detail))
 
     def add_with_usable_terms(self, question: FitQuestion) -> FitQuestion | None:
         """Add the regression on all columns, without those that a refusal names, and return it if it has a result."""

@@ -106,6 +106,15 @@ def test_a_study_tried_on_one_machine_continues_at_real_sites_where_questions_wa
         assert "to_check" not in fitted
         assert Path("paper/2-values.csv").read_text() == Path("tried/report/3-values.csv").read_text()
 
+        # Sites that share their totals are named, with the estimates that their tables give on one machine.
+        for hospital in HEADERS:
+            assert murmur("client", "totals", "yes", "--dir", hospital).code == 0
+        by_site = ("ill ~ age", "--by-site")
+        at_sites = sites.told("study", "fit", "heart", *by_site, "--name", "by-site", "--watch")
+        maps = [f"tried/{hospital}.toml" for hospital in HEADERS]
+        local = json.loads(murmur("study", "fit", "tried/study.toml", *by_site, *maps, "--json").out)
+        assert at_sites["heterogeneity"] == local["heterogeneity"] and at_sites["heterogeneity"][0]["sites"] == 3
+
         fit = ("study", "fit", "heart", "ill ~ age + sex + rate", "--data", sites.data)
         assert "odds ratio" in murmur(*fit, terminal=True).out
         assert "omit --no-watch" in murmur(*fit, "--no-watch", "--csv", "fit.csv").err

@@ -14,7 +14,8 @@ import pytest
 from murmur.protocol.errors import OperatorError
 from murmur.study import LocalStudy
 from murmur.study_folder import prepare_study
-from murmur.tables.study import load_mapping
+from murmur.tables.check import check_site
+from murmur.tables.study import load_mapping, load_mapping_and_dictionary
 
 from ..command import Done, murmur
 
@@ -140,15 +141,45 @@ def test_the_first_report_passes_over_row_numbers_follow_up_times_and_redundant_
     assert study.report([time.reason.split("'")[1].replace("…", "age")])[-1].family == "cox"
 
 
-def test_a_formula_with_the_centre_gets_site_effects_by_the_named_remedy():
-    for number, table in enumerate(TABLES):
-        change_column(table, 3, lambda _, centre=number: centre)
-    centre = Path(TABLES[0]).read_text().partition("\n")[0].split(",")[3]
-    refused = try_study(*TABLES, "--formula", f"age ~ ill + {centre}")
-    assert " ".join(refused.err.split()).endswith("leave it out, and add --site-effects")
+@pytest.mark.parametrize("term", ["site", "factor(site)", "(1 | site)"])
+def test_the_centre_in_a_formula_gives_the_estimate_of_the_pooled_rows_with_that_term(term: str, pooled: np.ndarray):
+    intercepts = np.eye(len(TABLES)).repeat(60, axis=0)
+    slope = np.linalg.lstsq(np.column_stack([pooled[:, 0], intercepts]), pooled[:, 1])[0][0]
 
-    done = try_study(*TABLES, "--formula", "age ~ ill", "--site-effects", "--family", "poisson")
-    assert "Poisson regression" in done.out and "site_effects = true" in Path("heart/questions.toml").read_text()
+    formulas = ["weight ~ age", f"weight ~ {term} + age"]
+    for _ in range(2):  # the second call reads the dictionary and the questions
+        _, crude, adjusted = (
+            result.to_dict() for result in prepare_study(TABLES, "heart", formulas=formulas).report(formulas)
+        )
+        assert not crude["site_effects"] and adjusted["site_effects"]
+        assert adjusted["estimates"][-1]["coefficient"] == pytest.approx(slope)
+
+
+def test_the_command_says_that_site_effects_replace_the_centre_but_not_its_interaction():
+    refused = try_study(*TABLES, "--formula", "age ~ ill * site")
+    assert " ".join(refused.err.split()).endswith("it is constant within each table: leave out that term")
+
+    done = try_study(*TABLES, "--formula", "age ~ ill + site", "--family", "poisson")
+    assert "site effects take its place" in done.out and "Poisson regression" in done.out
+
+
+def test_wards_that_are_numbered_through_all_tables_are_no_other_unit_or_code():
+    for number, table in enumerate(TABLES):
+        change_column(table, 3, lambda weight, first=10**number: first + int(float(weight)) % 3)
+    sites = prepare_study(TABLES, "heart", outcome="ill").sites
+    assert not any(match.doubts for site in sites for match in site.columns.matches)
+
+
+def test_a_column_that_a_site_never_recorded_fits_after_the_named_remedy():
+    maps = [site.map for site in prepare_study(TABLES, "heart", outcome="ill").sites]
+    replace_in("a.csv", "weight", "height")
+    _, checks = check_site(*load_mapping_and_dictionary(maps[0]))
+    assert any(check.message.endswith("add an empty column") for check in checks)
+
+    header, *rows = Path("a.csv").read_text().splitlines()
+    Path("a.csv").write_text("\n".join([f"{header},weight", *(f"{row}," for row in rows)]))
+    _, checks = check_site(*load_mapping_and_dictionary(maps[0]))
+    assert not any(check.level == "red" for check in checks)
 
 
 def test_a_status_with_three_codes_is_not_regressed_linearly():

@@ -12,10 +12,12 @@ import torch
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import question_text
+from murmur.protocol.study_results import Estimate
 from murmur.studies import plan
 from murmur.studies.inference.concordance import pairs
 from murmur.studies.inference.performance import calibrated_sums, performance, pooled_sums
 from murmur.studies.likelihood import Sample
+from murmur.studies.report import changed_conclusions
 from murmur.study import LocalStudy
 
 from ..command import murmur
@@ -99,6 +101,16 @@ def test_splitting_the_time_of_each_person_changes_no_clustered_error(study: Fed
     split = Federation(tmp_path / "split", cohort.DICTIONARY, tables)
     whole = fit(split, "Surv(time, ill) ~ treated + age", {**FIRST, "errors": "robust"})
     assert values(fit(split, "Surv(entry, time, ill) ~ treated + age", {})) == pytest.approx(values(whole), rel=1e-9)
+
+
+@pytest.mark.parametrize(("adjusted_z", "changed"), [(1.98, []), (2.6, ["x"]), (-2.0, ["x"]), (1.2, [])])
+def test_a_p_value_that_only_just_crosses_the_level_changes_no_conclusion(adjusted_z: float, changed: list[str]):
+    def estimate(z: float) -> Estimate:
+        return Estimate(
+            term="x", unit="", column="x", label="x", coefficient=z, error=1, p=0, low=z - 1.96, high=z + 1.96
+        )
+
+    assert changed_conclusions([estimate(1.79)], [estimate(adjusted_z)]) == changed
 
 
 def test_a_pooled_fit_warns_if_site_effects_reverse_it(study: Federation):

@@ -118,14 +118,20 @@ def choose_time_units(study: StudyFolder, formulas: Sequence[str], *, asks: bool
         if asks:
             question = f"What is the unit of {name}: {', '.join(TIME_UNITS)}, or {NO_UNIT} for none?"
             unit = _ask(question, [*TIME_UNITS, NO_UNIT], default=unit)
-        elif unit == NO_UNIT:
-            out.print(plain(f"{name} has no unit. Set unit = … for it in {study.dictionary_file}."), soft_wrap=True)
-        else:
+        elif unit != NO_UNIT:
             out.print(plain(f"The unit of {name} is taken to be {unit}."), soft_wrap=True)
 
         if unit != NO_UNIT:
             study = study.with_unit(name, unit)
     return study
+
+
+def show_site_terms(study: StudyFolder, formulas: Sequence[str]) -> list[str]:
+    """Say which terms become site effects, and return the formulas without them."""
+    fitted = [*map(study.without_site_terms, formulas)]
+    for name in dict.fromkeys(name for formula in fitted for name in formula.site_columns):
+        out.print(plain(f"{name} is constant within each table, so site effects take its place."), soft_wrap=True)
+    return [formula for formula, _ in fitted]
 
 
 def _ask(question: str, choices: Sequence[str], default: str) -> str:

@@ -7,16 +7,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import click
 import typer
 
 from murmur.commands.connection import Data, connected
 from murmur.commands.options import Json, parse_values
 from murmur.commands.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table, shell_command
 from murmur.commands.run.group import Timeout
-from murmur.commands.study.local import try_
+from murmur.commands.study.local import FAMILY_CHOICE, try_
 from murmur.commands.table import show_imported
-from murmur.protocol.families import FAMILY_DESCRIPTIONS
 from murmur.protocol.formula_syntax import all_of
 
 if TYPE_CHECKING:
@@ -127,8 +125,6 @@ def check(file: Annotated[Path, typer.Argument(help="study.toml")], json_: Json 
     if not dictionary.outcome:
         out.print("no outcome is named: set outcome = … above [columns]")
 
-
-FAMILY_CHOICE = click.Choice(["auto", *FAMILY_DESCRIPTIONS])
 
 Target = Annotated[str, typer.Argument(metavar="STUDY", help="name of a published study, or study.toml")]
 MergeRare = Annotated[bool, typer.Option(help="merge a rare level with a neighbour, instead of refusing")]

@@ -12,7 +12,16 @@ import typer
 from murmur.commands.output import err, exit_on_error, out, plain, shell_command
 from murmur.protocol.families import FAMILY_DESCRIPTIONS
 
-from .confirmation import choose_events, choose_time_units, confirm_matches, show_dictionary, show_matches
+from .confirmation import (
+    choose_events,
+    choose_time_units,
+    confirm_matches,
+    show_dictionary,
+    show_matches,
+    show_site_terms,
+)
+
+FAMILY_CHOICE = click.Choice(["auto", *FAMILY_DESCRIPTIONS])
 
 
 def try_(
@@ -27,9 +36,7 @@ def try_(
     ] = None,
     event: Annotated[str, typer.Option(help="category of the outcome to model \\[default: the dictionary's]")] = "",
     where: Annotated[str, typer.Option(help="condition for the rows of the regressions, as in 'age >= 65'")] = "",
-    family: Annotated[
-        str, typer.Option(click_type=click.Choice(["auto", *FAMILY_DESCRIPTIONS]), help="poisson for counts")
-    ] = "auto",
+    family: Annotated[str, typer.Option(click_type=FAMILY_CHOICE, help="poisson for counts")] = "auto",
     site_effects: Annotated[bool, typer.Option("--site-effects", help="fit an intercept for each table")] = False,
     folder: Annotated[Path, typer.Option("--out", help="folder for the dictionary, maps, questions and report")] = Path(
         "murmur-study"
@@ -55,12 +62,13 @@ def try_(
         else:
             study, event = choose_events(study, formulas, asks=asks)
         study = choose_time_units(study, formulas, asks=asks)
+        fitted_formulas = show_site_terms(study, formulas)
         with err.status("Computing the report"):
             answers = study.write_report(formulas, event=event, where=where, family=family, site_effects=site_effects)
 
     from murmur.commands.study.show import show_answers
 
-    show_answers(answers, formulas)
+    show_answers(answers, fitted_formulas)
     out.print(f"\nReport: [bold]{plain(study.report_file)}[/], and report.docx next to it", soft_wrap=True)
     publish = shell_command("murmur", "study", "publish", study.dictionary_file)
     out.print(f"Next, to ask real sites through a coordinator: {publish}", soft_wrap=True)

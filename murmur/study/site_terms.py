@@ -1,0 +1,61 @@
+"""Terms such as `centre` in a formula for pooled data. With a table for each site, they stand for site effects."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from murmur.protocol.formula_syntax import Node, quoted, split_formula
+
+_GROUPING_FUNCTIONS = ("factor", "as.factor", "strata")
+
+
+class WithoutSiteTerms(NamedTuple):
+    """A formula without the terms that name the site, and the columns of those terms."""
+
+    formula: str
+    site_columns: list[str]
+
+
+def remove_site_terms(formula: str, site_columns: Collection[str], other_columns: Collection[str]) -> WithoutSiteTerms:
+    """Remove `centre`, `factor(centre)`, `strata(centre)` and `(1 | centre)` for each of the site columns.
+
+    Other uses of these columns remain, such as interactions. So does a formula that has no other term.
+
+    Raises:
+        OperatorError: The text is not a formula.
+    """
+    roles = split_formula(formula, [*site_columns, *other_columns])
+    terms = [summand for term in roles.terms for summand in _summands(term)]
+
+    site_terms = [term for term in terms if _is_grouping(term) and term.names <= {*site_columns}]
+    other_terms = [term for term in terms if term not in site_terms]
+    if not site_terms or not other_terms:
+        return WithoutSiteTerms(formula, [])
+
+    left_side = quoted(roles.outcome.value) if roles.is_plain_sum else formula.partition("~")[0].strip()
+    right_side = " + ".join(map(_spell, other_terms))
+    return WithoutSiteTerms(f"{left_side} ~ {right_side}", [name for term in site_terms for name in term.names])
+
+
+def _summands(node: Node) -> list[Node]:
+    if node.kind != "+":
+        return [node]
+    return [summand for part in node.parts for summand in _summands(part)]
+
+
+def _is_grouping(term: Node) -> bool:
+    """Return whether a term only gives each value of one column its own intercept."""
+    match term:
+        case Node("name") | Node("|", parts=(Node("number", "1"), Node("name"))):
+            return True
+        case Node("call", function, parts=(Node("name"),)):
+            return function in _GROUPING_FUNCTIONS
+        case _:
+            return False
+
+
+def _spell(term: Node) -> str:
+    if term.kind == "name":
+        return quoted(term.value)
+    return f"({term.source})" if term.kind == "|" else term.source
