@@ -15,6 +15,7 @@ from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 
+from .files.compressed import is_compressed
 from .files.delimited import Dialect, candidate_dialects, normalize_lines, reader, top_rows
 from .files.formats import format_of
 from .files.limits import check_lines, check_shape
@@ -100,7 +101,7 @@ def open_blocks(path: Path, names: Sequence[str], stated_format: Format) -> Gene
             header = next(rows)
             blocks = _read_blocks(path, chain([header], rows), header_index=0, header=header, has_row_names=False)
             yield Blocks(header=header, positions=column_positions(path, header, names), blocks=blocks)
-    elif file_format or path.stat().st_size < SAMPLE_BYTES or stated_format.header is False:
+    elif file_format or is_compressed(path) or path.stat().st_size < SAMPLE_BYTES or stated_format.header is False:
         yield _read_at_once(path, names, stated_format)
     else:
         with _open_large_text(path, names, stated_format) as table:

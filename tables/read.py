@@ -16,10 +16,11 @@ from statistics import fmean
 
 from murmur.protocol.errors import OperatorError
 
+from .files.compressed import open_unpacked
 from .files.database import is_database, query_grid
 from .files.delimited import Dialect, candidate_dialects, normalize_lines, read_grid, top_rows
 from .files.formats import WORKBOOK, format_of
-from .files.limits import check_bytes, check_lines, check_shape
+from .files.limits import check_bytes, check_lines, check_shape, check_unpacked_bytes
 from .files.text import decode
 from .grid import TOP, Grid, Row, find, find_header_row, fold_name, is_empty, is_number, usual_width
 from .units import stated_unit
@@ -189,8 +190,10 @@ def _candidate_grids(path: Path, names: Sequence[str], stated_format: Format) ->
         grids = file_format.grids(path, stated_format.sheet)
         return [grid for grid in grids if not all(map(is_empty, grid.rows))], file_format.name
 
+    check_unpacked_bytes(path)
     check_lines(path)  # refuses a line that is too long
-    text, encoding = decode(path.read_bytes(), stated_format.encoding)
+    with open_unpacked(path) as file:
+        text, encoding = decode(file.read(), stated_format.encoding)
     if not text.strip():
         raise OperatorError(f"{path.name} is empty")
     text, declared_separator = normalize_lines(text)

@@ -15,12 +15,16 @@ from typing import Any
 
 from murmur.protocol.encoding import canonical_json
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.folders import bases_folder
 
 MANIFEST = "base.json"
 NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 # Weights, configuration, tokenizer, licence and card: no code and no pickle.
 FILE = re.compile(r"model[\w-]*\.safetensors|\w[\w.-]*\.(json|txt|jinja|model|md)|LICEN[CS]E|NOTICE", re.ASCII)
+_CONVERSION = (
+    "import sys, transformers; transformers.AutoModel.from_pretrained(sys.argv[1]).save_pretrained(sys.argv[1])"
+)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -119,6 +123,9 @@ def get_base(
                 if FILE.fullmatch(file.name):
                     shutil.copyfile(file, folder / file.name)
 
+            if (folder / "config.json").exists() and not any(folder.glob("*.safetensors")):
+                raise OperatorError(_conversion_advice(name, source, bases, licence, revision))
+
             card_licence = _licence_in_card(folder / "README.md")
             register(folder, name, licence=licence or card_licence, public=not source)
     return find_base(name, bases=bases)
@@ -174,6 +181,18 @@ def _download(name: str, revision: str | None, folder: Path) -> list[Path]:
     except Exception as error:  # the hub's errors have no common class
         raise OperatorError(f"cannot download {name}: {_explain_failure(error)}") from error
     return [Path(snapshot) / file for file in files]
+
+
+def _conversion_advice(name: str, source: Path | None, bases: Path | None, licence: str, revision: str | None) -> str:
+    """Return the commands with which a user installs a base that has only pickled weights. Murmur never reads these."""
+    folder = source or Path(name).name
+    commands = [] if source else [command_line("hf", "download", name, revision=revision, local_dir=folder)]
+    commands.append(command_line("python", "-c", _CONVERSION, folder))
+    commands.append(command_line("murmur", "base", "get", name, "--from", folder, bases=bases, license=licence or None))
+
+    problem = f"{name} has no weights in safetensors, and other formats can contain code"
+    remedy = "If you trust it, convert it (for chat, with AutoModelForCausalLM)"
+    return "\n  ".join([f"{problem}. {remedy}:", *commands])
 
 
 def _explain_failure(error: Exception) -> str:

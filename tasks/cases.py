@@ -22,6 +22,7 @@ from murmur.tables.grid import find
 
 from .columns import find_columns, report_columns
 from .examples import Array, Case, Example, Input, store_on_disk
+from .file_names import FileNames
 from .options import Options
 from .problems import Problems, Unusable
 from .repeats import Repeats
@@ -158,6 +159,7 @@ class Cases(Options):
         problems = Problems()
         cases = self._listed_cases(problems)
         examples = self._read_examples(self.read_targets(cases, problems), problems, is_labelled=True)
+        problems.tolerate_few_unusable(len(examples))
 
         if not examples and not problems.errors:
             rule = "no case can be used", "see the warnings, and check the task's options"
@@ -177,7 +179,18 @@ class Cases(Options):
         problems.raise_if_any(with_names=True)
         return examples
 
+    def named_file(self, name: str, folder: str, table: Path) -> Path:
+        """Return the file that a table names, below `folder` if that is set, or else below the table's folder."""
+        start = Path(folder or table.parent).expanduser()
+        if start not in self._file_names:
+            self._file_names[start] = FileNames(start)
+        return self._file_names[start].find(name)
+
     # Listing
+
+    @cached_property
+    def _file_names(self) -> dict[Path, FileNames]:
+        return {}
 
     def _listed_cases(self, problems: Problems) -> list[Case]:
         table = self.table or self.file
@@ -260,6 +273,7 @@ class Cases(Options):
 
         stored_arrays = store_on_disk(read_arrays())  # this also fills `examples`
         examples = [replace(example, arrays=arrays) for example, arrays in zip(examples, stored_arrays, strict=True)]
+        examples = repeats.without_conflicts(examples)
         self.review(examples, problems)
         return examples
 

@@ -20,7 +20,7 @@ from murmur.protocol.export import write_rows
 from .cases import Cases
 from .examples import Array, Case, Example
 from .options import check_class_weights
-from .outcomes import Class, Criterion, Findings, Metrics, Number, Outcome
+from .outcomes import Class, Criterion, Findings, Meaning, Metrics, Number, Outcome
 from .parts import Parts, PooledLogits, join_parts, pooled_outputs
 from .pretrained import Pretrained
 from .problems import Problems
@@ -34,6 +34,8 @@ class Classifier(Pretrained, Cases):
         classes: The names of the classes or findings, or the name of the number.
         range: The lowest and the highest number that a label may be.
         class_weights: The weight in the loss of each class, or of the cases that have each finding.
+        empty_cell: What an empty cell means in the site's column of a finding.
+        minus_one: What -1 means there.
     """
 
     shared_options: ClassVar[tuple[str, ...]] = (
@@ -51,6 +53,8 @@ class Classifier(Pretrained, Cases):
     classes: tuple[str, ...] = ()
     range: tuple[float, float] | None = None
     class_weights: tuple[PositiveFloat, ...] = ()
+    empty_cell: Meaning | None = None
+    minus_one: Meaning | None = None
 
     @field_validator("classes", mode="before")
     @classmethod
@@ -219,8 +223,9 @@ class Classifier(Pretrained, Cases):
     def _outcome(self) -> Outcome:
         if self.range:
             return Number(self.classes or ("prediction",), *self.range)
-        outcome = Findings if self.outcome == "findings" else Class
-        return outcome(self.classes, self.class_weights)
+        if self.outcome == "findings":
+            return Findings(self.classes, self.class_weights, self.empty_cell, self.minus_one)
+        return Class(self.classes, self.class_weights)
 
     def _require_classes(self) -> None:
         if not self._outcome.names:

@@ -28,12 +28,13 @@ from . import pictures as pictures_module
 from .classifier import Classifier
 from .examples import Array, Case, Example, Input, digest
 from .image_files import OTHER_WINDOW, is_faint, person_in, read_image_file, refuse_blank, study_in
+from .normalization import Normalization, measure_normalization, stated_normalization
 from .options import check_flips, library
 from .parts import Parts
 from .pictures import PLANES, Pictures, UnusableFile, is_scan, slices_of
 from .problems import Problems, Unusable
 from .rows import filled_cell
-from .scan_files import TILE, contact_sheet, files_in, named_file
+from .scan_files import TILE, contact_sheet, files_in
 from .splits import SPELLINGS
 
 RESAMPLE = Image.Resampling.BICUBIC
@@ -110,7 +111,7 @@ class Images(Classifier):
 
     def with_files(self, case: Case, table: Path) -> Case:
         name = filled_cell(case.cells, "file")
-        return replace(case, name=name, files=(named_file(name, self.folder, table),))
+        return replace(case, name=name, files=(self.named_file(name, self.folder, table),))
 
     def folder_cases(self, problems: Problems) -> list[Case]:
         """Return a case for each file, with what its folders say, as in LABEL/file or SPLIT/LABEL/file."""
@@ -150,8 +151,8 @@ class Images(Classifier):
         return variants
 
     def batch(self, parts: list[Array]) -> dict[str, Tensor]:
-        mean = torch.tensor(self._processor["image_mean"])
-        std = torch.tensor(self._processor["image_std"])
+        mean = torch.tensor(self._normalization.mean)
+        std = torch.tensor(self._normalization.std)
         pixels_PHW3 = (torch.from_numpy(np.stack(parts)) / 255 - mean) / std
         return {"pixel_values": pixels_PHW3.permute(0, 3, 1, 2).contiguous()}
 
@@ -193,14 +194,33 @@ class Images(Classifier):
     def for_onnx(self, model: nn.Module) -> tuple[nn.Module, dict[str, Tensor]]:
         return self.for_export(model), {"pixel_values": torch.randn(2, 3, self.size, self.size)}
 
+    def agreed(self) -> dict[str, Any]:
+        """Return the shared options, and an unusual normalization: releases up to 0.3.0 trained with the stated one."""
+        if self._normalization == self._stated_normalization:
+            return super().agreed()
+        return super().agreed() | {"normalization": "of the base's processor"}
+
     @cached_property
+    def _stated_normalization(self) -> Normalization:
+        file = self.base_folder / "preprocessor_config.json"
+        if not file.exists():
+            raise OperatorError(f"{self.base} has no {file.name}: choose a base for images").without_data()
+        return stated_normalization(json.loads(file.read_text()))
+
+    @cached_property
+    def _normalization(self) -> Normalization:
+        stated = self._stated_normalization
+        try:
+            processor = self.from_base("AutoImageProcessor")
+        except (ImportError, ValueError):
+            problem = f"transformers can't load the image processor of {self.base}"
+            raise OperatorError(f"{problem}: install torchvision, or choose another base").without_data() from None
+        return measure_normalization(processor, stated)
+
+    @property
     def _processor(self) -> dict[str, Any]:
         """The preprocessing in transformers' terms: the whole image, without a crop, and the base's normalization."""
-        try:
-            base_config = json.loads((self.base_folder / "preprocessor_config.json").read_text())
-            normalization = {"image_mean": base_config["image_mean"], "image_std": base_config["image_std"]}
-        except (FileNotFoundError, KeyError):
-            raise OperatorError(f"{self.base} has no image_mean and image_std in preprocessor_config.json") from None
+        normalization = {"image_mean": self._normalization.mean, "image_std": self._normalization.std}
         resizing = {
             "size": {"height": self.size, "width": self.size},
             "resample": int(RESAMPLE),

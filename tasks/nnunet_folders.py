@@ -25,6 +25,7 @@ USED_KEYS = {"labels", "channel_names", "modality"}
 DESCRIPTIVE_KEYS = {
     *("name", "description", "reference", "citation", "licence", "license", "release", "relase", "converted_by"),
     *("tensorImageSize", "file_ending", "numTraining", "numTest", "overwrite_image_reader_writer"),
+    *("training", "validation", "test"),
 }
 
 
@@ -34,10 +35,12 @@ class DatasetFile(NamedTuple):
     Attributes:
         class_by_label: The model's class for each label of the site's masks.
         unused_keys: The keys that may say something that Murmur doesn't follow.
+        other_structures: The site's labels that the recipe lacks. They become background.
     """
 
     class_by_label: dict[int, int]
     unused_keys: list[str]
+    other_structures: list[str]
 
 
 def labelled_cases(folder: Path, problems: Problems) -> list[Case]:
@@ -52,7 +55,7 @@ def labelled_cases(folder: Path, problems: Problems) -> list[Case]:
         image_folder = folder / f"images{suffix}"
         mask_folder = folder / f"labels{suffix}"
         if suffix != "Tr" and not mask_folder.is_dir():
-            if files_in(image_folder):
+            if suffix != "Ts" and files_in(image_folder):  # challenges withhold the masks of their tests
                 note = f"{image_folder.name} is not used, because there is no {mask_folder.name}"
                 problems.notes.append((note, "add the masks if you have them"))
             continue
@@ -114,7 +117,7 @@ def read_dataset_file(folder: Path, classes: Sequence[str], channels: Sequence[s
         channels: The recipe's channels.
 
     Raises:
-        OperatorError: dataset.json is missing or malformed, or has other labels or channels than the recipe.
+        OperatorError: dataset.json is missing or malformed, lacks a class, or has other channels than the recipe.
     """
     # `without_data` marks a message as free of site data, so an agent may send it to the coordinator in full.
     recipe_classes = [name.casefold() for name in ("background", *classes)]
@@ -134,15 +137,18 @@ def read_dataset_file(folder: Path, classes: Sequence[str], channels: Sequence[s
 
     # The site must have every class, because an organ that was never drawn is not background.
     has_repeated_label = len(site_classes) != len(site_labels)
-    if {*site_classes.values()} - {IGNORE_LABEL} != {*recipe_classes} or has_repeated_label:
+    if not {*recipe_classes} <= {*site_classes.values()} or has_repeated_label:
         listed = ", ".join(recipe_classes)
-        raise OperatorError(f"the labels of dataset.json must be the recipe's: {listed}").without_data()
+        raise OperatorError(f"the labels of dataset.json must include the recipe's: {listed}").without_data()
     if site_channels != [name.casefold() for name in channels]:
         raise OperatorError(f"the channels of dataset.json must be, in order: {', '.join(channels)}").without_data()
 
     numbers = {name: number for number, name in enumerate(recipe_classes)} | {IGNORE_LABEL: IGNORED}
-    class_by_label = {label: numbers[name] for label, name in site_classes.items()}
-    return DatasetFile(class_by_label, unused_keys=[key for key in dataset if key not in USED_KEYS | DESCRIPTIVE_KEYS])
+    return DatasetFile(
+        class_by_label={label: numbers.get(name, numbers["background"]) for label, name in site_classes.items()},
+        unused_keys=[key for key in dataset if key not in USED_KEYS | DESCRIPTIVE_KEYS],
+        other_structures=[name for name in site_classes.values() if name not in numbers],
+    )
 
 
 def _class_names_by_label(labels: dict[str, Any]) -> dict[int, str]:

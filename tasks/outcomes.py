@@ -8,8 +8,10 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from functools import lru_cache
+from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor, nn
@@ -24,16 +26,26 @@ from murmur.tables.values import MISSING, Codes, convert
 
 from .examples import Case
 from .problems import NO_LABEL, LeftOut, Problems, Unusable
-from .rows import cell
+from .rows import cell, is_no_value_mark
 
 Criterion = Callable[[Tensor, Tensor], Tensor]
 Metrics = dict[str, tuple[Any, Any]]
 
-NOT_LABELLED = -1.0  # the target of a finding whose cell is empty
+Meaning = Literal["present", "absent", "unknown"]  # of a cell in a finding's column
+
+NOT_LABELLED = -1.0  # the target of a finding that is not known
+TARGETS: dict[Meaning, float] = {"present": 1.0, "absent": 0.0, "unknown": NOT_LABELLED}
+MANY_EMPTY = 0.1  # the share of a finding's cells; fewer hardly change how common it is, whatever they mean
+MINUS_ONE = Codes({"-1": "-1"})  # also as -1.0
 ANSWERS = Codes(YES_NO | {"positive": "yes", "present": "yes", "negative": "no", "absent": "no"})
 # Zeros distinguish medical codes: in ICD-9, 042 is HIV and 0042 is shigellosis.
 AS_IN_RECIPE = "if it is that class, write it as in the recipe; otherwise add it to classes, or remove its cases"
 SEVERAL_CODES = "labels that differ in their zeros would become one class", AS_IN_RECIPE
+SAY_WHAT_EMPTY_MEANS = 'set the option empty_cell to "absent" if a finding was not mentioned, or else to "unknown"'
+UNEXPLAINED_MINUS_ONE = (
+    "a finding has the value -1",
+    'set the option minus_one to "unknown", "present" or "absent", and empty_cell likewise',
+)
 OTHER_ZEROS = "a label has other zeros than its class", AS_IN_RECIPE
 
 
@@ -101,11 +113,13 @@ class Class:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """Each case has any number of the findings. Each has a column, in which an empty cell means "not labelled".
+    """Each case has any number of the findings. Each has a column.
 
     Attributes:
         names: The findings, in the order of the model's outputs.
         weights: The weight in the loss of the cases that have each finding; empty if all count alike.
+        empty_cell: What an empty cell means. If the site doesn't say, it is unknown.
+        minus_one: What -1 means. If the site doesn't say, it is an error.
     """
 
     problem_type: ClassVar[str] = "multi_label_classification"
@@ -113,6 +127,8 @@ class Findings:
 
     names: tuple[str, ...]
     weights: tuple[float, ...]
+    empty_cell: Meaning | None = None
+    minus_one: Meaning | None = None
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -120,21 +136,49 @@ class Findings:
 
     def read(self, cases: list[Case], problems: Problems) -> Iterator[tuple[Case, tuple[float, ...]]]:
         """Yield each case that has any label, with 1, 0 or NOT_LABELLED for each finding."""
+        self._review_columns(cases, problems)
         for case in cases:
             with problems.catching(case.name):
-                target = tuple(_read_finding(case, name) for name in self.names)
+                target = tuple(self._read_finding(case, name) for name in self.names)
                 if max(target) == NOT_LABELLED:
                     raise LeftOut(*NO_LABEL)
                 yield case, target
 
-        # Such a column would teach nothing about the finding's absence, and is usually a list of ticks.
+    def _read_finding(self, case: Case, name: str) -> float:
+        if name not in case.cells:
+            return NOT_LABELLED
+        match _kind_of_answer(cell(case.cells, name)):
+            case "yes":
+                return TARGETS["present"]
+            case "no":
+                return TARGETS["absent"]
+            case "empty":
+                return TARGETS[self.empty_cell or "unknown"]
+            case "-1":
+                return TARGETS[self.minus_one or "unknown"]
+            case "unknown":
+                return NOT_LABELLED
+            case _:
+                raise Unusable(f"{name} is not 1, 0, yes, no or empty", "correct it; if it is uncertain, write unknown")
+
+    def _review_columns(self, cases: list[Case], problems: Problems) -> None:
+        """Ask what -1 means, and what empty cells mean where that decides how common a finding is."""
+        with_many_empty = list[str]()
         for name in self.names:
-            answers = {ANSWERS.get(str(case.cells.get(name))) for case in cases}
-            if answers == {"yes", None}:
-                note = f"{name} is only present or empty, and an empty cell means not labelled"
-                problems.notes.append((note, "if empty means absent, write 0 into these cells"))
-            elif answers == {None}:
+            kinds = _count_answers(cases, name)
+            if kinds["-1"] and not self.minus_one:
+                problems.errors[UNEXPLAINED_MINUS_ONE].append(f"{name} ({kinds['-1']:,} cells)")
+
+            labelled_count = kinds["yes"] + kinds["no"]
+            is_list_of_ticks = kinds["empty"] and not kinds["no"]
+            if not labelled_count and not (kinds["empty"] and self.empty_cell):
                 problems.notes.append((f"{name} is not labelled here", "if a column has it, name that in columns"))
+            elif not self.empty_cell and (is_list_of_ticks or kinds["empty"] > MANY_EMPTY * len(cases)):
+                with_many_empty.append(name)
+
+        if with_many_empty:
+            note = f"many cells are empty, and count as unknown, not as absent: {', '.join(with_many_empty)}"
+            problems.notes.append((note, SAY_WHAT_EMPTY_MEANS))
 
     def findings(self, targets: Sequence[tuple[float, ...]]) -> Iterator[CheckResult]:
         sizes = list[str]()
@@ -260,14 +304,23 @@ def _with_its_zeros(code: str) -> str:
     return text.removeprefix("+").removesuffix(".0")
 
 
-def _read_finding(case: Case, name: str) -> float:
-    text = cell(case.cells, name)
+@lru_cache(maxsize=256)
+def _kind_of_answer(text: str) -> str | None:
+    """Return what a finding's cell says: "yes", "no", "empty", "-1" or "unknown"; None for anything else."""
+    if not text or is_no_value_mark(text):  # R writes an empty cell as NA
+        return "empty"
     if text.casefold() in MISSING:
-        return NOT_LABELLED
-    answer = ANSWERS.get(text)
-    if answer is None:
-        raise Unusable(f"{name} is not 1, 0, yes, no or empty", "correct it; for an uncertain label, empty the cell")
-    return float(answer == "yes")
+        return "unknown"
+    return ANSWERS.get(text) or MINUS_ONE.get(text)
+
+
+def _count_answers(cases: list[Case], name: str) -> Counter[str | None]:
+    kinds = Counter[str | None]()
+    for case in cases:
+        if name in case.cells:
+            with suppress(Unusable):  # reading the case reports it
+                kinds[_kind_of_answer(cell(case.cells, name))] += 1
+    return kinds
 
 
 def _rounded(probabilities_C: Tensor) -> list[float]:

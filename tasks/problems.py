@@ -6,17 +6,21 @@ that send nothing, `murmur client check` and `murmur predict`, name the cases.
 
 from __future__ import annotations
 
+import io
 import logging
 from collections import defaultdict
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 
 from murmur import CheckResult, report_progress
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.export import write_rows
 
 log = logging.getLogger(__name__)
 
 MAX_NAMES = 5  # cases in one line of a check
+MOST_UNUSABLE = 0.02  # the share of a site's cases that may break a rule; more suggest a wrong option or export
 Rule = tuple[str, str]  # what is wrong and the remedy, without anything from the data
 NO_LABEL = "a case has no label and is left out", "label it if you can"
 
@@ -26,7 +30,7 @@ class Unusable(Exception):
 
 
 class LeftOut(Unusable):
-    """A case can't be an example, but the others can be used without it."""
+    """A case can't be an example, and that is no fault, however many such cases there are."""
 
 
 class Problems:
@@ -46,6 +50,8 @@ class Problems:
         self.notes: list[tuple[str, str]] = []
         self.left_out = 0
         self.cut = 0
+        self._unusable_count = 0
+        self._rules_of_unusable = set[Rule]()
 
     @contextmanager
     def catching(self, name: str) -> Generator[None]:
@@ -56,7 +62,7 @@ class Problems:
             self.warnings[reason.args].append(name)
             self.left_out += 1
         except Unusable as error:
-            self.errors[error.args].append(name)
+            self.record_unusable({error.args: [name]}, count=1)
 
     @contextmanager
     def reading(self, name: str) -> Generator[None]:
@@ -65,18 +71,44 @@ class Problems:
         with self.catching(name):
             yield
 
+    def record_unusable(self, names_by_rule: Mapping[Rule, list[str]], count: int) -> None:
+        """Record errors that are gone without `count` cases, which are therefore no examples."""
+        for rule, names in names_by_rule.items():
+            self.errors[rule] += names
+            self._rules_of_unusable.add(rule)
+        self._unusable_count += count
+
+    def tolerate_few_unusable(self, usable_count: int) -> None:
+        """Turn the errors of unusable cases into warnings, if they are few beside the usable ones."""
+        if self._unusable_count > MOST_UNUSABLE * (usable_count + self._unusable_count):
+            return
+        for rule, remedy in [rule for rule in self.errors if rule in self._rules_of_unusable]:
+            self.warnings[f"left out, because {rule}", remedy] = self.errors.pop((rule, remedy))
+        self.left_out += self._unusable_count
+
     def record_cut(self, rule: Rule, name: str) -> None:
         self.warnings[rule].append(name)
         self.cut += 1
 
     def results(self) -> Iterator[CheckResult]:
         """Yield the lines of `murmur client check`. They name cases, and must stay at the site."""
-        for line, remedy in _lines(self.errors):
-            yield CheckResult("cases", "red", line, remedy)
-        for note, remedy in self.notes:
-            yield CheckResult("table", "yellow", note, remedy)
-        for line, remedy in _lines(self.warnings):
-            yield CheckResult("cases", "yellow", line, remedy)
+        results = [
+            *(CheckResult("cases", "red", line, remedy) for line, remedy in _lines(self.errors)),
+            *(CheckResult("table", "yellow", note, remedy) for note, remedy in self.notes),
+            *(CheckResult("cases", "yellow", line, remedy) for line, remedy in _lines(self.warnings)),
+        ]
+        if any(len(names) > MAX_NAMES for names in (*self.errors.values(), *self.warnings.values())):
+            results[-1] = replace(results[-1], cases=self._all_cases())
+        yield from results
+
+    def _all_cases(self) -> str:
+        """Return a CSV file with a row for each case and each rule that it breaks."""
+        rows = [("case", "level", "problem", "remedy")]
+        for level, names_by_rule in (("error", self.errors), ("warning", self.warnings)):
+            rows += [(name, level, *rule) for rule, names in names_by_rule.items() for name in names]
+        text = io.StringIO()
+        write_rows(text, rows)
+        return text.getvalue()
 
     def log_warnings(self) -> None:
         """Log the notes and the rules of the warnings, without the names of cases."""

@@ -3,65 +3,96 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
+from collections.abc import Sequence
 
 from .examples import Example, Input, digest
 from .problems import Problems, Rule
+from .splits import SPLITS
 
 NAME_THE_PEOPLE = "remove one, or name the people with the column or the option person"
 
 
+Key = tuple[str, str]  # what examples have in common, such as ("person", "P12")
+
+
 class Repeats:
-    """Remembers the first example with each person and input, and records a problem if a later one conflicts."""
+    """Groups examples by their people and inputs, and records a problem if one conflicts with its group's first."""
 
     def __init__(self, problems: Problems, noun: str) -> None:
         """Start without examples. `noun` is what messages call an input, such as "image"."""
         self._problems = problems
         self._noun = noun
-        self._first: dict[tuple[str, str], Example] = {}
+        self._examples: list[Example] = []
+        self._positions = defaultdict[Key, list[int]](list)  # in `_examples`
+        self._in_two_splits = set[Key]()
+        self._with_two_labels = set[Key]()
+        self._errors = defaultdict[Rule, list[str]](list)
 
     def add(self, example: Example, read: Input) -> None:
+        self._examples.append(example)
         self._compare_people(example, read)
 
-        same_original = self._first_with("original", read.original, example)
-        self._compare_copies(same_original, example)
+        original = "original", read.original
+        same_original = self._first_with(original)
+        self._compare_copies(original, same_original, example)
 
         if not read.arrays:
             return
-        same_arrays = self._first_with("arrays", digest(*read.arrays), example)
+        arrays = "arrays", digest(*read.arrays)
+        same_arrays = self._first_with(arrays)
         if same_original is example and same_arrays is not example:
             rule = f"different {self._noun}s are equal for the model", "check the base and the recipe's [model]"
             is_leak = bool(example.case.files) and same_arrays.split != example.split
             self._record(rule, same_arrays, example, is_error=is_leak)
+            if is_leak:
+                self._in_two_splits.add(arrays)
+
+    def without_conflicts(self, examples: Sequence[Example]) -> list[Example]:
+        """Return the examples that can be used together, and record the others as unusable.
+
+        What is in two splits stays in the later one, so the test data stays as it was chosen. Copies with different
+        labels are all left out. `examples` are those that were added, in the same order.
+        """
+        unusable = {position for key in self._with_two_labels for position in self._positions[key]}
+        for key in self._in_two_splits:
+            splits = {position: examples[position].split for position in self._positions[key]}
+            kept_split = max(splits.values(), key=SPLITS.index)
+            unusable |= {position for position, split in splits.items() if split != kept_split}
+
+        self._problems.record_unusable(self._errors, len(unusable))
+        return [example for position, example in enumerate(examples) if position not in unusable]
 
     def _compare_people(self, example: Example, read: Input) -> None:
         if not example.person:
             return
 
-        same_person = self._first_with("person", example.person, example)
+        same_person = self._first_with(("person", example.person))
         if same_person.split != example.split:
+            self._in_two_splits.add(("person", example.person))
             rule = "the same person is in two splits", "correct the splits, or the column or the option person"
             return self._record(rule, same_person, example, is_error=True)
 
-        similar_person = self._first_with("spelling", _plain_spelling(example.person), example)
+        similar_person = self._first_with(("spelling", _plain_spelling(example.person)))
         if similar_person.person != example.person:
             rule = "two people differ only in their spelling", "if they are one person, spell them alike"
             self._record(rule, similar_person, example, is_error=False)
 
         # Only a warning, because some anonymizers give all files the same study.
         if read.study:
-            same_study = self._first_with("study", read.study, example)
+            same_study = self._first_with(("study", read.study))
             if same_study.person != example.person:
                 rule = "one DICOM study has several people", "if they are one person, say so in the column person"
                 self._record(rule, same_study, example, is_error=False)
 
         # The site has named the people itself, perhaps because the files' identifiers are placeholders.
         if read.person and read.person != example.person:
-            same_patient = self._first_with("patient", read.person, example)
+            same_patient = self._first_with(("patient", read.person))
             if same_patient.split != example.split:
                 rule = "the same PatientID is in two splits", "check the column or the option person"
                 self._record(rule, same_patient, example, is_error=False)
 
-    def _compare_copies(self, first: Example, example: Example) -> None:
+    def _compare_copies(self, key: Key, first: Example, example: Example) -> None:
         """Compare two examples with equal inputs. Equal texts can be about different people, equal pixels can't."""
         if first is example:
             return
@@ -71,19 +102,26 @@ class Repeats:
             rule = f"the same {self._noun} is in two splits", NAME_THE_PEOPLE
             if example.person:
                 rule = rule[0], "remove one, or the test's results will be too good"
-            self._record(rule, first, example, is_error=has_pixels or not example.person)
+            is_leak = has_pixels or not example.person
+            self._record(rule, first, example, is_error=is_leak)
+            if is_leak:
+                self._in_two_splits.add(key)
 
         if first.target != example.target:
             remedy = 'keep one; for several findings, use outcome = "findings" with a column for each, in one row'
             self._record((f"the same {self._noun} has different labels", remedy), first, example, is_error=has_pixels)
+            if has_pixels:
+                self._with_two_labels.add(key)
         elif has_pixels and first.split == example.split:
             self._record((f"the same {self._noun} occurs twice", "remove one"), first, example, is_error=False)
 
-    def _first_with(self, kind: str, value: str, example: Example) -> Example:
-        return self._first.setdefault((kind, value), example)
+    def _first_with(self, key: Key) -> Example:
+        """Add the latest example to a group, and return the group's first one."""
+        self._positions[key].append(len(self._examples) - 1)
+        return self._examples[self._positions[key][0]]
 
     def _record(self, rule: Rule, first: Example, second: Example, *, is_error: bool) -> None:
-        names_by_rule = self._problems.errors if is_error else self._problems.warnings
+        names_by_rule = self._errors if is_error else self._problems.warnings
         is_listed_twice = first.case.name == second.case.name
         names_by_rule[rule].append(first.case.name if is_listed_twice else f"{first.case.name} and {second.case.name}")
 

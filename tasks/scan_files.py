@@ -53,14 +53,6 @@ def files_in(folder: Path) -> list[Path]:
     return files
 
 
-def named_file(name: str, folder: str, table: Path) -> Path:
-    """Return the path of a file that a table names, which may have been written on Windows.
-
-    It starts at `folder` if that is set, and otherwise at the table.
-    """
-    return Path(folder or table.parent).expanduser() / name.replace("\\", "/")
-
-
 def contact_sheet(tiles: Sequence[tuple[str, Image.Image]], columns: int) -> str:
     """Draw pictures of at most TILE pixels in a grid, each above its caption, and return a PNG file in base64."""
     cell_width = TILE + 8

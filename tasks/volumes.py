@@ -34,7 +34,7 @@ from .options import check_class_weights, check_flips, library
 from .pictures import is_scan
 from .problems import NO_LABEL, LeftOut, Problems, Unusable
 from .rows import cell, filled_cell
-from .scan_files import contact_sheet, named_file
+from .scan_files import contact_sheet
 from .scan_measures import OTHER_SCALE, Scan, describe_people, deviations, measure_scan, on_other_scale
 from .segmentation import AXES, IGNORED, Patches, Windows, dice_and_cross_entropy, dice_of_cases
 from .volume_files import Volume, draw_slices
@@ -157,8 +157,8 @@ class Volumes(Cases):
         name = filled_cell(case.cells, "file")
         cells = {**case.cells}
         if mask_name := cell(cells, "label"):
-            cells["label"] = named_file(mask_name, self.folder, table)
-        files = channel_files(named_file(name, self.folder, table), len(self.channels))
+            cells["label"] = self.named_file(mask_name, self.folder, table)
+        files = channel_files(self.named_file(name, self.folder, table), len(self.channels))
         return replace(case, name=name, cells=cells, files=files)
 
     def folder_cases(self, problems: Problems) -> list[Case]:
@@ -242,6 +242,8 @@ class Volumes(Cases):
         """Yield the lines of `murmur client check`, with the cases of each class and a picture of some."""
         yield from super().findings(show)
         examples = self.site.examples
+        if examples and (others := self._dataset_file.other_structures):
+            yield CheckResult("labels", "green", f"not in the recipe, and so background: {', '.join(others)}")
         if examples and self.spacing:  # without a plan, the next line of the check says so
             listed = ", ".join(f"{name} {count}" for name, count in self._count_cases(examples).items())
             yield CheckResult(

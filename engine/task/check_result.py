@@ -22,6 +22,7 @@ class CheckResult:
         said: What was found.
         todo: What to do about it; empty if green.
         picture: A PNG file in base64 that shows some of the data, for the site's page. It is not part of a report.
+        cases: A CSV file with all cases that have a problem, if the lines name only some. Nor is this in a report.
     """
 
     subject: str
@@ -29,14 +30,16 @@ class CheckResult:
     said: str
     todo: str = ""
     picture: str = ""
+    cases: str = ""
 
     def __str__(self) -> str:
         return f"{self.said}: {self.todo}" if self.todo else self.said
 
     def to_json(self) -> dict[str, Any]:
         fields = asdict(self)
-        if not self.picture:
-            del fields["picture"]
+        for attachment in ("picture", "cases"):
+            if not fields[attachment]:
+                del fields[attachment]
         return fields
 
     @classmethod

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 import io
 import subprocess
@@ -9,20 +10,23 @@ import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import dcm2niix
+import nibabel as nib
+import numpy as np
 from pydicom import uid
 
 from ..pictures import render_dicom
 from ..problems import Unusable
 from ..scan_files import reading
 from ..volume_files import Volume
-from .geometry import BY_HAND, is_on_grid, require_regular_grid
+from .geometry import BY_HAND, is_on_grid, require_regular_grid, with_even_slices
 from .headers import EXPORT_AGAIN, Header, read_dataset
 from .series import Series
 from .values import correct_values
 
+SAME_MM = 1e-4  # a header has its affine in float32
 TIMEOUT_S = 1800  # for one series; a large one takes about a minute
 DCM2NIIX_OPTIONS = (
     *("-g", "i"),  # ignore the user's ~/.dcm2nii.ini
@@ -108,6 +112,7 @@ def _convert_scan(series: Series, folder: Path) -> WrittenSeries:
         scratch = Path(scratch_name)
         slices = _gather_slices(series, scratch / "slices")
         converted = _run_dcm2niix(scratch)
+        _spread_slices_evenly(converted, series)
 
         volume = Volume.read([converted])
         if not is_on_grid(series, volume.affine, volume.header.get_data_shape()):
@@ -150,6 +155,21 @@ def _run_dcm2niix(scratch: Path) -> Path:
     if len(files) != 1:
         raise Unusable("dcm2niix did not make one volume of the series", BY_HAND)
     return files[0]
+
+
+def _spread_slices_evenly(converted: Path, series: Series) -> None:
+    """Correct the distance of the slices in a NIfTI file's header, if it is not their mean distance."""
+    image: Any = nib.load(converted)
+    affine = with_even_slices(series, image.affine)
+    if np.allclose(affine, image.affine, rtol=0, atol=SAME_MM):
+        return
+
+    # nibabel would scale the voxels anew, so only the header's bytes are replaced.
+    content = gzip.decompress(converted.read_bytes())
+    header: Any = nib.Nifti1Header(content[: nib.Nifti1Header.sizeof_hdr])
+    header.set_qform(affine)
+    header.set_sform(affine)
+    converted.write_bytes(gzip.compress(header.binaryblock + content[len(header.binaryblock) :], compresslevel=1))
 
 
 def _hashed_name(content: bytes) -> str:

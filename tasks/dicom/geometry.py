@@ -47,6 +47,21 @@ def require_regular_grid(series: Series) -> None:
         raise Unusable("the slices are sheared, as by gantry tilt", BY_HAND)
 
 
+def with_even_slices(series: Series, affine: Array) -> Array:
+    """Return a NIfTI file's affine with its slices spread evenly from the series' first position to its last.
+
+    dcm2niix takes the distance of the first two slices for all. If positions are rounded, its error adds up.
+    """
+    planes = [plane for header in series.headers for plane in header.planes]
+    direction = affine[:3, 2] / np.linalg.norm(affine[:3, 2])
+    depths_S = np.array([plane.position for plane in planes]) * LPS_TO_RAS @ direction
+
+    corrected = affine.copy()
+    corrected[:3, 2] = direction * np.ptp(depths_S) / (len(planes) - 1)
+    corrected[:3, 3] += direction * (depths_S.min() - affine[:3, 3] @ direction)
+    return corrected
+
+
 def is_on_grid(series: Series, affine: Array, shape: tuple[int, ...]) -> bool:
     """Return whether a NIfTI file has a voxel for each pixel of the series, at the place that DICOM states.
 

@@ -1,13 +1,21 @@
 """Bases are folders whose files are known by their hashes, and [model] reaches the task."""
 
+import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.tasks.bases import find_base, folder_of, get_base
 from murmur.web.pages.recipe_form import field_texts, values_from_toml, values_of
+
+from ..command import murmur
+from .tiny_text import make_base
 
 
 @pytest.fixture
@@ -68,3 +76,21 @@ def test_the_model_table_is_the_tasks_options_also_in_the_dashboards_form():
     assert parse_recipe(values | {"task_options": {"alpha": 2}}).task_options == {"alpha": 2, "rank": 4}
     with pytest.raises(OperatorError, match="are one setting"):
         parse_recipe(values | {"task_options": {"rank": 8}})
+
+
+@pytest.mark.integration
+def test_a_base_with_only_pickled_weights_is_installed_by_the_named_commands(tmp_path: Path):
+    source = tmp_path / "old model"
+    make_base(source, "bert")
+    weights = load_file(source / "model.safetensors")
+    torch.save(weights, source / "pytorch_model.bin")  # noqa: TID251 (the input is a pickle)
+    (source / "model.safetensors").unlink()
+
+    with pytest.raises(OperatorError, match="If you trust it") as refusal:
+        get_base("tiny", tmp_path / "bases", source=source, licence="mit")
+    conversion, installation = map(shlex.split, refusal.value.detail.splitlines()[1:])
+    subprocess.run([sys.executable, *conversion[1:]], check=True)
+    assert murmur(*installation[1:]).code == 0
+
+    converted = load_file(find_base("tiny", bases=tmp_path / "bases").folder / "model.safetensors")
+    assert all(converted[name.removeprefix("bert.")].equal(weights[name]) for name in weights if "encoder" in name)

@@ -50,10 +50,10 @@ def test_an_empty_cell_and_a_missing_column_mean_not_labelled(tmp_path: Path):
     assert said(site)[-1][1] == "present, of the labelled cases: hot 1 of 2, wet 1 of 2, loud 0 of 0"
 
 
-def test_ticks_are_reported_and_an_uncertain_label_is_refused(tmp_path: Path):
-    lines = said(read(tmp_path, {"hot": ["1", "", "1"], "wet": ["0", "1", "-1"]}, **FINDINGS))
+def test_ticks_are_reported_and_another_label_is_refused(tmp_path: Path):
+    lines = said(read(tmp_path, {"hot": ["1", "", "1"], "wet": ["0", "1", "2"]}, **FINDINGS))
     assert lines[0] == ("red", "wet is not 1, 0, yes, no or empty: 2.png")
-    assert lines[1] == ("yellow", "hot is only present or empty, and an empty cell means not labelled")
+    assert lines[1] == ("yellow", "many cells are empty, and count as unknown, not as absent: hot")
 
 
 def test_a_class_matches_the_number_that_a_spreadsheet_wrote(tmp_path: Path):

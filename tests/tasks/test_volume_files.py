@@ -120,7 +120,7 @@ def test_a_person_is_in_one_split(tmp_path):
 
 
 def test_a_class_that_a_site_never_drew_is_not_background(tmp_path):
-    with pytest.raises(OperatorError, match="must be the recipe's: background, left, right, tumor"):
+    with pytest.raises(OperatorError, match="must include the recipe's: background, left, right, tumor"):
         task(volumes(tmp_path), classes=["left", "right", "tumor"]).data("train")
 
 
@@ -180,15 +180,15 @@ def test_voxels_with_the_label_ignore_count_in_no_loss_and_no_score(tmp_path):
 
 
 def test_what_a_folder_has_besides_its_cases_is_reported(tmp_path):
-    describe_labels(volumes(tmp_path), {"background": 0, "left": 1, "right": 2}, licence="CC", training=[])
+    describe_labels(volumes(tmp_path), {"background": 0, "left": 1, "right": 2}, licence="CC", folds=[])
     (tmp_path / "labelsTs").rename(tmp_path / "elsewhere")
+    (tmp_path / "imagesTs").rename(tmp_path / "imagesVa")
     assert lines(task(tmp_path), "yellow") == [
-        "imagesTs is not used, because there is no labelsTs",
-        "dataset.json: these keys are not used: training",
+        "imagesVa is not used, because there is no labelsVa",
+        "dataset.json: these keys are not used: folds",
     ]
     (tmp_path / "elsewhere").rename(tmp_path / "labelsVa")
-    (tmp_path / "imagesTs").rename(tmp_path / "imagesVa")
-    site = task(tmp_path, ignore=["training"])
+    site = task(tmp_path, ignore=["folds"])
     assert not lines(site, "yellow") and len(site.data("validation")) == 2
 
 

@@ -1,0 +1,91 @@
+"""Finds the files that a table names, also if it omits their suffix or folder, as published data sets often do."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from functools import cached_property
+from pathlib import Path
+
+from .problems import Unusable
+
+IMAGE_SUFFIX = re.compile(r"\.(png|jpe?g|dcm|nii|nii\.gz)$", re.IGNORECASE)
+
+
+class FileNames:
+    """The files below one folder, by the names that a table may have for them."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._companions: dict[tuple[Path, Path], bool] = {}
+
+    def find(self, name: str) -> Path:
+        """Return the file with this path from the folder, or else the only one whose path ends like it.
+
+        The name may have been written on Windows, and may begin above the folder. If no file has it, the path from the
+        folder is returned, and reading it will fail.
+
+        Raises:
+            Unusable: Several files have the name.
+        """
+        path = name.replace("\\", "/")
+        file = self._folder / path
+        if os.path.exists(file):  # unlike `Path.exists`, it accepts any text
+            return file
+
+        ending = next((ending for ending in self._endings_to_try(path.casefold()) if ending in self._by_ending), None)
+        if ending is None:
+            return file
+        found = self._by_ending[ending]
+        if found is None:
+            raise Unusable("several files have a row's name", "add its folder and suffix, or set the option folder")
+        return file if self._is_companion(found.parent, file.parent) else found
+
+    def _is_companion(self, folder: Path, named_folder: Path) -> bool:
+        """Return whether a folder repeats names of the one that the table names, as masks and thumbnails do."""
+        if (folder, named_folder) not in self._companions:
+            has_same_names = not _image_names_in(folder).isdisjoint(_image_names_in(named_folder))
+            self._companions[folder, named_folder] = has_same_names and folder != named_folder
+        return self._companions[folder, named_folder]
+
+    def _endings_to_try(self, path: str) -> Iterator[str]:
+        yield path.removeprefix("./")
+        _, folder_name, below_folder = f"/{path}".rpartition(f"/{self._folder_name}/")
+        if folder_name:
+            yield below_folder
+
+    @cached_property
+    def _folder_name(self) -> str:
+        return self._folder.absolute().name.casefold()
+
+    @cached_property
+    def _by_ending(self) -> dict[str, Path | None]:
+        """Each file by the ends of its path, with and without its suffix. An ending of several files has None."""
+        files: dict[str, Path | None] = {}
+        for file in _all_files(self._folder):
+            parts = file.relative_to(self._folder).as_posix().casefold().split("/")
+            for start in range(len(parts)):
+                ending = "/".join(parts[start:])
+                for spelling in {ending, IMAGE_SUFFIX.sub("", ending)}:
+                    files[spelling] = None if spelling in files else file
+        return files
+
+
+def _image_names_in(folder: Path) -> set[str]:
+    names = os.listdir(folder) if os.path.isdir(folder) else []
+    return {name for name in names if IMAGE_SUFFIX.search(name)}
+
+
+def _all_files(folder: Path) -> Iterator[Path]:
+    """Yield the files below a folder, apart from hidden and unreadable folders. A linked folder is entered once."""
+    visited = set[str]()
+    for parent, subfolders, names in os.walk(folder, followlinks=True):
+        real_parent = os.path.realpath(parent)
+        if real_parent in visited:
+            subfolders.clear()
+            continue
+        visited.add(real_parent)
+
+        subfolders[:] = sorted(name for name in subfolders if not name.startswith("."))
+        yield from (Path(parent, name) for name in names)
