@@ -165,6 +165,7 @@ class StudyFolder:
         where: str = "",
         family: str = "auto",
         site_effects: bool = False,
+        counts_codes: bool = False,
     ) -> Answers:
         """Answer the questions in questions.toml, and replace the report in the subfolder `report`.
 
@@ -179,6 +180,7 @@ class StudyFolder:
             where: A filter for the rows of these regressions.
             family: Their family, as for `Analyses.fit`.
             site_effects: Whether each site has its own intercept in them.
+            counts_codes: Whether Table 1 has the counts of whole numbers that may be codes, instead of their mean.
 
         Returns:
             The `results` in the order of the questions, the `crude` estimates, and what is `unanswered`.
@@ -218,6 +220,8 @@ class StudyFolder:
 
         for number, question in enumerate(questions, 1):
             is_table_one = number == 1 and isinstance(question, StatsQuestion)
+            if counts_codes and isinstance(question, StatsQuestion):
+                question = report.with_levels_of_codes(question)
             report.add(question, "Table 1" if is_table_one else f"Question {number} of {QUESTIONS_FILE}")
         answers.results += new_results
 

@@ -42,6 +42,7 @@ BORDERS = cell_borders(CELLS, per_octave=1)  # of the coarse cells, in which the
 PARTS = 1024  # into which the next sum divides such a cell
 QUARTILES = (0.25, 0.5, 0.75)
 OCTAVES = 24  # of distances from a site's median, from the whole range down
+ROUNDING_ERROR = 1e-14  # of a sum of squares, as a share of it
 HIDDEN = -1.0  # instead of a suppressed count
 ALL = "all rows"
 QUARTILE_CELLS = "quartile_cells"  # (K, Q) the coarse cells to divide; its presence in the model marks the phase
@@ -317,7 +318,8 @@ class Statistics(Analysis):
         # "first" has the sums of the phase "totals", of values that are scaled to a range from -1 to 1.
         mean = state["first"]["sum"] / known.clamp(min=1)
         squared_deviations = state["first"]["squares"] - known * mean.square()
-        variance = (squared_deviations / (known - 1).clamp(min=1)).clamp(min=0)
+        is_constant = squared_deviations <= ROUNDING_ERROR * state["first"]["squares"]
+        variance = (squared_deviations / (known - 1).clamp(min=1)).masked_fill(is_constant, 0)
         published = Tensors(
             known=known,
             lines=state["lines"],

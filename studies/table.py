@@ -10,6 +10,7 @@ import json
 import math
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import combinations
 
 import numpy as np
@@ -29,7 +30,7 @@ from murmur.studies.disclosure.levels import Levels
 from murmur.studies.formulas.expressions import Variable, derived_columns, parse_variable
 from murmur.studies.formulas.selection import Filtered
 from murmur.studies.inference.group_tests import with_tests
-from murmur.studies.result import dictionary_text
+from murmur.studies.result import dictionary_text, read_dictionary
 from murmur.studies.statistics import ALL, HIDDEN, Statistics
 from murmur.tables.columns import Column
 
@@ -42,7 +43,7 @@ class Table(Filtered):
 
     Attributes:
         by: The variable whose categories are the groups, or empty for no groups.
-        columns: The columns to describe, as a JSON list.
+        columns: The columns to describe, as a JSON list. `factor(x)` describes a column of codes by its levels.
         tests: Whether to test each column for differences between the groups.
         by_site: Whether the groups are the sites that share their totals; see `site_tables`.
     """
@@ -58,9 +59,15 @@ class Table(Filtered):
         return parse_variable(self.by, self.parsed_dictionary) if self.by else None
 
     @property
+    def factors(self) -> list[Variable]:
+        """The described variables that are no columns."""
+        study = self.parsed_dictionary
+        return [parse_variable(name, study) for name in json.loads(self.columns) if name not in study.columns]
+
+    @property
     def variables(self) -> tuple[Variable, ...]:
         grouping = self.grouping
-        return (grouping,) if grouping else ()
+        return (grouping, *self.factors) if grouping else (*self.factors,)
 
     @property
     def group_codes(self) -> dict[str, str]:
@@ -77,8 +84,7 @@ class Table(Filtered):
     @property
     def statistics(self) -> Statistics:
         """The analysis that describes one part. It has no outcome, so it makes no tables by outcome."""
-        dictionary = self.parsed_dictionary.part(json.loads(self.columns)).model_copy(update={"outcome": ""})
-        return Statistics(study=self.study, dictionary=dictionary_text(dictionary))
+        return Statistics(study=self.study, dictionary=_described_dictionary(self.dictionary, self.columns))
 
     @property
     def most_sums(self) -> int:
@@ -94,7 +100,7 @@ class Table(Filtered):
             for index, part in enumerate(self.group_codes):
                 part_rows[part] = selected & (group_of_row == index)
 
-        statistics_rows = self.statistics.rows(data)
+        statistics_rows = self.statistics.rows(self._with_factors(data))
         row_sets: dict[str, Array] = {}
         for part, in_part in part_rows.items():
             row_sets |= {part + name: in_part & rows for name, rows in statistics_rows.items()}
@@ -114,6 +120,7 @@ class Table(Filtered):
 
         People differ if they have more rows in one group ("apart"), or if a column's values differ ("apart", name).
         """
+        data = self._with_factors(data)
         cells = self.exclusion_cells(data, data.rows[TOTAL + ALL])
         cells["apart"] = data.differing([data.rows[part + ALL] for part in self.group_codes])
         for part in self.parts:
@@ -145,7 +152,7 @@ class Table(Filtered):
         parts = [part for part in self.parts if census.rows[part + ALL].people]
         self._check_groups(census)
 
-        cell_keys = [*self.statistics.cells(_data_of_part(self.blank(), TOTAL))]
+        cell_keys = [*self.statistics.cells(_data_of_part(self._with_factors(self.blank()), TOTAL))]
         for part, part_server in _part_servers(server, parts):
             # The census with this part's entries under the names that `Statistics` uses.
             part_census = Census(
@@ -189,6 +196,7 @@ class Table(Filtered):
         return declaration
 
     def compute(self, model: Tensors, data: SiteData) -> Tensors:
+        data = self._with_factors(data)
         sums = Tensors()
         for part in self._parts_with_rows(model):
             sums |= self.statistics.compute(model.under(part), _data_of_part(data, part)).prefixed(part)
@@ -241,7 +249,7 @@ class Table(Filtered):
             quartile_type=overall.quartile_type,
             quartile_steps=overall.quartile_steps,
             by=self.by,
-            derived=derived_columns([grouping] if grouping else []),
+            derived=derived_columns(self.variables),
             groups=groups,
             differences=differences,
         )
@@ -257,6 +265,11 @@ class Table(Filtered):
         if total["rest/near"] > 0.5:
             changes["near"] = True
         return table.model_copy(update=changes)
+
+    def _with_factors(self, data: SiteData) -> SiteData:
+        """Return the data with a column for each factor, which `Statistics` then describes like any other."""
+        factors = {factor.name: factor.values(data.columns) for factor in self.factors}
+        return replace(data, columns={**data.columns, **factors})
 
     def _parts_with_rows(self, model: Tensors) -> list[str]:
         """Return the parts for which `begin` has put tensors into the model."""
@@ -288,6 +301,15 @@ def standardized_difference(groups: Sequence[ColumnSummary]) -> float | None:
             return None
         distances.append(math.sqrt(max(0.0, gap @ scaled_gap)))
     return sum(distances) / len(distances) if distances else None
+
+
+@lru_cache(maxsize=16)
+def _described_dictionary(dictionary: str, columns: str) -> str:
+    study = read_dictionary(dictionary)
+    described = {name: parse_variable(name, study).column for name in json.loads(columns)}
+    part = study.part([name for name in described if name in study.columns])
+    part = part.model_copy(update={"outcome": "", "columns": described})
+    return dictionary_text(part)
 
 
 def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], columns: Mapping[str, Column]) -> None:

@@ -20,10 +20,13 @@ from .units import unit_in_name
 from .values import DASHES, MISSING, category_codes, convert
 
 _PEOPLE = "patient|pat|pt|participant|person|subject|subj|usubj|record"
-_PERSON = re.compile(rf"({_PEOPLE}) ?(id|no|nr|num|number|code)|patient|participant|person|subject|record|mrn|pid|id")
+_PERSON = re.compile(
+    rf"({_PEOPLE}) ?(id|no|nr|num|number|code)|patient|participant|person|subject|record|mrn|pid|id|seqn"
+)
 PERSONAL = re.compile(r"((first|last|sur|patient) ?)?name|address|e ?mail|phone")
 _FOLLOW_UP = re.compile(
-    r"((fu|surv|survival|event|follow ?up|os|[dpr]fs|[dr]) ?)?(time|days|months)|follow ?up|time ?to.+"
+    r"((fu|surv|survival|event|follow ?up|obs|observation|cens|os|[dpr]fs|[a-z]) ?)?(time|days|months)"
+    r"|follow ?up|time ?to.+|tte"
 )
 _CLASS = re.compile(r"(?P<side>[<>≤≥]?)=? ?(?P<limit>\d+(\.\d+)?)")
 _SIDES = {"<": -1, "≤": -1, ">": 1, "≥": 1}

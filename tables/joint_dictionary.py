@@ -29,6 +29,7 @@ from .redcap_export import STRUCTURE_NAMES
 
 MOST_CODES = 5  # whole numbers with no more distinct values may be the codes of categories
 NAMES_SITE = "it is constant within each table"  # why such a column is left out
+_GROUPINGS = ("sex", "gender", "race", "ethnicity", "arm", "group")
 MIN_PEOPLE_IN_STUDY = 30  # no sum has fewer; and with fewer rows, a measurement can differ in every row by chance
 
 
@@ -80,7 +81,8 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_form
         elif isinstance(column := _joint_column(name, sites), str):
             joint.left_out[name] = column
         else:
-            codes = _distinct_numbers(sites) if column.type == "whole" else []
+            has_codes = column.type == "whole" or (column.type == "yes/no" and _is_no_question(name, sites))
+            codes = _distinct_numbers(sites) if has_codes else []
             most_codes = MOST_CODES if name == outcome and not has_formula else 2
             if 2 <= len(codes) <= most_codes:
                 categories = tuple(map(str, codes))
@@ -135,6 +137,11 @@ def _find_person(sites_by_name: Mapping[str, Sequence[_SiteColumn]], outcome: st
 
 def _is_constant(sites: Sequence[_SiteColumn]) -> bool:
     return all(len(site.distinct_cells) <= 1 for site in sites)
+
+
+def _is_no_question(name: str, sites: Sequence[_SiteColumn]) -> bool:
+    """Return whether a column of 0 and 1 has a name, such as sex, to which these can't mean no and yes."""
+    return loosen_name(name) in _GROUPINGS and all(site.distinct_cells <= {"0", "1"} for site in sites)
 
 
 def _has_shared_codes(sites: Sequence[_SiteColumn]) -> bool:

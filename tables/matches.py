@@ -23,6 +23,7 @@ from .values import Value
 
 SUSPICIOUS_RATIO = 2.0  # between two tables' medians; pounds and kilograms differ by 2.2
 MIN_COMPARED_VALUES = 10  # with fewer, tables differ by chance
+MIN_COPIED_ROWS = 20  # among many small tables with few columns, fewer rows are equal by chance
 COMMON_SHARE = 0.2  # a rarer code can be absent from a table by chance
 
 
@@ -92,7 +93,8 @@ class TableMatches:
     def is_contained_in(self, other: TableMatches) -> bool:
         """Return whether most of its rows are also in the other table. Rows of a few codes are equal by chance."""
         are_rows_distinct = all(len(table.row_hashes) >= 0.9 * table.rows for table in (self, other))
-        return are_rows_distinct and len(self.row_hashes & other.row_hashes) > self.rows / 2
+        shared_count = len(self.row_hashes & other.row_hashes)
+        return are_rows_distinct and shared_count > self.rows / 2 and shared_count >= MIN_COPIED_ROWS
 
 
 class _CheckedTable(NamedTuple):

@@ -235,7 +235,10 @@ def _most_regular_dialects(samples: dict[Dialect, list[Row]]) -> list[Dialect]:
     def score(dialect: Dialect) -> tuple[bool, float, int]:
         width = usual_width(samples[dialect])
         filled_rows = [row for row in samples[dialect] if not is_empty(row)]
-        regular_share = sum(len(row) == width for row in filled_rows) / max(1, len(filled_rows))
+        widths = [len(row) for row in filled_rows]
+        if widths[:1] == [width - 1] and width > 2:  # R begins each row with a name, for which the header has no cell
+            widths[0] = width
+        regular_share = widths.count(width) / max(1, len(widths))
         minimum_share = 0.9 if dialect.separator == " " else 0.6  # sentences have spaces, too
         looks_like_table = width > 1 and regular_share > minimum_share
         return looks_like_table, round(regular_share, 1), width

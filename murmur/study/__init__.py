@@ -186,7 +186,8 @@ class Analyses(ABC):
             raise OperatorError("there is no result to report: ask a question first, or name a file with --questions")
 
         folder.mkdir(parents=True, exist_ok=True)
-        for name, content in report_files(self.dictionary().name, results).items():
+        files = report_files(self.dictionary().name, results, is_local=isinstance(self, LocalStudy))
+        for name, content in files.items():
             (folder / name).write_bytes(content)
         return results
 

@@ -26,6 +26,7 @@ from murmur.web.paper.crude import CrudeEstimates
 from murmur.web.paper.report import report_files
 from murmur.web.paper.unanswered import Unanswered
 
+MOST_MISSING = 0.2  # a column that lacks more of its values would cost the regression on all columns too many rows
 _REPORT_LIST = ".files"  # in the report's folder: the names of its files, one on each line
 
 
@@ -37,11 +38,13 @@ class Answers:
         results: The answers to the questions, in their order.
         crude: The crude estimates; None if there were formulas.
         unanswered: The questions and columns without a result, apart from those in `crude`.
+        on_all_columns: Of the results, the regression on all columns, if it was added just now.
     """
 
     results: list[StudyResult] = field(default_factory=list[StudyResult])
     crude: CrudeEstimates | None = None
     unanswered: list[Unanswered] = field(default_factory=list[Unanswered])
+    on_all_columns: StudyResult | None = None
 
     @property
     def in_report_order(self) -> list[StudyResult | CrudeEstimates]:
@@ -66,7 +69,7 @@ class FirstReport:
         self._study = self._tables.dictionary()
         self._unusable = unusable
         self._coded = coded
-        self._estimated_terms: list[str] = []  # those with a crude estimate
+        self._rows_by_term: dict[str, int] = {}  # of each crude estimate
         self.answers = Answers()
 
     def ask(self, question: Question, *, masked: bool = True) -> StudyResult:
@@ -82,20 +85,39 @@ class FirstReport:
         return self._tables.answer(analysis, masked=masked)
 
     def add(self, question: Question, subject: str) -> None:
-        """Add a question's result, or why it has none. A table whose groups are refused describes all rows instead."""
+        """Add a question's result, or why it has none. A table whose groups are refused gets fewer groups, or none."""
         try:
             self.answers.results.append(self.ask(question))
         except OperatorError as error:
-            if isinstance(question, StatsQuestion) and question.by:
-                self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
-                self.add(question.model_copy(update={"by": "", "tests": False}), subject)
-            else:
-                self.answers.unanswered.append(Unanswered(subject, error.detail))
+            if not (isinstance(question, StatsQuestion) and question.by):
+                return self.answers.unanswered.append(Unanswered(subject, error.detail))
+
+            if self._has_several_events(question.by):
+                by_event, _ = _outcome_and_event(self._study, event="")
+                return self.add(question.model_copy(update={"by": by_event}), subject)
+            self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
+            self.add(question.model_copy(update={"by": "", "tests": False}), subject)
+
+    def with_levels_of_codes(self, question: StatsQuestion) -> StatsQuestion:
+        """Return a question about all columns in which those that may be codes are counted by level."""
+        names = [name for name in describable(self._study) if name not in self._unusable and name != question.by]
+        if question.columns or not any(map(self._is_coded, names)):
+            return question
+        columns = [f"factor({quoted(name)})" if self._is_coded(name) else name for name in names]
+        return question.model_copy(update={"columns": columns})
 
     def add_with_usable_terms(self, question: FitQuestion) -> FitQuestion | None:
-        """Add the regression on all columns, without those that a refusal names, and return it if it has a result."""
-        terms = [*self._estimated_terms]
-        outcome = question.formula.removesuffix(f" ~ {' + '.join(terms)}")
+        """Add the regression on all columns, and return it if it has a result.
+
+        It does without the columns that are often missing, and those that a refusal names.
+        """
+        outcome = question.formula.removesuffix(f" ~ {' + '.join(self._rows_by_term)}")
+        least_rows = (1 - MOST_MISSING) * max(self._rows_by_term.values())
+        terms = [term for term, rows in self._rows_by_term.items() if rows >= least_rows]
+        if often_missing := [term for term in self._rows_by_term if term not in terms]:
+            subject = f"{', '.join(often_missing)} in the regression on all columns"
+            self.answers.unanswered.append(Unanswered(subject, f"over {MOST_MISSING:.0%} of the values are missing"))
+
         while True:
             question = question.model_copy(update={"formula": f"{outcome} ~ {' + '.join(terms)}"})
             try:
@@ -108,6 +130,7 @@ class FirstReport:
                     return None
                 terms.remove(term)
             else:
+                self.answers.on_all_columns = self.answers.results[-1]
                 return question
 
     def add_crude_estimates(self, template: FitQuestion) -> FitQuestion | None:
@@ -129,15 +152,15 @@ class FirstReport:
         if has_options:  # a mistake in these would be the reason for every dash
             analysis_of(study, regression_on([*map(quoted, names[:1])] or ["1"]))
 
-        columns: list[Fit | Unanswered] = []
-        for name in names:
-            term = f"factor({quoted(name)})" if self._is_coded(name) else quoted(name)
-            column = self._crude_estimate(name, regression_on([term]))
-            columns.append(column)
-            if isinstance(column, Fit):
-                self._estimated_terms.append(term)
+        terms = [f"factor({quoted(name)})" if self._is_coded(name) else quoted(name) for name in names]
+        columns = [self._crude_estimate(name, regression_on([term])) for name, term in zip(names, terms, strict=True)]
         self.answers.crude = CrudeEstimates(columns) if columns else None
-        return regression_on(self._estimated_terms) if self._estimated_terms else None
+
+        self._rows_by_term = {term: fit.rows for term, fit in zip(terms, columns, strict=True) if isinstance(fit, Fit)}
+        return regression_on([*self._rows_by_term]) if self._rows_by_term else None
+
+    def _has_several_events(self, name: str) -> bool:
+        return name == self._study.outcome and len(self._study.columns[name].categories) > 2
 
     def _is_coded(self, name: str) -> bool:
         low, high = self._study.columns[name].range or (0, MOST_CATEGORIES)
@@ -165,7 +188,7 @@ class FirstReport:
 
 def replace_report(folder: Path, study: str, answers: Answers) -> None:
     """Write the report, and delete the tables and figures of an earlier one. Other files in its folder stay."""
-    new_files = {**report_files(study, answers.in_report_order, unanswered=answers.unanswered)}
+    new_files = {**report_files(study, answers.in_report_order, unanswered=answers.unanswered, is_local=True)}
 
     folder.mkdir(exist_ok=True)
     list_file = folder / _REPORT_LIST

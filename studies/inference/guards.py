@@ -287,7 +287,7 @@ def _causes_of_terms(key: Hashable, counts: Counts) -> Iterator[Cause]:
             group = f"among the complete rows, an outcome in a category of {name}"
             yield from counts.cause_if_small(name, group, f"leave out {name}")
         case ("varied", str(name)):
-            group = f"the outcome is nearly constant in a category of {name}. The group with other values"
+            group = f"in a category of {name}, the group whose outcome is not their site's most common one"
             yield from counts.cause_if_small(name, group, f"leave out {name}")
         case ("apart", str(name)):
             group = f"nearly everyone has the same outcome in two categories of {name}. The group of the others"

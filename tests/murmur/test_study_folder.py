@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import random
 import shutil
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.study import LocalStudy
 from murmur.study_folder import prepare_study
 from murmur.tables.check import check_site
+from murmur.tables.read import read_table
 from murmur.tables.study import load_mapping, load_mapping_and_dictionary
 
 from ..command import Done, murmur
@@ -180,6 +182,92 @@ def test_a_column_that_a_site_never_recorded_fits_after_the_named_remedy():
     Path("a.csv").write_text("\n".join([f"{header},weight", *(f"{row}," for row in rows)]))
     _, checks = check_site(*load_mapping_and_dictionary(maps[0]))
     assert not any(check.level == "red" for check in checks)
+
+
+def write_trial(rows_by_column: dict[str, Callable[[random.Random], object]], count: int = 100) -> list[dict]:
+    """Replaces the tables by ones with these columns, and returns all rows."""
+    rng = random.Random(0)
+    rows = [{name: draw(rng) for name, draw in rows_by_column.items()} for _ in range(len(TABLES) * count)]
+    for number, table in enumerate(TABLES):
+        lines = [rows_by_column, *(row.values() for row in rows[number :: len(TABLES)])]
+        Path(table).write_text("\n".join(",".join(map(str, line)) for line in lines))
+    return rows
+
+
+def report_table(name: str) -> list[list[str]]:
+    (file,) = Path("heart/report").glob(name)
+    return [[cell.strip() for cell in row] for row in csv.reader(file.read_text("utf-8-sig").splitlines())]
+
+
+@pytest.mark.integration
+def test_the_first_report_counts_codes_by_level_and_keeps_rows_that_lack_a_late_value():
+    rows = write_trial(
+        {
+            "age": lambda rng: round(rng.gauss(60, 9), 2),
+            "score": lambda rng: rng.choice([70, 80, 90]),
+            "sex": lambda rng: rng.randint(0, 1),
+            "late": lambda rng: rng.choice(["", round(rng.gauss(5, 1), 2)]),
+            "obsmonths": lambda rng: rng.randint(1, 90),
+            "status": lambda rng: rng.choices([0, 7, 9], [50, 3, 47])[0],
+        }
+    )
+    done = try_study(*TABLES, "--outcome", "status", "--yes")
+    assert "regression, 300 complete rows" in done.out and "also any that was measured after the outcome" in done.out
+    assert "late in the regression on all columns – over 20% of the values are missing" in done.out
+    assert "obsmonths – it looks like a follow-up time" in done.out and "sex: 1" in done.out
+    assert "Table 1 by" not in done.out and "on one machine" in Path("heart/report/report.html").read_text()
+
+    table = report_table("1-table*.csv")
+    start = [row[:1] for row in table].index(["score, n (%)"]) + 1
+    for code, (label, _, alive, dead, *_) in zip((70, 80, 90), table[start:], strict=False):
+        counts = Counter(row["status"] > 0 for row in rows if row["score"] == code)
+        assert (label, alive.split()[0], dead.split()[0]) == (str(code), str(counts[False]), str(counts[True]))
+
+
+def test_a_rare_code_is_suppressed_with_a_neighbour_and_gets_no_mean_beside_its_counts():
+    write_trial({"age": lambda rng: round(rng.gauss(60, 9), 2), "grade": lambda rng: rng.randint(1, 3)})
+    replace_in("a.csv", ",3\n", ",4\n")
+    folder = prepare_study(TABLES, "heart", outcome="age")
+    study = LocalStudy(folder.dictionary_file, [site.map for site in folder.sites])
+
+    counts = study.stats(columns=["factor(grade)"]).columns["factor(grade)"].counts
+    assert [code for code, count in counts.items() if count is None] == ["3", "4"]
+    with pytest.raises(OperatorError, match="grade is described twice"):
+        study.stats(columns=["grade", "factor(grade)"])
+    with pytest.raises(OperatorError, match="has no statistics"):
+        study.stats(columns=["age > 60"])
+
+
+def test_a_number_that_is_constant_in_a_group_has_no_deviation_there():
+    write_trial(
+        {"age": lambda rng: round(rng.gauss(60, 9), 2), "stay": lambda rng: rng.choice([182, rng.randint(0, 99)])}
+    )
+    folder = prepare_study(TABLES, "heart", outcome="age")
+    table = LocalStudy(folder.dictionary_file, [site.map for site in folder.sites]).stats(by="stay > 100")
+    assert table.groups[1].columns["stay"].deviation == 0
+
+
+def test_a_second_command_prints_no_note_of_an_earlier_model():
+    write_trial(
+        {
+            "age": lambda rng: round(rng.gauss(60, 9), 2),
+            "stage": lambda rng: rng.choice(["I", "II"]),
+            "ill": lambda rng: rng.randint(0, 1),
+        }
+    )
+    replace_in("a.csv", ",II,", ",III,")
+    assert "A level was merged" in try_study(*TABLES, "--formula", "ill ~ stage").out
+    assert "A level was merged" not in try_study(*TABLES, "--formula", "ill ~ age").out
+
+
+def test_a_few_rows_that_another_table_has_too_are_no_copy():
+    Path("c.csv").write_text("\n".join(Path("a.csv").read_text().splitlines()[:15]))
+    prepare_study(TABLES, "heart", outcome="ill").check()
+
+
+def test_a_short_table_as_r_prints_it_is_read():
+    Path("a.txt").write_text("    city   age  pop\n1  Vejle 40-54 3059\n5  Vejle 55-59  800\n9  Vejle 60-64  710\n")
+    assert read_table("a.txt").columns["pop"] == ["3059", "800", "710"]
 
 
 def test_a_status_with_three_codes_is_not_regressed_linearly():

@@ -33,7 +33,7 @@ def made(folder: Path, rows: list[Row]) -> Federation:
 def test_a_regression_does_not_give_the_only_unusual_outcome_of_a_category(tmp_path: Path, family: str, usual: int):
     rows = [{"id": n, "group": "AB"[n >= 60], "cost": 1000 * n if n >= 60 else usual} for n in range(120)]
     rows[11]["cost"] = 17000
-    with pytest.raises(OperatorError, match="nearly constant in a category of group"):
+    with pytest.raises(OperatorError, match="in a category of group, the group whose outcome is not"):
         made(tmp_path, rows).fit("cost ~ group", family)
 
 

@@ -37,11 +37,13 @@ Entry = Result | CrudeEstimates  # what has a number in a report
 
 # Sentences for the methods of a paper: one for every report, the others for what its results contain.
 METHODS = {
-    "all": "We analysed the data of {sites} sites with Murmur, without pooling them. Each site computed sums from its "
-    "own rows, and secure aggregation revealed only their totals over all sites. Counts below the minimum cell size "
-    "of {limit} people were suppressed or rounded, as was any number of the same result that would reveal them. "
-    "Regressions and survival analyses used complete cases. Tests are two-sided, and confidence intervals (CI) have a "
-    "level of 95 %.",
+    "federated": "We analysed the data of {sites} sites with Murmur, without pooling them. Each site computed sums "
+    "from its own rows, and secure aggregation revealed only their totals over all sites.",
+    "local": "We analysed the tables of {sites} sites with Murmur on one machine. Each result was checked for small "
+    "cells by itself, so the difference between two results can describe fewer than {limit} people.",
+    "all": "Counts below the minimum cell size of {limit} people were suppressed or rounded, as was any number of the "
+    "same result that would reveal them. Regressions and survival analyses used complete cases. Tests are two-sided, "
+    "and confidence intervals (CI) have a level of 95 %.",
     "padded": "So that no person's values follow from the difference between two results, the sites left out a few "
     "randomly chosen people from any analysis that would otherwise have differed from another, or from the whole data "
     "set, by fewer than {limit} people (padding). This affected {padded}. Padded tables and figures are marked, and "
@@ -81,7 +83,12 @@ def section_html(content: Section) -> Markup:
 
 
 def report_files(
-    study: str, results: Sequence[Entry], *, day: date | None = None, unanswered: Sequence[Unanswered] = ()
+    study: str,
+    results: Sequence[Entry],
+    *,
+    day: date | None = None,
+    unanswered: Sequence[Unanswered] = (),
+    is_local: bool = False,
 ) -> LazyFiles:
     """Return the files of a report in English.
 
@@ -90,6 +97,7 @@ def report_files(
         results: One or more results, in the order in which to show them.
         day: The report's date; by default today, in UTC. Only the line below the title depends on it.
         unanswered: What could not be computed, for a last section.
+        is_local: Whether the results are from tables on one machine, and not from a federation.
 
     Returns:
         The contents by file name: report.html, report.docx, and questions.toml, which repeats the analyses. Each result
@@ -112,7 +120,7 @@ def report_files(
 
     texts["questions.toml"] = questions_text(study, [result for entry in results for result in _results_in(entry)])
     with use_language(ENGLISH):
-        methods_text = methods(results)
+        methods_text = methods(results, is_local=is_local)
     day = day or datetime.now(UTC).date()
     template_values = {
         "title": f"Statistical report of the study “{study}”",
@@ -140,7 +148,7 @@ def report_zip(study: str, results: Sequence[Result]) -> bytes:
     return zip_files(report_files(study, results))
 
 
-def methods(results: Sequence[Entry]) -> str:
+def methods(results: Sequence[Entry], *, is_local: bool = False) -> str:
     """Return a paper's methods for these results: paragraphs on the data, the descriptions and the regressions.
 
     It states the largest number of sites and the largest minimum cell size of any result.
@@ -152,7 +160,9 @@ def methods(results: Sequence[Entry]) -> str:
 
     padded = [number for number, entry in enumerate(results, 1) if any(result.padded for result in _results_in(entry))]
 
-    general_topics = ["all", "padded"] if padded else ["all"]
+    general_topics = ["local" if is_local else "federated", "all"]
+    if padded:
+        general_topics.append("padded")
     general = [
         METHODS[topic].format(sites=site_count, limit=limit, padded=results_text(padded)) for topic in general_topics
     ]

@@ -135,7 +135,10 @@ def _column_statistics(summary: Summary, name: str) -> Iterator[tuple[str, list[
 
 
 def _category_codes(summary: Summary, name: str) -> Sequence[str]:
-    return summary.dictionary["columns"][name].get("categories", ())
+    if name not in summary.derived:
+        return summary.dictionary["columns"][name].get("categories", ())
+    # A factor has a level for each whole number in its range.
+    return [code for code in summary.derived[name]["categories"] if summary.columns[name].counts.get(code) != 0]
 
 
 def _count_and_percent(column: ColumnSummary, code: str) -> str:

@@ -64,7 +64,9 @@ def try_(
         study = choose_time_units(study, formulas, asks=asks)
         fitted_formulas = show_site_terms(study, formulas)
         with err.status("Computing the report"):
-            answers = study.write_report(formulas, event=event, where=where, family=family, site_effects=site_effects)
+            answers = study.write_report(
+                formulas, event=event, where=where, family=family, site_effects=site_effects, counts_codes=True
+            )
 
     from murmur.commands.study.show import show_answers
 

@@ -16,6 +16,10 @@ if TYPE_CHECKING:
 
 BARS = "▁▂▃▄▅▆▇█"  # eight heights, for histograms and sparklines
 
+ON_ALL_COLUMNS = (
+    "This first model has every column, also any that was measured after the outcome. Choose the terms with --formula."
+)
+
 
 def show_result(result: StudyResult, *, as_json: bool = False, as_paragraph: bool = False) -> None:
     """Print a result of any kind with its notes; or as JSON; or a regression as a paragraph for a paper."""
@@ -60,14 +64,21 @@ def show_answers(answers: Answers, formulas: Sequence[str] = ()) -> None:
             for warning in crude.warnings:
                 out.print(plain(warning), soft_wrap=True, style="yellow")
 
-    for result in answers.results:
-        if isinstance(result, RegressionResult) and (not formulas or result.formula in formulas):
+    results = [
+        result
+        for result in answers.results
+        if not (formulas and isinstance(result, RegressionResult)) or result.formula in formulas
+    ]
+    for result in results:
+        if isinstance(result, RegressionResult):
             out.print()
             _print_effects(result)
+        if result is answers.on_all_columns:
+            out.print(ON_ALL_COLUMNS, soft_wrap=True)
 
     printed_keys = {*WARNINGS, "merged_levels"} - {"to_check", "unfit"}
     warnings: list[str] = []
-    for result in answers.results:
+    for result in results:
         notes = zip(result.notes, result.note_values(), strict=True)
         warnings += [note for note, (key, _) in notes if key in printed_keys]
     for warning in dict.fromkeys(warnings):
