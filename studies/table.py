@@ -60,7 +60,7 @@ class Table(Filtered):
 
     @property
     def factors(self) -> list[Variable]:
-        """The described variables that are no columns."""
+        """The variables for the entries of `columns` that are written `factor(x)`."""
         study = self.parsed_dictionary
         return [parse_variable(name, study) for name in json.loads(self.columns) if name not in study.columns]
 

@@ -81,7 +81,7 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_form
         elif isinstance(column := _joint_column(name, sites), str):
             joint.left_out[name] = column
         else:
-            has_codes = column.type == "whole" or (column.type == "yes/no" and _is_no_question(name, sites))
+            has_codes = column.type == "whole" or (column.type == "yes/no" and _has_group_codes(name, sites))
             codes = _distinct_numbers(sites) if has_codes else []
             most_codes = MOST_CODES if name == outcome and not has_formula else 2
             if 2 <= len(codes) <= most_codes:
@@ -104,16 +104,18 @@ def site_columns(tables: Sequence[Table], names: Iterable[str]) -> list[str]:
     """Return those of the columns that all tables have, and that are constant within each."""
     constant_names: list[str] = []
     for name in names:
-        columns = [_column_named(table, name) for table in tables]
-        if all(cells is not None and len(_distinct_cells(cells)) <= 1 for cells in columns):
+        cells_by_table = [table.columns[header] for table in tables if (header := _header_of(table, name))]
+        is_in_all_tables = len(cells_by_table) == len(tables)
+        if is_in_all_tables and all(len(_distinct_cells(cells)) <= 1 for cells in cells_by_table):
             constant_names.append(name)
     return constant_names
 
 
-def _column_named(table: Table, name: str) -> list[str] | None:
+def _header_of(table: Table, name: str) -> str | None:
+    """Return a table's own spelling of a column's name, or None if it lacks the column."""
     headers = list(table.columns)
     positions = find(headers, name)
-    return table.columns[headers[positions[0]]] if positions else None
+    return headers[positions[0]] if positions else None
 
 
 def _distinct_cells(cells: Sequence[str]) -> set[str]:
@@ -139,7 +141,7 @@ def _is_constant(sites: Sequence[_SiteColumn]) -> bool:
     return all(len(site.distinct_cells) <= 1 for site in sites)
 
 
-def _is_no_question(name: str, sites: Sequence[_SiteColumn]) -> bool:
+def _has_group_codes(name: str, sites: Sequence[_SiteColumn]) -> bool:
     """Return whether a column of 0 and 1 has a name, such as sex, to which these can't mean no and yes."""
     return loosen_name(name) in _GROUPINGS and all(site.distinct_cells <= {"0", "1"} for site in sites)
 
@@ -156,9 +158,7 @@ def _site_columns(name: str, tables: Mapping[Path, Table], proposals: Mapping[Pa
     """Return the column in each table that has its name, in any spelling."""
     sites: list[_SiteColumn] = []
     for file, table in tables.items():
-        headers = list(table.columns)
-        if positions := find(headers, name):
-            header = headers[positions[0]]
+        if header := _header_of(table, name):
             sites.append(_SiteColumn(file, table, header, proposals[file].columns.get(header)))
     return sites
 

@@ -244,14 +244,14 @@ def _median_without_zeros(numbers: Sequence[float]) -> float | None:
 
 def _compare(match: Match, in_all_tables: Sequence[Match]) -> Match:
     """Return the match with more doubts if its column differs from that of most other tables."""
-    if _numbers_parts_of_sites(in_all_tables):
+    if _has_separate_spans(in_all_tables):
         return match
     others = [other for other in in_all_tables if other is not match]
     doubts = (_range_doubt(match, others), _constant_doubt(match, others), _codes_doubt(match, others))
     return replace(match, doubts=(*match.doubts, *filter(None, doubts)))
 
 
-def _numbers_parts_of_sites(in_all_tables: Sequence[Match]) -> bool:
+def _has_separate_spans(in_all_tables: Sequence[Match]) -> bool:
     """Return whether each table has its own stretch of whole numbers, as for wards, regions or years of enrollment.
 
     Tables with other units or codes would not all differ from each other.

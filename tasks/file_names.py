@@ -37,10 +37,10 @@ class FileNames:
         ending = next((ending for ending in self._endings_to_try(path.casefold()) if ending in self._by_ending), None)
         if ending is None:
             return file
-        found = self._by_ending[ending]
-        if found is None:
+        matching_file = self._by_ending[ending]
+        if matching_file is None:
             raise Unusable("several files have a row's name", "add its folder and suffix, or set the option folder")
-        return file if self._is_companion(found.parent, file.parent) else found
+        return file if self._is_companion(matching_file.parent, file.parent) else matching_file
 
     def _is_companion(self, folder: Path, named_folder: Path) -> bool:
         """Return whether a folder repeats names of the one that the table names, as masks and thumbnails do."""

@@ -195,7 +195,10 @@ class Images(Classifier):
         return self.for_export(model), {"pixel_values": torch.randn(2, 3, self.size, self.size)}
 
     def agreed(self) -> dict[str, Any]:
-        """Return the shared options, and an unusual normalization: releases up to 0.3.0 trained with the stated one."""
+        """Return the shared options, and a mark if the processor's normalization differs from the stated one.
+
+        The mark keeps versions from loading that were trained with the stated one.
+        """
         if self._normalization == self._stated_normalization:
             return super().agreed()
         return super().agreed() | {"normalization": "of the base's processor"}

@@ -39,7 +39,7 @@ def measure_normalization(processor: Any, stated: Normalization) -> Normalizatio
     """Return the normalization that gives the values of a processor of transformers: the stated one, if it does.
 
     Raises:
-        OperatorError: The processor does more than to scale each color.
+        OperatorError: The processor does more than scale each color.
     """
     black_C, white_C, mixed_C = (_processed(processor, color) for color in (BLACK, WHITE, MIXED))
     std_C = 1 / (white_C - black_C)
@@ -63,5 +63,5 @@ def _processed(processor: Any, color: tuple[int, int, int]) -> Array:
 
 
 def _unsupported() -> OperatorError:
-    problem = "the base's image processor does more than to resize an image and scale its colors"
+    problem = "the base's image processor does more than resize an image and scale its colors"
     return OperatorError(f"{problem}: choose another base").without_data()

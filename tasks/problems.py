@@ -72,7 +72,7 @@ class Problems:
             yield
 
     def record_unusable(self, names_by_rule: Mapping[Rule, list[str]], count: int) -> None:
-        """Record errors that are gone without `count` cases, which are therefore no examples."""
+        """Record errors that leaving out `count` cases resolves. The caller makes no examples of these cases."""
         for rule, names in names_by_rule.items():
             self.errors[rule] += names
             self._rules_of_unusable.add(rule)

@@ -22,7 +22,7 @@ class CheckResult:
         said: What was found.
         todo: What to do about it; empty if green.
         picture: A PNG file in base64 that shows some of the data, for the site's page. It is not part of a report.
-        cases: A CSV file with all cases that have a problem, if the lines name only some. Nor is this in a report.
+        cases: A CSV file of all cases with a problem, if the lines name only some. It is not part of a report.
     """
 
     subject: str

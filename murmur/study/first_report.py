@@ -90,20 +90,20 @@ class FirstReport:
             self.answers.results.append(self.ask(question))
         except OperatorError as error:
             if not (isinstance(question, StatsQuestion) and question.by):
-                return self.answers.unanswered.append(Unanswered(subject, error.detail))
-
-            if self._has_several_events(question.by):
+                self.answers.unanswered.append(Unanswered(subject, error.detail))
+            elif self._has_several_events(question.by):
                 by_event, _ = _outcome_and_event(self._study, event="")
-                return self.add(question.model_copy(update={"by": by_event}), subject)
-            self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
-            self.add(question.model_copy(update={"by": "", "tests": False}), subject)
+                self.add(question.model_copy(update={"by": by_event}), subject)
+            else:
+                self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
+                self.add(question.model_copy(update={"by": "", "tests": False}), subject)
 
     def with_levels_of_codes(self, question: StatsQuestion) -> StatsQuestion:
         """Return a question about all columns in which those that may be codes are counted by level."""
         names = [name for name in describable(self._study) if name not in self._unusable and name != question.by]
         if question.columns or not any(map(self._is_coded, names)):
             return question
-        columns = [f"factor({quoted(name)})" if self._is_coded(name) else name for name in names]
+        columns = [self._term_of(name) if self._is_coded(name) else name for name in names]
         return question.model_copy(update={"columns": columns})
 
     def add_with_usable_terms(self, question: FitQuestion) -> FitQuestion | None:
@@ -152,7 +152,7 @@ class FirstReport:
         if has_options:  # a mistake in these would be the reason for every dash
             analysis_of(study, regression_on([*map(quoted, names[:1])] or ["1"]))
 
-        terms = [f"factor({quoted(name)})" if self._is_coded(name) else quoted(name) for name in names]
+        terms = [*map(self._term_of, names)]
         columns = [self._crude_estimate(name, regression_on([term])) for name, term in zip(names, terms, strict=True)]
         self.answers.crude = CrudeEstimates(columns) if columns else None
 
@@ -161,6 +161,9 @@ class FirstReport:
 
     def _has_several_events(self, name: str) -> bool:
         return name == self._study.outcome and len(self._study.columns[name].categories) > 2
+
+    def _term_of(self, name: str) -> str:
+        return f"factor({quoted(name)})" if self._is_coded(name) else quoted(name)
 
     def _is_coded(self, name: str) -> bool:
         low, high = self._study.columns[name].range or (0, MOST_CATEGORIES)

@@ -118,8 +118,7 @@ def _convert_scan(series: Series, folder: Path) -> WrittenSeries:
         if not is_on_grid(series, volume.affine, volume.header.get_data_shape()):
             raise Unusable("the result of dcm2niix lacks slices or misplaces them", f"export it again, or {BY_HAND}")
 
-        planes = [plane for header in series.headers for plane in header.planes]
-        has_new_padding = correct_values(converted, slices, planes)
+        has_new_padding = correct_values(converted, slices, series.planes)
 
         name = _hashed_name(series.identifiers["SeriesInstanceUID"].encode())
         file = converted.rename(folder / f"{name}.nii.gz")

@@ -28,7 +28,7 @@ def require_regular_grid(series: Series) -> None:
     """
     _require_one_kind_of_slice(series)
 
-    planes = [plane for header in series.headers for plane in header.planes]
+    planes = series.planes
     row_direction, column_direction = np.reshape(planes[0].orientation, (2, 3))
     normal = np.cross(row_direction, column_direction)
     positions_S3 = np.array([plane.position for plane in planes])
@@ -52,7 +52,7 @@ def with_even_slices(series: Series, affine: Array) -> Array:
 
     dcm2niix takes the distance of the first two slices for all. If positions are rounded, its error adds up.
     """
-    planes = [plane for header in series.headers for plane in header.planes]
+    planes = series.planes
     direction = affine[:3, 2] / np.linalg.norm(affine[:3, 2])
     depths_S = np.array([plane.position for plane in planes]) * LPS_TO_RAS @ direction
 
@@ -68,7 +68,7 @@ def is_on_grid(series: Series, affine: Array, shape: tuple[int, ...]) -> bool:
     The file's axes must be the columns, rows and slices, each in either direction.
     """
     rows, columns = series.first.shape
-    planes = [plane for header in series.headers for plane in header.planes]
+    planes = series.planes
     if shape != (columns, rows, len(planes)):
         return False
 
@@ -110,7 +110,7 @@ def _require_one_kind_of_slice(series: Series) -> None:
     if len({header.echo for header in headers}) > 1:
         raise Unusable("a series has several echoes", BY_HAND)
 
-    planes = [plane for header in headers for plane in header.planes]
+    planes = series.planes
     orientations_S6 = np.array([plane.orientation for plane in planes])
     if np.ptp(orientations_S6, axis=0).max() > SAME_DIRECTION:
         raise Unusable("the slices have different orientations", BY_HAND)

@@ -13,7 +13,7 @@ import numpy as np
 
 from ..problems import Unusable
 from ..scan_files import files_in, reading
-from .headers import EXPORT_AGAIN, SLICE_MODALITIES, Header, read_dataset, read_header
+from .headers import EXPORT_AGAIN, SLICE_MODALITIES, Header, Plane, read_dataset, read_header
 from .report import Entry, Outcome, Report
 
 Progress = Callable[[str], None]  # receives the current step in words
@@ -35,6 +35,11 @@ class Series:
     @property
     def identifiers(self) -> dict[str, str]:
         return self.first.identifiers
+
+    @property
+    def planes(self) -> list[Plane]:
+        """The place of each frame of each file, in their order."""
+        return [plane for header in self.headers for plane in header.planes]
 
     @property
     def is_2d(self) -> bool:

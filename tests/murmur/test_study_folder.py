@@ -162,7 +162,7 @@ def test_the_command_says_that_site_effects_replace_the_centre_but_not_its_inter
     assert " ".join(refused.err.split()).endswith("it is constant within each table: leave out that term")
 
     done = try_study(*TABLES, "--formula", "age ~ ill + site", "--family", "poisson")
-    assert "site effects take its place" in done.out and "Poisson regression" in done.out
+    assert "site effects replace it" in done.out and "Poisson regression" in done.out
 
 
 def test_wards_that_are_numbered_through_all_tables_are_no_other_unit_or_code():

@@ -130,7 +130,7 @@ def show_site_terms(study: StudyFolder, formulas: Sequence[str]) -> list[str]:
     """Say which terms become site effects, and return the formulas without them."""
     fitted = [*map(study.without_site_terms, formulas)]
     for name in dict.fromkeys(name for formula in fitted for name in formula.site_columns):
-        out.print(plain(f"{name} is constant within each table, so site effects take its place."), soft_wrap=True)
+        out.print(plain(f"{name} is constant within each table, so site effects replace it."), soft_wrap=True)
     return [formula for formula, _ in fitted]
 
 

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 BARS = "▁▂▃▄▅▆▇█"  # eight heights, for histograms and sparklines
 
 ON_ALL_COLUMNS = (
-    "This first model has every column, also any that was measured after the outcome. Choose the terms with --formula."
+    "This first model has each usable column, also any that was measured after the outcome. Choose the terms with "
+    "--formula."
 )
 
 
