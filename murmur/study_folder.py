@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 DICTIONARY_FILE = "study.toml"
 QUESTIONS_FILE = "questions.toml"
 REPORT_FOLDER = "report"
+_LARGEST_MEDIAN_COUNT = 10  # whole numbers with a higher median are more often scores or measurements
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -222,7 +223,8 @@ class StudyFolder:
             is_table_one = number == 1 and isinstance(question, StatsQuestion)
             if counts_codes and isinstance(question, StatsQuestion):
                 question = report.with_levels_of_codes(question)
-            report.add(question, "Table 1" if is_table_one else f"Question {number} of {QUESTIONS_FILE}")
+            subject = "Table 1" if is_table_one else f"Question {number} of {QUESTIONS_FILE}"
+            report.add(question, subject, event="" if formulas else event)  # a formula may have another outcome
         answers.results += new_results
 
         if not formulas and self.dictionary.outcome:
@@ -285,6 +287,21 @@ class StudyFolder:
             outcomes = dict.fromkeys(roles.outcome.value for roles in self._split(formulas) if not roles.outcome.parts)
             names = [name for name in outcomes if name in columns and len(columns[name].categories) == 2]
         return [name for name in names if name and columns[name].categories and not event_of(columns[name])]
+
+    def count_outcomes(self, formulas: Sequence[str] = ()) -> list[str]:
+        """Return the outcomes of the formulas, or else the study's, that look like counts: small and from 0."""
+        names = [self.dictionary.outcome]
+        if formulas:
+            names = [roles.outcome.value for roles in self._split(formulas) if not roles.time]
+
+        counts: list[str] = []
+        for name in dict.fromkeys(names):
+            matches = [match for site in self.sites if (match := site.columns.match(name))]
+            lowest = min((match.span[0] for match in matches if match.span), default=None)
+            is_small = all(match.median is None or match.median <= _LARGEST_MEDIAN_COUNT for match in matches)
+            if lowest == 0 and is_small:
+                counts.append(name)
+        return counts
 
     def times_without_unit(self, formulas: Sequence[str] = ()) -> list[str]:
         """Return the follow-up times without a unit: those of the formulas, and in a new dictionary also by name."""

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+
+from murmur.protocol.errors import OperatorError
 
 from .columns import SEX_BY_WORD, Column
 from .dictionaries import Imported, propose_columns
@@ -29,6 +32,7 @@ from .redcap_export import STRUCTURE_NAMES
 
 MOST_CODES = 5  # whole numbers with no more distinct values may be the codes of categories
 NAMES_SITE = "it is constant within each table"  # why such a column is left out
+_UNORDERED = re.compile(r"race|ethnic(ity| ?group)?|region|religion|occupation|marital( ?status)?|histology|(.+ )?type")
 _GROUPINGS = ("sex", "gender", "race", "ethnicity", "arm", "group")
 MIN_PEOPLE_IN_STUDY = 30  # no sum has fewer; and with fewer rows, a measurement can differ in every row by chance
 
@@ -50,13 +54,21 @@ class _SiteColumn:
     def distinct_cells(self) -> set[str]:
         return _distinct_cells(self.cells)
 
+    def fits(self, numeric: Column) -> bool:
+        try:
+            known_numbers(self.header, numeric, self.table)
+        except OperatorError:
+            return False
+        return True
+
 
 def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_formula: bool = False) -> Imported:
     """Propose the columns of the first table, with types, ranges and categories that cover all tables.
 
     A column that is constant within each table names the site, and is left out. One identifier is taken for the
-    person. Whole numbers with two distinct values become categories. So does an outcome with a few, such as a status
-    of 0, 1 or 2, unless a formula says how to model it.
+    person. Whole numbers with two distinct values become categories, and so do the codes of something without an
+    order, such as race. So does an outcome with a few, such as a status of 0, 1 or 2, unless a formula says how to
+    model it.
     """
     proposals = {file: propose_columns(table) for file, table in tables.items()}
     first_file = next(iter(tables))
@@ -84,6 +96,8 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_form
             has_codes = column.type == "whole" or (column.type == "yes/no" and _has_group_codes(name, sites))
             codes = _distinct_numbers(sites) if has_codes else []
             most_codes = MOST_CODES if name == outcome and not has_formula else 2
+            if _UNORDERED.fullmatch(loosen_name(name)):
+                most_codes = FEW_CATEGORIES
             if 2 <= len(codes) <= most_codes:
                 categories = tuple(map(str, codes))
                 column = Column(type="category", categories=categories, label=column.label, missing=column.missing)
@@ -101,12 +115,13 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_form
 
 
 def site_columns(tables: Sequence[Table], names: Iterable[str]) -> list[str]:
-    """Return those of the columns that all tables have, and that are constant within each."""
+    """Return those of the columns that all tables have, and that are constant within each but not over all."""
     constant_names: list[str] = []
     for name in names:
-        cells_by_table = [table.columns[header] for table in tables if (header := _header_of(table, name))]
-        is_in_all_tables = len(cells_by_table) == len(tables)
-        if is_in_all_tables and all(len(_distinct_cells(cells)) <= 1 for cells in cells_by_table):
+        values = [_distinct_cells(table.columns[header]) for table in tables if (header := _header_of(table, name))]
+        is_in_all_tables = len(values) == len(tables)
+        differs_between_tables = len(set[str]().union(*values)) > 1
+        if is_in_all_tables and differs_between_tables and all(len(cells) <= 1 for cells in values):
             constant_names.append(name)
     return constant_names
 
@@ -174,6 +189,8 @@ def _joint_column(name: str, sites: Sequence[_SiteColumn]) -> Column | str:
     """Return the column that covers all tables, or why there is none."""
     proposals = [site.proposal for site in sites if site.proposal]
     widest = _widest(proposals) if proposals else None
+    if widest and widest.type == "whole":
+        return _with_fractions_if_needed(widest, sites)
     if widest and (widest.type != "category" or widest.labels):
         return widest
 
@@ -194,6 +211,17 @@ def _joint_column(name: str, sites: Sequence[_SiteColumn]) -> Column | str:
     if len({category.casefold() for category in categories}) != len(categories) or len(categories) < 2:
         return "it has no distinct categories"
     return (widest or Column()).model_copy(update={"type": "category", "categories": tuple(categories), "event": ""})
+
+
+def _with_fractions_if_needed(whole: Column, sites: Sequence[_SiteColumn]) -> Column:
+    """Return the column with the type that fits the tables without a proposal.
+
+    By itself, 60.667 may mean 60667. The range of the other tables decides.
+    """
+    undecided = [site for site in sites if not site.proposal]
+    with_fractions = whole.model_copy(update={"type": "number"})
+    needs_fractions = not all(site.fits(whole) for site in undecided)
+    return with_fractions if needs_fractions and all(site.fits(with_fractions) for site in undecided) else whole
 
 
 def _pooled_table(name: str, sites: Sequence[_SiteColumn]) -> Table:

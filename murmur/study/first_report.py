@@ -12,7 +12,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import formula_of, quoted, split_formula
 from murmur.protocol.questions import FitQuestion, Question, StatsQuestion
 from murmur.protocol.studies import SiteStatus
-from murmur.protocol.study_results import Fit
+from murmur.protocol.study_results import Fit, Summary
 from murmur.studies.formulas.arguments import MOST_CATEGORIES
 from murmur.studies.formulas.categories import find_category
 from murmur.studies.plan import Analysis, analysis_of, describable
@@ -51,6 +51,22 @@ class Answers:
         """The results, with the crude estimates after the first one, which is usually Table 1."""
         return [*self.results[:1], *filter(None, [self.crude]), *self.results[1:]]
 
+    def reveals_missing_values(self, fit: Fit) -> bool:
+        """Return whether the tables minus a regression's rows and events give a small or suppressed count.
+
+        If several columns have missing values, the difference is none of their counts, so only its size matters.
+        """
+        tables = [result for result in self.results if isinstance(result, Summary)]
+        incomplete = [name for name, count in fit.missing.items() if count != 0]
+        if len(incomplete) != 1:
+            return any(0 < table.rows - fit.rows < fit.min_people for table in tables)
+
+        (name,) = incomplete
+        groups = [group for table in tables for group in (table, *table.groups)]
+        spellings = (name, f"factor({quoted(name)})")
+        columns = [group.columns[spelling] for group in groups for spelling in spellings if spelling in group.columns]
+        return fit.missing[name] is None or any(not column.known for column in columns)
+
 
 class FirstReport:
     """Collects the `answers` for a report on tables that don't change meanwhile.
@@ -84,15 +100,18 @@ class FirstReport:
                 raise OperatorError(f"{name} is left out: {self._unusable[name]}")
         return self._tables.answer(analysis, masked=masked)
 
-    def add(self, question: Question, subject: str) -> None:
-        """Add a question's result, or why it has none. A table whose groups are refused gets fewer groups, or none."""
+    def add(self, question: Question, subject: str, event: str = "") -> None:
+        """Add a question's result, or why it has none.
+
+        A table whose groups are refused gets two, the rows with the `event` and the others, or else none.
+        """
         try:
             self.answers.results.append(self.ask(question))
         except OperatorError as error:
             if not (isinstance(question, StatsQuestion) and question.by):
                 self.answers.unanswered.append(Unanswered(subject, error.detail))
             elif self._has_several_events(question.by):
-                by_event, _ = _outcome_and_event(self._study, event="")
+                by_event, _ = _outcome_and_event(self._study, event)
                 self.add(question.model_copy(update={"by": by_event}), subject)
             else:
                 self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
@@ -154,7 +173,9 @@ class FirstReport:
 
         terms = [*map(self._term_of, names)]
         columns = [self._crude_estimate(name, regression_on([term])) for name, term in zip(names, terms, strict=True)]
-        self.answers.crude = CrudeEstimates(columns) if columns else None
+        fits = [column for column in columns if isinstance(column, Fit)]
+        uncounted = [fit.formula for fit in fits if self.answers.reveals_missing_values(fit)]
+        self.answers.crude = CrudeEstimates(columns, uncounted) if columns else None
 
         self._rows_by_term = {term: fit.rows for term, fit in zip(terms, columns, strict=True) if isinstance(fit, Fit)}
         return regression_on([*self._rows_by_term]) if self._rows_by_term else None

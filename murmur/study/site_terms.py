@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import Node, quoted, split_formula
 
 _GROUPING_FUNCTIONS = ("factor", "as.factor", "strata")
@@ -20,18 +21,23 @@ class WithoutSiteTerms(NamedTuple):
 def remove_site_terms(formula: str, site_columns: Collection[str], other_columns: Collection[str]) -> WithoutSiteTerms:
     """Remove `centre`, `factor(centre)`, `strata(centre)` and `(1 | centre)` for each of the site columns.
 
-    Other uses of these columns remain, such as interactions. So does a formula that has no other term.
+    Other uses of these columns remain, such as interactions.
 
     Raises:
-        OperatorError: The text is not a formula.
+        OperatorError: The text is not a formula, or has no other term.
     """
     roles = split_formula(formula, [*site_columns, *other_columns])
     terms = [summand for term in roles.terms for summand in _summands(term)]
 
     site_terms = [term for term in terms if _is_grouping(term) and term.names <= {*site_columns}]
     other_terms = [term for term in terms if term not in site_terms]
-    if not site_terms or not other_terms:
+    if not site_terms:
         return WithoutSiteTerms(formula, [])
+    if not other_terms:
+        raise OperatorError(
+            f"{_spell(site_terms[0])} is constant within each table, and a regression doesn't report the sites' own "
+            "effects: add a term, or compare the sites with murmur study stats --by-site"
+        )
 
     left_side = quoted(roles.outcome.value) if roles.is_plain_sum else formula.partition("~")[0].strip()
     right_side = " + ".join(map(_spell, other_terms))

@@ -106,6 +106,7 @@ def test_a_continuous_outcome_gets_a_linear_regression_and_a_table_without_group
     assert (table_one.kind, fit.to_dict()["family"]) == ("statistics", "linear")
 
 
+@pytest.mark.integration
 def test_the_event_of_two_codes_is_stated_in_a_script_and_asked_once_at_a_terminal():
     for table in TABLES:
         change_column(table, 4, lambda ill: int(ill) + 1)
@@ -117,6 +118,7 @@ def test_the_event_of_two_codes_is_stated_in_a_script_and_asked_once_at_a_termin
     assert prepare_study(TABLES, "heart").outcomes_without_event() == []
 
 
+@pytest.mark.integration
 def test_a_named_event_is_kept_for_later_commands():
     for table in TABLES:
         change_column(table, 4, lambda ill: int(ill) + 1)
@@ -124,6 +126,7 @@ def test_a_named_event_is_kept_for_later_commands():
     assert "ill = 1: logistic regression" in try_study(*TABLES, "--formula", "ill ~ weight").out
 
 
+@pytest.mark.integration
 def test_the_first_report_passes_over_row_numbers_follow_up_times_and_redundant_columns():
     rng = random.Random(0)
     for site in "abc":
@@ -143,6 +146,7 @@ def test_the_first_report_passes_over_row_numbers_follow_up_times_and_redundant_
     assert study.report([time.reason.split("'")[1].replace("…", "age")])[-1].family == "cox"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("term", ["site", "factor(site)", "(1 | site)"])
 def test_the_centre_in_a_formula_gives_the_estimate_of_the_pooled_rows_with_that_term(term: str, pooled: np.ndarray):
     intercepts = np.eye(len(TABLES)).repeat(60, axis=0)
@@ -224,6 +228,74 @@ def test_the_first_report_counts_codes_by_level_and_keeps_rows_that_lack_a_late_
         assert (label, alive.split()[0], dead.split()[0]) == (str(code), str(counts[False]), str(counts[True]))
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("missing_ill", "missing_healthy", "is_suppressed"), [(1, 1, True), (2, 18, True), (9, 9, False)]
+)
+def test_crude_counts_do_not_reveal_the_missing_values_that_table_one_suppresses(
+    missing_ill: int, missing_healthy: int, is_suppressed: bool
+):
+    outcomes = iter([1] * missing_ill + [0] * missing_healthy + [0, 1] * 150)
+    blanks = iter([True] * (missing_ill + missing_healthy))
+    write_trial(
+        {
+            "age": lambda rng: round(rng.gauss(60, 9), 2),
+            "stage": lambda rng: "" if next(blanks, False) else rng.choice(["I", "II"]),
+            "ill": lambda rng: next(outcomes),
+        }
+    )
+    done = try_study(*TABLES, "--outcome", "ill")
+
+    counts = {row[0]: row[1] for row in report_table("2-crude.csv") if len(row) > 1}
+    _, age_record, stage_record = report_table("2-values.csv")
+    assert counts["age"].endswith("/300") and age_record[0] == "300"
+    assert ("Round those two numbers" in done.out) == is_suppressed
+    if is_suppressed:
+        assert (counts["stage"], counts["I"], counts["II"], stage_record[:2]) == ("suppressed", "", "", ["", ""])
+    else:
+        assert counts["stage"].endswith("/282") and "/" in counts["II"]
+
+
+@pytest.mark.parametrize(("cell", "kind", "number"), [("60.667", "number", 60.667), ('"1,250"', "whole", 1250)])
+def test_the_range_of_the_other_tables_decides_between_decimals_and_thousands(cell: str, kind: str, number: float):
+    cells = iter([cell])
+    write_trial({"dose": lambda rng: next(cells, rng.randint(0, int(number))), "ill": lambda rng: rng.randint(0, 1)})
+    folder = prepare_study(TABLES, "heart", outcome="ill")
+
+    _, (dose, _) = check_site(*load_mapping_and_dictionary(folder.sites[0].map))
+    assert (folder.dictionary.columns["dose"].type, dose.values[0]) == (kind, number)
+
+
+def test_seven_codes_are_categories_only_if_their_name_says_that_they_have_no_order():
+    write_trial({name: lambda rng: rng.randint(1, 7) for name in ("Race", "cell_type", "visits", "age")})
+    columns = prepare_study(TABLES, "heart", outcome="age").dictionary.columns
+    assert [name for name, column in columns.items() if column.categories] == ["Race", "cell_type"]
+
+
+def test_a_formula_with_only_the_centre_is_refused_for_that_reason_by_a_later_command_too():
+    prepare_study(TABLES, "heart", outcome="ill")
+    assert "site is constant within each table" in try_study(*TABLES, "--formula", "ill ~ site").err
+
+
+def test_a_column_with_the_same_value_in_all_tables_is_not_the_centre():
+    for table in TABLES:
+        change_column(table, 0, lambda site: "")
+    assert prepare_study(TABLES, "heart", outcome="ill").without_site_terms("ill ~ age + site").site_columns == []
+
+
+def test_only_small_whole_numbers_from_zero_may_be_counts():
+    write_trial(
+        {
+            "visits": lambda rng: rng.randint(0, 9),
+            "score": lambda rng: rng.randint(0, 100),
+            "grade": lambda rng: rng.randint(1, 9),
+            "ill": lambda rng: rng.randint(0, 1),
+        }
+    )
+    formulas = ["visits ~ ill", "score ~ ill", "grade ~ ill", "ill ~ grade"]
+    assert prepare_study(TABLES, "heart", formulas=formulas).count_outcomes(formulas) == ["visits"]
+
+
 def test_a_rare_code_is_suppressed_with_a_neighbour_and_gets_no_mean_beside_its_counts():
     write_trial({"age": lambda rng: round(rng.gauss(60, 9), 2), "grade": lambda rng: rng.randint(1, 3)})
     replace_in("a.csv", ",3\n", ",4\n")
@@ -247,6 +319,7 @@ def test_a_number_that_is_constant_in_a_group_has_no_deviation_there():
     assert table.groups[1].columns["stay"].deviation == 0
 
 
+@pytest.mark.integration
 def test_a_second_command_prints_no_note_of_an_earlier_model():
     write_trial(
         {
@@ -270,6 +343,7 @@ def test_a_short_table_as_r_prints_it_is_read():
     assert read_table("a.txt").columns["pop"] == ["3059", "800", "710"]
 
 
+@pytest.mark.integration
 def test_a_status_with_three_codes_is_not_regressed_linearly():
     for table in TABLES:
         change_column(table, 2, lambda age: int(age) % 3)
@@ -286,6 +360,7 @@ def test_the_unit_of_a_follow_up_time_is_asked_once():
     assert study.dictionary.columns["age"].unit == "days" and not any(site.unconfirmed for site in study.sites)
 
 
+@pytest.mark.integration
 def test_crude_estimates_equal_single_regressions_and_codes_get_one_for_each_level():
     for table in TABLES:
         change_column(table, 3, lambda weight: 1 + int(float(weight)) % 3)
@@ -330,6 +405,7 @@ def test_a_table_in_another_unit_is_doubted_until_it_has_a_factor():
     assert not prepare_study(TABLES, "heart").sites[1].unconfirmed
 
 
+@pytest.mark.integration
 def test_a_red_column_refuses_only_a_formula_that_has_it_until_its_map_is_corrected():
     replace_in("berlin.csv", "B001;29;m", "B001;290;m")
     assert try_study(*HEART, "--yes", "--formula", "ill ~ sex").code == 0

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from murmur.protocol.study_results import NOTES, WARNINGS, Estimate, Fit, p_text
-from murmur.protocol.study_results.texts import INTERNAL_WARNINGS
+from murmur.protocol.study_results.texts import INTERNAL_WARNINGS, SUPPRESSED
 
 from . import captions
 from .combined import counts_heading, counts_text
@@ -23,13 +23,20 @@ _OMITTED_NOTES = (
 )
 _LISTS = ("terms", "columns", "categories")  # the values of notes that name what they are about
 _NO_SITE_CHECK = "The estimates for {columns} could not be compared with ones that allow for differences between sites."
+_UNCOUNTED = "Counts are suppressed where they would reveal a suppressed number of missing values."
 
 
 @dataclass(frozen=True, slots=True)
 class CrudeEstimates:
-    """For each column, the regression of one outcome on that column alone, or why there is none."""
+    """For each column, the regression of one outcome on that column alone, or why there is none.
+
+    Attributes:
+        columns: The regressions, and the reasons.
+        uncounted: The formulas of those whose rows and events would reveal a suppressed number of missing values.
+    """
 
     columns: Sequence[Fit | Unanswered]
+    uncounted: Collection[str] = ()
 
     @property
     def fits(self) -> list[Fit]:
@@ -50,43 +57,47 @@ def crude_section(crude: CrudeEstimates) -> Section:
     title = captions.with_filter(f"Crude {fit.effect}s for {fit.outcome_text}", fit)
     caption = f"{title}: a separate {captions.model_name(fit)} for each column, on the rows that have its value"
     header = ["Term", counts_heading(fit), f"{fit.effect.capitalize()} (95\xa0%\xa0CI)", "p"]
-    rows = [row for column in crude.columns for row in _rows(column)]
+    rows = [row for column in crude.columns for row in _rows(column, crude.uncounted)]
 
     parts: list[Table | Figure] = [Table("crude", caption, [header, *(row.cells for row in rows)])]
     if sum(bool(row.estimate) for row in rows) > 1:
         plot = subgroup_plot(header, rows, title="Forest plot of crude estimates", has_overall=False)
         parts.append(Figure("forest", f"Forest plot. {caption}", plot))
 
-    notes = [*reasons]
+    notes = [*reasons, _UNCOUNTED] if crude.uncounted else [*reasons]
     warnings: list[str] = []
     internal_warnings: list[str] = []
     for key, sentence in _merged_notes(crude.fits):
         (warnings if key in WARNINGS else notes).append(sentence)
         if key in INTERNAL_WARNINGS:
             internal_warnings.append(sentence)
-    return Section(title, parts, [*_records(crude.fits)], notes, warnings, internal_warnings)
+    return Section(title, parts, [*_records(crude)], notes, warnings, internal_warnings)
 
 
-def _rows(column: Fit | Unanswered) -> Iterator[SubgroupRow]:
+def _rows(column: Fit | Unanswered, uncounted: Collection[str]) -> Iterator[SubgroupRow]:
     """Yield one row for a number or a yes/no column, and otherwise a heading and a row for each level."""
     if isinstance(column, Unanswered):
         yield SubgroupRow([column.subject, DASH, DASH, DASH], None)
         return
 
+    has_counts = column.formula not in uncounted
+    counts = counts_text(column) if has_counts else SUPPRESSED
+
     terms = column.terms_with_references()
     estimates = [term for term in terms if isinstance(term, Estimate)]
     if len(estimates) == 1 and set(column.references.values()) <= {"no"}:
-        yield _estimate_row(estimates[0].label, counts_text(column), estimates[0])
+        yield _estimate_row(estimates[0].label, counts, estimates[0])
         return
 
     heading = _column_label(column)
-    yield SubgroupRow([heading, counts_text(column), "", ""], None)
+    yield SubgroupRow([heading, counts, "", ""], None)
     for term in terms:
         level = INDENT + term.label.removeprefix(f"{heading}: ")
+        level_counts = column.events_text(term) if has_counts else ""
         if isinstance(term, Estimate):
-            yield _estimate_row(level, column.events_text(term), term)
+            yield _estimate_row(level, level_counts, term)
         else:
-            yield SubgroupRow([level, column.events_text(term), "Reference", ""], None)
+            yield SubgroupRow([level, level_counts, "Reference", ""], None)
 
 
 def _estimate_row(label: str, counts: str, estimate: Estimate) -> SubgroupRow:
@@ -97,9 +108,11 @@ def _column_label(fit: Fit) -> str:
     return ", ".join(effect_labels(fit).values())
 
 
-def _records(fits: Sequence[Fit]) -> Iterator[Record]:
-    for fit in fits:
+def _records(crude: CrudeEstimates) -> Iterator[Record]:
+    for fit in crude.fits:
         counts = fit.model_dump(include={"rows", "events"})
+        if fit.formula in crude.uncounted:
+            counts = dict.fromkeys(counts)
         yield from ({**counts, **estimate.model_dump()} for estimate in fit.estimates if estimate.column)
 
 

@@ -126,6 +126,12 @@ def choose_time_units(study: StudyFolder, formulas: Sequence[str], *, asks: bool
     return study
 
 
+def show_count_outcomes(study: StudyFolder, formulas: Sequence[str]) -> None:
+    """Say that an outcome that may be a count gets a linear regression."""
+    for name in study.count_outcomes(formulas):
+        out.print(plain(f"{name} gets a linear regression. If it is a count, add --family poisson."), soft_wrap=True)
+
+
 def show_site_terms(study: StudyFolder, formulas: Sequence[str]) -> list[str]:
     """Say which terms become site effects, and return the formulas without them."""
     fitted = [*map(study.without_site_terms, formulas)]

@@ -16,6 +16,7 @@ from .confirmation import (
     choose_events,
     choose_time_units,
     confirm_matches,
+    show_count_outcomes,
     show_dictionary,
     show_matches,
     show_site_terms,
@@ -62,6 +63,8 @@ def try_(
         else:
             study, event = choose_events(study, formulas, asks=asks)
         study = choose_time_units(study, formulas, asks=asks)
+        if family == "auto":
+            show_count_outcomes(study, formulas)
         fitted_formulas = show_site_terms(study, formulas)
         with err.status("Computing the report"):
             answers = study.write_report(

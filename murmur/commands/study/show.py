@@ -20,6 +20,10 @@ ON_ALL_COLUMNS = (
     "This first model has each usable column, also any that was measured after the outcome. Choose the terms with "
     "--formula."
 )
+REVEALS_MISSING_VALUES = (
+    "Table 1 minus this model's rows and events gives a suppressed count of missing values. Round those two numbers "
+    "before you publish both."
+)
 
 
 def show_result(result: StudyResult, *, as_json: bool = False, as_paragraph: bool = False) -> None:
@@ -74,6 +78,8 @@ def show_answers(answers: Answers, formulas: Sequence[str] = ()) -> None:
         if isinstance(result, RegressionResult):
             out.print()
             _print_effects(result)
+            if answers.reveals_missing_values(result):
+                out.print(REVEALS_MISSING_VALUES, soft_wrap=True)
         if result is answers.on_all_columns:
             out.print(ON_ALL_COLUMNS, soft_wrap=True)
 
