@@ -167,6 +167,7 @@ class StudyFolder:
         family: str = "auto",
         site_effects: bool = False,
         counts_codes: bool = False,
+        errors: str = "auto",
     ) -> Answers:
         """Answer the questions in questions.toml, and replace the report in the subfolder `report`.
 
@@ -182,6 +183,7 @@ class StudyFolder:
             family: Their family, as for `Analyses.fit`.
             site_effects: Whether each site has its own intercept in them.
             counts_codes: Whether Table 1 has the counts of whole numbers that may be codes, instead of their mean.
+            errors: The regressions' kind of standard errors, as for `Analyses.fit`.
 
         Returns:
             The `results` in the order of the questions, the `crude` estimates, and what is `unanswered`.
@@ -210,8 +212,11 @@ class StudyFolder:
         answers = report.answers
 
         # The new regressions come first, so that a mistake in a formula is found without a wait.
-        template = FitQuestion(formula="", event=event, where=where, family=family, site_effects=site_effects)
-        new_questions = self._new_regressions(questions, formulas, template)
+        template = FitQuestion(
+            formula="", event=event, where=where, family=family, site_effects=site_effects, errors=errors
+        )
+        requested = [self._regression(formula, template) for formula in dict.fromkeys(formulas)]
+        new_questions = [new for new in requested if not any(_covers(known, new, event) for known in questions)]
         new_results: list[StudyResult] = []
         for question in new_questions:
             try:
@@ -224,8 +229,11 @@ class StudyFolder:
             if counts_codes and isinstance(question, StatsQuestion):
                 question = report.with_levels_of_codes(question)
             subject = "Table 1" if is_table_one else f"Question {number} of {QUESTIONS_FILE}"
-            report.add(question, subject, event="" if formulas else event)  # a formula may have another outcome
+            result = report.add(question, subject, event="" if formulas else event)  # a formula has its own outcome
+            if result and any(_covers(question, new, event) for new in requested):
+                answers.requested.append(result)
         answers.results += new_results
+        answers.requested += new_results
 
         if not formulas and self.dictionary.outcome:
             on_all_columns = report.add_crude_estimates(template)
@@ -333,26 +341,14 @@ class StudyFolder:
         outcome = self.dictionary.columns.get(self.dictionary.outcome)
         return StatsQuestion(by=self.dictionary.outcome if outcome and outcome.categories else "")
 
-    def _new_regressions(
-        self, questions: Sequence[Question], formulas: Sequence[str], template: FitQuestion
-    ) -> list[FitQuestion]:
-        """Return the regressions that are to be added to `questions`, with the options of the template."""
+    def _regression(self, formula: str, template: FitQuestion) -> FitQuestion:
+        """Return a formula's question, with the options of the template."""
         from murmur.study.first_report import with_likely_event
 
-        regressions = [question for question in questions if isinstance(question, FitQuestion)]
-        options = {"formula", "where", "family", "site_effects"}
-        known_settings = [
-            question.model_dump(include=options) for question in regressions if template.event in ("", question.event)
-        ]
-
-        new_questions: list[FitQuestion] = []
-        for formula in dict.fromkeys(formulas):
-            fitted_formula, site_names = self.without_site_terms(formula)
-            site_effects = template.site_effects or bool(site_names)
-            question = template.model_copy(update={"formula": fitted_formula, "site_effects": site_effects})
-            if question.model_dump(include=options) not in known_settings:
-                new_questions.append(with_likely_event(self.dictionary, question))
-        return new_questions
+        fitted_formula, site_names = self.without_site_terms(formula)
+        site_effects = template.site_effects or bool(site_names)
+        question = template.model_copy(update={"formula": fitted_formula, "site_effects": site_effects})
+        return with_likely_event(self.dictionary, question)
 
     def _split(self, formulas: Sequence[str]) -> list[Roles]:
         return [split_formula(formula, self._known_columns()) for formula in formulas]
@@ -555,6 +551,15 @@ def _find_outcome(name: str, formulas: Sequence[str], columns: Sequence[str]) ->
         name = left_side.value if left_side.kind == "name" else ""
     positions = find(columns, name) if name else []
     return columns[positions[0]] if positions else name
+
+
+def _covers(known: Question, new: FitQuestion, named_event: str) -> bool:
+    """Return whether a question of questions.toml is the new regression, apart from options that only a file has."""
+    if not isinstance(known, FitQuestion) or named_event not in ("", known.event):
+        return False
+    options = {"formula", "where", "family", "site_effects"}
+    has_same_errors = new.errors in ("auto", known.errors)
+    return has_same_errors and known.model_dump(include=options) == new.model_dump(include=options)
 
 
 def _append_question(file: Path, question: Question) -> None:

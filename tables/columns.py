@@ -26,6 +26,7 @@ SEX_BY_WORD = {"f": "f", "w": "f", "female": "f", "weiblich": "f", "femme": "f",
                "männlich": "m", "homme": "m", "hombre": "m"}  # fmt: skip
 _EVENTS = {"dead", "died", "death", "deceased", "event", "positive", "present", "ill", "sick", "case", "relapse"}
 _NO_EVENTS = {"alive", "living", "survived", "censored", "negative", "absent", "healthy", "well", "control", "none"}
+_NEGATION = re.compile(r"(no|none|never)($| )")  # as in "no pain" and "none or mild"
 _NOT_KNOWN = re.compile(
     r"missing( (data|values?))?|unknown|n/a|refused|declined|(don['’]?t|do not) know|no (answer|response|data)|"
     r"not (known|stated|reported|recorded|available|applicable|asked|answered|done|measured|assessed)|"
@@ -151,7 +152,7 @@ def likely_events(column: Column) -> list[str]:
     """
     words = {code: (column.labels.get(code) or code).strip().casefold() for code in column.categories}
     named_events = [code for code, word in words.items() if word in _EVENTS]
-    possible_events = [code for code, word in words.items() if word not in (*_NO_EVENTS, "no", "never")]
+    possible_events = [code for code, word in words.items() if word not in _NO_EVENTS and not _NEGATION.match(word)]
     for events in (named_events, possible_events):
         if 0 < len(events) < len(words):
             return events

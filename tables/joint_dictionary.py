@@ -86,7 +86,7 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_form
             joint.notes.append(f"{name} is taken to identify people")
         elif name != outcome and _is_constant(sites):
             joint.left_out[name] = NAMES_SITE
-        elif name == names[0] and name != outcome and _is_serial_number(sites):
+        elif name != outcome and _is_serial_number(sites) and (name == names[0] or _counts_through(sites)):
             joint.left_out[name] = "it looks like a row number"
         elif is_personal or (names_identifier(name) and not _has_shared_codes(sites)):
             joint.left_out[name] = "it looks like an identifier"
@@ -183,6 +183,13 @@ def _is_serial_number(sites: Sequence[_SiteColumn]) -> bool:
     is_whole = all(site.proposal and site.proposal.type == "whole" for site in sites)
     is_unique = all(len(site.distinct_cells) == len(site.table) for site in sites)
     return is_whole and is_unique and sum(len(site.table) for site in sites) >= MIN_PEOPLE_IN_STUDY
+
+
+def _counts_through(sites: Sequence[_SiteColumn]) -> bool:
+    """Return whether whole numbers differ in all rows of all tables, with so few gaps that they are no measurement."""
+    numbers = _distinct_numbers(sites)
+    row_count = sum(len(site.table) for site in sites)
+    return len(numbers) == row_count and numbers[-1] - numbers[0] < 2 * row_count
 
 
 def _joint_column(name: str, sites: Sequence[_SiteColumn]) -> Column | str:

@@ -13,6 +13,7 @@ from .joint_dictionary import MOST_CODES
 from .values import Value
 
 _USUAL_CODE = re.compile(r"(-?9+|-?9+[5-8]|-?88+|-?77+|-[1-8])([.,]0+)?|99+[.,]9+")  # for "not known"
+_RARER_CODE = re.compile(r"(9[5-8]|88|77)([.,]0+)?")  # in one row, such a number is more often a high value
 _UNIT_RATIO = 20  # between neighbouring values; metres and centimetres differ by 100
 _SPREAD_IN_ONE_UNIT = 5  # the largest ratio of the values on one side of such a gap
 _LEAST_DISTANCE = 3  # of a code from other values, except on a short scale
@@ -31,10 +32,12 @@ def isolated_codes(cells: Sequence[str], values: Sequence[Value]) -> list[str]:
     far = _far_distance(others)
     low, high = min(others), max(others)
     has_negatives = low < 0
+    row_counts = Counter(cell for cell, _ in numbers)
     codes: list[str] = []
     for cell, value in sorted(candidates.items(), key=lambda candidate: abs(candidate[1])):
         is_lone_negative = not has_negatives and value <= min(low, 0) - _LEAST_DISTANCE
-        if low - far < value < high + far and not is_lone_negative:
+        is_high_value = _RARER_CODE.fullmatch(cell) and row_counts[cell] == 1 and high < value < 2 * high
+        if is_high_value or (low - far < value < high + far and not is_lone_negative):
             low, high = min(low, value), max(high, value)
         else:
             codes.append(cell)

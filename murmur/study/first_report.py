@@ -38,12 +38,14 @@ class Answers:
         results: The answers to the questions, in their order.
         crude: The crude estimates; None if there were formulas.
         unanswered: The questions and columns without a result, apart from those in `crude`.
+        requested: Of the results, the regressions that this call's formulas ask for.
         on_all_columns: Of the results, the regression on all columns, if it was added just now.
     """
 
     results: list[StudyResult] = field(default_factory=list[StudyResult])
     crude: CrudeEstimates | None = None
     unanswered: list[Unanswered] = field(default_factory=list[Unanswered])
+    requested: list[StudyResult] = field(default_factory=list[StudyResult])
     on_all_columns: StudyResult | None = None
 
     @property
@@ -100,22 +102,25 @@ class FirstReport:
                 raise OperatorError(f"{name} is left out: {self._unusable[name]}")
         return self._tables.answer(analysis, masked=masked)
 
-    def add(self, question: Question, subject: str, event: str = "") -> None:
-        """Add a question's result, or why it has none.
+    def add(self, question: Question, subject: str, event: str = "") -> StudyResult | None:
+        """Add a question's result and return it, or add why it has none.
 
         A table whose groups are refused gets two, the rows with the `event` and the others, or else none.
         """
         try:
-            self.answers.results.append(self.ask(question))
+            result = self.ask(question)
         except OperatorError as error:
             if not (isinstance(question, StatsQuestion) and question.by):
                 self.answers.unanswered.append(Unanswered(subject, error.detail))
-            elif self._has_several_events(question.by):
+                return None
+            if self._has_several_events(question.by):
                 by_event, _ = _outcome_and_event(self._study, event)
-                self.add(question.model_copy(update={"by": by_event}), subject)
-            else:
-                self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
-                self.add(question.model_copy(update={"by": "", "tests": False}), subject)
+                return self.add(question.model_copy(update={"by": by_event}), subject)
+            self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
+            return self.add(question.model_copy(update={"by": "", "tests": False}), subject)
+
+        self.answers.results.append(result)
+        return result
 
     def with_levels_of_codes(self, question: StatsQuestion) -> StatsQuestion:
         """Return a question about all columns in which those that may be codes are counted by level."""
@@ -167,7 +172,7 @@ class FirstReport:
             return template.model_copy(update={"formula": f"{outcome} ~ {' + '.join(terms)}", "event": event})
 
         names = [name for name in describable(study) if name not in (study.outcome, study.time, study.event)]
-        has_options = event or template.where or template.family != "auto"
+        has_options = event or template.where or template.family != "auto" or template.errors != "auto"
         if has_options:  # a mistake in these would be the reason for every dash
             analysis_of(study, regression_on([*map(quoted, names[:1])] or ["1"]))
 

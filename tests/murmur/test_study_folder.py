@@ -16,6 +16,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.study import LocalStudy
 from murmur.study_folder import prepare_study
 from murmur.tables.check import check_site
+from murmur.tables.columns import Column, likely_events
 from murmur.tables.read import read_table
 from murmur.tables.study import load_mapping, load_mapping_and_dictionary
 
@@ -264,6 +265,30 @@ def test_the_range_of_the_other_tables_decides_between_decimals_and_thousands(ce
 
     _, (dose, _) = check_site(*load_mapping_and_dictionary(folder.sites[0].map))
     assert (folder.dictionary.columns["dose"].type, dose.values[0]) == (kind, number)
+
+
+def test_a_row_number_is_left_out_in_any_position():
+    numbers = iter(range(1, 301))
+    write_trial({"age": lambda rng: rng.randint(20, 90), "obs": lambda rng: next(numbers)})
+    assert [*prepare_study(TABLES, "heart", outcome="age").dictionary.columns] == ["age"]
+
+
+@pytest.mark.parametrize(("cells", "is_code"), [([97], False), ([97, 1, 1, 97], True), ([99], True)])
+def test_one_high_value_that_resembles_a_rare_code_is_a_value(cells: list[int], is_code: bool):
+    first_cells = iter(cells)
+    write_trial({"stay": lambda rng: next(first_cells, rng.randint(1, 60)), "age": lambda rng: rng.randint(20, 70)})
+    assert ("stay" in prepare_study(TABLES, "heart", outcome="age").unusable_columns()) == is_code
+
+
+@pytest.mark.integration
+def test_the_advice_about_overdispersion_can_be_followed_with_the_same_command():
+    arguments = (*TABLES, "--formula", "age ~ ill", "--family", "poisson")
+    assert "scaled or robust" in try_study(*arguments).out
+    assert "scaled or robust" not in try_study(*arguments, "--errors", "scaled").out
+
+
+def test_the_likely_event_is_not_the_category_that_begins_with_a_negation():
+    assert likely_events(Column(categories=("moderate or severe", "none or mild"))) == ["moderate or severe"]
 
 
 def test_seven_codes_are_categories_only_if_their_name_says_that_they_have_no_order():

@@ -132,12 +132,11 @@ def show_count_outcomes(study: StudyFolder, formulas: Sequence[str]) -> None:
         out.print(plain(f"{name} gets a linear regression. If it is a count, add --family poisson."), soft_wrap=True)
 
 
-def show_site_terms(study: StudyFolder, formulas: Sequence[str]) -> list[str]:
-    """Say which terms become site effects, and return the formulas without them."""
-    fitted = [*map(study.without_site_terms, formulas)]
-    for name in dict.fromkeys(name for formula in fitted for name in formula.site_columns):
+def show_site_terms(study: StudyFolder, formulas: Sequence[str]) -> None:
+    """Say which terms become site effects."""
+    names = [name for formula in formulas for name in study.without_site_terms(formula).site_columns]
+    for name in dict.fromkeys(names):
         out.print(plain(f"{name} is constant within each table, so site effects replace it."), soft_wrap=True)
-    return [formula for formula, _ in fitted]
 
 
 def _ask(question: str, choices: Sequence[str], default: str) -> str:

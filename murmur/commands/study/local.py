@@ -39,6 +39,7 @@ def try_(
     where: Annotated[str, typer.Option(help="condition for the rows of the regressions, as in 'age >= 65'")] = "",
     family: Annotated[str, typer.Option(click_type=FAMILY_CHOICE, help="poisson for counts")] = "auto",
     site_effects: Annotated[bool, typer.Option("--site-effects", help="fit an intercept for each table")] = False,
+    errors: Annotated[str, typer.Option(help="standard errors, as for murmur study fit")] = "auto",
     folder: Annotated[Path, typer.Option("--out", help="folder for the dictionary, maps, questions and report")] = Path(
         "murmur-study"
     ),
@@ -65,15 +66,21 @@ def try_(
         study = choose_time_units(study, formulas, asks=asks)
         if family == "auto":
             show_count_outcomes(study, formulas)
-        fitted_formulas = show_site_terms(study, formulas)
+        show_site_terms(study, formulas)
         with err.status("Computing the report"):
             answers = study.write_report(
-                formulas, event=event, where=where, family=family, site_effects=site_effects, counts_codes=True
+                formulas,
+                event=event,
+                where=where,
+                family=family,
+                site_effects=site_effects,
+                errors=errors,
+                counts_codes=True,
             )
 
     from murmur.commands.study.show import show_answers
 
-    show_answers(answers, fitted_formulas)
+    show_answers(answers)
     out.print(f"\nReport: [bold]{plain(study.report_file)}[/], and report.docx next to it", soft_wrap=True)
     publish = shell_command("murmur", "study", "publish", study.dictionary_file)
     out.print(f"Next, to ask real sites through a coordinator: {publish}", soft_wrap=True)

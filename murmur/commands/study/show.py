@@ -50,10 +50,10 @@ def show_result(result: StudyResult, *, as_json: bool = False, as_paragraph: boo
             out.print(plain(note), soft_wrap=True, style="yellow" if subject in WARNINGS else None)
 
 
-def show_answers(answers: Answers, formulas: Sequence[str] = ()) -> None:
+def show_answers(answers: Answers) -> None:
     """Print a report's crude estimates and the effects of its regressions, each warning once, and what it lacks.
 
-    If there are `formulas`, other regressions are skipped. So are the results' warnings about the tables' columns.
+    If regressions were requested, the others are skipped. So are the results' warnings about the tables' columns.
     """
     from murmur.web.paper.crude import crude_section
     from murmur.web.paper.parts import Table
@@ -69,11 +69,9 @@ def show_answers(answers: Answers, formulas: Sequence[str] = ()) -> None:
             for warning in crude.warnings:
                 out.print(plain(warning), soft_wrap=True, style="yellow")
 
-    results = [
-        result
-        for result in answers.results
-        if not (formulas and isinstance(result, RegressionResult)) or result.formula in formulas
-    ]
+    results = answers.results
+    if answers.requested:
+        results = [result for result in results if not isinstance(result, RegressionResult)] + answers.requested
     for result in results:
         if isinstance(result, RegressionResult):
             out.print()
