@@ -1,7 +1,8 @@
-"""Compares training alone, federated and pooled for a built-in task, or its round with a bare loop.
+"""Compares training alone, federated and pooled for a built-in task, or its defaults or its round with a bare loop.
 
 python -m benchmarks.built_in_tasks recipe.toml sites/* --model model.safetensors
 python -m benchmarks.built_in_tasks recipe.toml sites/north --cost
+python -m benchmarks.built_in_tasks recipe.toml sites/* --script-rates 0.001 0.01
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import ConcatDataset, DataLoader
 
 from murmur.commands.options import parse_values
 from murmur.engine.model.files import initial_model
@@ -27,10 +28,12 @@ from murmur.protocol.evaluation.comparison import FEDERATED, POOLED, by_name
 from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.recipe import Recipe, load_recipe
+from murmur.simulation import simulate
 from murmur.simulation.baselines import Weights, predictions, train_alone, train_pooled
 from murmur.web.paper.evaluation import METRICS, estimate_text
 
 REPEATS = 3
+SCRIPT_BATCH_SIZES = {"images": 32, "texts": 32, "chat": 8, "volumes": 2}  # as in the libraries' own examples
 
 
 def compare(tasks: dict[str, Any], recipe: Recipe, federated: Path, folder: Path) -> None:
@@ -47,6 +50,45 @@ def compare(tasks: dict[str, Any], recipe: Recipe, federated: Path, folder: Path
             scores = measure(together[FEDERATED], one)
             difference = estimate_text(by_name(scores.differences)[metric]) * (name != FEDERATED)
             print(f"| {name} | {estimate_text(by_name(scores.against)[metric])} | {difference} |")
+
+
+def compare_defaults(tasks: dict[str, Any], recipe: Recipe, rates: list[float]) -> None:
+    """Print the test metric of a masked simulation, and those of a pooled script with as many epochs at each rate."""
+    metric = "dice" if recipe.task == "volumes" else "accuracy"
+    without_model_table = recipe.model_copy(update={"task_options": {}})  # the tasks have it already
+    federated = simulate(tasks, without_model_table, secure="real", progress=False).final
+    print(f"Murmur: {metric} {federated[metric]:.3f}")
+    for rate in rates:
+        model = _pooled_script([*tasks.values()], recipe, rate)
+        print(f"script at the rate {rate:g}: {metric} {_test_metric(model, [*tasks.values()], metric):.3f}")
+
+
+def _pooled_script(tasks: list[Any], recipe: Recipe, rate: float) -> torch.nn.Module:
+    """Train the task's model on all sites' examples as a usual script does: with AdamW at a constant rate."""
+    torch.manual_seed(recipe.seed)
+    task = tasks[0]
+    model = task.model().train()
+    loss = getattr(task, "criterion", None) or task.loss
+    optimizer = torch.optim.AdamW([weights for weights in model.parameters() if weights.requires_grad], lr=rate)
+
+    examples = ConcatDataset([site.data("train") for site in tasks])
+    batches = DataLoader(examples, SCRIPT_BATCH_SIZES[recipe.task], True, collate_fn=getattr(task, "collate", None))
+    for _ in range(recipe.rounds * recipe.train.epochs):
+        for inputs, targets in batches:
+            optimizer.zero_grad()
+            loss(model(inputs), targets).backward()
+            optimizer.step()
+    return model.eval()
+
+
+@torch.no_grad()
+def _test_metric(model: torch.nn.Module, tasks: list[Any], metric: str) -> float:
+    sums = np.zeros(2)
+    for task in tasks:
+        for inputs, targets in DataLoader(task.data("test"), collate_fn=getattr(task, "collate", None)):
+            sums += [*map(float, task.metrics(model(inputs), targets)[metric])]
+    total, count = sums
+    return total / count
 
 
 def cost(task: Any, recipe: Recipe, folder: Path) -> None:
@@ -89,6 +131,7 @@ def main() -> None:
     chosen = parser.add_mutually_exclusive_group(required=True)
     chosen.add_argument("--model", type=Path, help="the result of a run with this recipe, to compare")
     chosen.add_argument("--cost", action="store_true", help="time the first site's round and a bare loop")
+    chosen.add_argument("--script-rates", nargs="+", type=float, help="compare the recipe with a pooled script")
     options = parser.parse_args()
     recipe, shared = load_recipe(options.recipe), parse_values(options.option)
     tasks = {
@@ -97,6 +140,8 @@ def main() -> None:
         )
         for site in options.sites
     }
+    if options.script_rates:
+        return compare_defaults(tasks, recipe, options.script_rates)
     with TemporaryDirectory() as folder:
         if options.cost:
             return cost(tasks[options.sites[0].stem], recipe, Path(folder))

@@ -75,6 +75,12 @@ def sites_with_task(recipe: Recipe, clients: Sequence[ClientView]) -> list[Clien
     return [site for site in sites if recipe.task in (site.info.get("tasks") or (recipe.task,))]
 
 
+def sites_without(feature: str, recipe: Recipe, clients: Sequence[ClientView]) -> list[str]:
+    """Return the names of the recipe's sites whose agents have connected, and are too old for a feature."""
+    sites = sites_with_task(recipe, clients)
+    return [site.id for site in sites if site.info.get("tasks") and feature not in site.info.get("knows", ())]
+
+
 def adopt_from_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Adoption:
     """Return what a run takes from the app that its sites have installed as its task; nothing for other tasks.
 

@@ -13,6 +13,7 @@ Totals = dict[str, tuple[float, float]]  # metric -> (sum, count)
 Direction = Literal["min", "max"]
 Sites = tuple[str, ...]  # the sites that measured a version, sorted; empty if they are unknown or too many
 VALIDATION = "validation."  # before the name of a metric that is measured on validation data instead of test data
+MAJORITY = "majority_accuracy"  # the metric that is the accuracy of always predicting a site's most common class
 MAX_LISTED_SITES = 100  # among more, one site hardly matters, and no two rounds have the same sites
 
 
@@ -70,6 +71,12 @@ def why_target_is_unclear(metric: str, directions: Mapping[str, Direction] | Non
         return ""
     wanted = "a best value" if best else "a target"
     return f'{wanted} needs to know whether {metric} should rise or fall: name it "{metric}:max" or "{metric}:min"'
+
+
+def is_no_better_than_majority(values: Mapping[str, float]) -> bool:
+    """Return whether a version's accuracy is at most that of the most common class. False if one is not measured."""
+    margin = 1e-6  # masked sums are rounded
+    return values.get("accuracy", 1.0) <= values.get(MAJORITY, -1.0) + margin
 
 
 def on_validation(metrics: Iterable[str]) -> tuple[str, ...]:

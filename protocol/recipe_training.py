@@ -21,7 +21,7 @@ from .mistakes import mistakes
 from .recipe_base import OptimizerOptions, Section, without_defaults
 
 # The settings of [train] that make a round's steps differ between parameters, or depend on earlier rounds.
-UNEVEN_STEP_SETTINGS = ("lr_factors", "weight_decays", "keep_optimizer")
+UNEVEN_STEP_SETTINGS = ("lr_factors", "weight_decays", "keep_optimizer", "standardize")
 # These, and those that make its steps differ from each other.
 OPTIMIZER_SETTINGS = ("schedule", "warmup", *UNEVEN_STEP_SETTINGS)
 # The settings of [train] that a task's own optimizer or DataLoader, or a Flower app, may also have.
@@ -123,6 +123,9 @@ class Train(Section):
         default={}, description='Weight decay by parameter name, for example {"*.bias" = 0}'
     )
     keep_optimizer: bool = Field(default=False, description="Each site keeps its optimizer's state between rounds")
+    standardize: bool = Field(
+        default=False, description="Train the head of a built-in task as if each site's features were standardized"
+    )
     clip_norm: float = Field(default=0.0, ge=0, description="Clip each step's gradient to this norm; 0: no clipping")
     precision: Literal["fp32", "bf16", "fp16", "auto"] = Field(
         default="fp32",
@@ -223,6 +226,12 @@ class Train(Section):
     def _check_decay(self) -> Train:
         if self.lr_decay_after and self.lr_decay == 1:
             raise ValueError("train.lr_decay_after needs a factor: set train.lr_decay, for example to 0.5")
+        return self
+
+    @model_validator(mode="after")
+    def _check_standardize(self) -> Train:
+        if self.standardize and self.keep_zeros:
+            raise ValueError("train.standardize would change weights that train.keep_zeros keeps: remove one of them")
         return self
 
     @model_serializer(mode="wrap")

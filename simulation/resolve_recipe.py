@@ -17,7 +17,7 @@ from murmur.engine.loaded_task import LoadedTask
 from murmur.engine.task.kind import is_script, kind_of
 from murmur.engine.task.script_members import optimizer_of
 from murmur.engine.task.task import optional, task_imports
-from murmur.engine.training.task_settings import complete_recipe
+from murmur.engine.training.task_settings import complete_recipe, defaults_of
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_recipes import Adoption, adopt, chosen_values
 from murmur.protocol.mistakes import mistakes
@@ -25,6 +25,7 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipe_base import Section
 from murmur.protocol.recipe_privacy import SMALLEST_SUM, Dp
 from murmur.protocol.recipe_rounds import Cohort, Strategy
+from murmur.protocol.task_defaults import with_defaults
 
 from .extra_calls import StateBeforeReading, count_training_examples
 from .federation import Federation
@@ -81,7 +82,7 @@ def resolve_recipe(
 
     An argument that is None leaves the recipe's setting as it is. Without a recipe file, the metrics are the loss and
     everything that the task measures. `may_drop_out` says that selected clients may miss a round. `on_adoption`
-    gets what the run takes from a Flower app; with None, it takes nothing.
+    gets what the run takes from a Flower app or a built-in task; with None, it takes nothing.
 
     Raises:
         OperatorError: If a setting is invalid, or the federation is too small for it.
@@ -122,8 +123,13 @@ def resolve_recipe(
         adoption.apply(values)
         cohort = values.get("cohort", {}).get("size") if cohort == 0 else cohort  # noise needs a number for "all"
         on_adoption(adoption)
+
+    task_defaults = defaults_of(first_task) if on_adoption else {}
     if not recipe or "metrics" not in recipe.model_fields_set:
-        _add_task_metrics(values, recipe, federation)
+        if task_defaults and _is_named(recipe):
+            del values["metrics"]
+        else:
+            _add_task_metrics(values, recipe, federation)
 
     _fit_cohort(values, federation, cohort)
     if values.get("strategy", {}).get("name") == "scaffold":
@@ -133,7 +139,10 @@ def resolve_recipe(
     chosen_names = {*(recipe.train.model_fields_set if recipe else ()), *adopted, *(train or {})}
     all_values = dict(recipe.train if recipe else ()) | values.get("train", {})  # `model_dump` omits some defaults
     values["train"] = {name: value for name, value in all_values.items() if name in chosen_names}
-    resolved = _with_task_settings(parse_recipe(values), federation)
+    resolved, note = with_defaults(parse_recipe(values), task_defaults)
+    if on_adoption and note:
+        on_adoption(Adoption(lines=[note]))
+    resolved = _with_task_settings(resolved, federation)
 
     # The caller's own Flower strategy is an object that `model_dump` omits, so it is attached again.
     original_strategy = strategy or (recipe or resolved).strategy
@@ -200,11 +209,14 @@ def _with_task_settings(recipe: Recipe, federation: Federation) -> Recipe:
 def _add_task_metrics(values: dict[str, Any], recipe: Recipe | None, federation: Federation) -> None:
     """Add the task's metrics to the values of an unnamed recipe. For any other, only warn about those it omits."""
     task_metrics = metric_names(federation.task(federation.ids[0]))
-    is_unnamed = not recipe or {"name": recipe.name, "task": recipe.task} == UNNAMED
-    if task_metrics and is_unnamed:
+    if task_metrics and not _is_named(recipe):
         values["metrics"] = tuple(dict.fromkeys(("loss", *task_metrics)))
     elif recipe and (unreported := [name for name in task_metrics if name not in recipe.metrics]):
         federation.findings.add(unreported_metrics(unreported))
+
+
+def _is_named(recipe: Recipe | None) -> bool:
+    return recipe is not None and {"name": recipe.name, "task": recipe.task} != UNNAMED
 
 
 def _set_scaffold_population(values: dict[str, Any], federation: Federation, may_drop_out: bool) -> None:

@@ -72,6 +72,7 @@ class Chat(Pretrained, Cases):
 
     shared_options: ClassVar[tuple[str, ...]] = (*Pretrained.shared_options, "length", "system")
     auto_class: ClassVar[str] = "AutoModelForCausalLM"
+    name: ClassVar[str] = "chat"
     noun: ClassVar[str] = "question"
 
     tune: Literal["lora"] = "lora"  # pyright: ignore[reportIncompatibleVariableOverride]: options don't change

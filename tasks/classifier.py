@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -16,6 +17,7 @@ from torch.utils.data import Dataset, TensorDataset, default_collate
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
+from murmur.protocol.metrics import MAJORITY
 
 from .cases import Cases
 from .examples import Array, Case, Example
@@ -113,6 +115,12 @@ class Classifier(Pretrained, Cases):
             self._datasets[split] = self._make_dataset(split)
         return self._datasets[split]
 
+    def training_features(self) -> Tensor:
+        """Return the (N, D) features of the training examples in all their forms, for `train.standardize`."""
+        dataset = self.data("train")
+        features = dataset.tensors[0] if isinstance(dataset, TensorDataset) else dataset.variants
+        return features.flatten(end_dim=-2)
+
     @property
     def collate(self) -> Callable[[list[Any]], Any] | None:
         """The function that makes a batch, or None for features, so that simulations can train many clients at once."""
@@ -166,7 +174,10 @@ class Classifier(Pretrained, Cases):
         return getattr(self._outcome, "count", None)
 
     def metrics(self, output: Tensor, target: Tensor) -> Metrics:
-        return self._outcome.metrics(output, target)
+        metrics = self._outcome.metrics(output, target)
+        if self.outcome == "class":
+            metrics[MAJORITY] = ((target == self._majority_class).sum(), len(target))
+        return metrics
 
     def predictions(self, output: Tensor, target: Tensor) -> tuple[str, Tensor, Tensor]:
         return self._outcome.predictions(output, target)
@@ -226,6 +237,11 @@ class Classifier(Pretrained, Cases):
         if self.outcome == "findings":
             return Findings(self.classes, self.class_weights, self.empty_cell, self.minus_one)
         return Class(self.classes, self.class_weights)
+
+    @cached_property
+    def _majority_class(self) -> int:
+        counts = Counter(example.target for example in self.site.examples)
+        return max(counts, key=counts.__getitem__)
 
     def _require_classes(self) -> None:
         if not self._outcome.names:

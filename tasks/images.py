@@ -84,6 +84,7 @@ class Images(Classifier):
     free_options: ClassVar[tuple[str, ...]] = (*Classifier.free_options, "flips")
     newer_options: ClassVar[tuple[str, ...]] = (*Classifier.newer_options, "slices", "plane")
     auto_class: ClassVar[str] = "AutoModelForImageClassification"
+    name: ClassVar[str] = "images"
     noun: ClassVar[str] = "image"
     has_files: ClassVar[bool] = True
 

@@ -15,6 +15,7 @@ from torch import nn
 from murmur.protocol.encoding import canonical_json
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import mistakes
+from murmur.protocol.task_defaults import built_in_defaults
 
 M = TypeVar("M", bound=nn.Module)
 
@@ -32,12 +33,14 @@ class Options(BaseModel):
     """A task whose fields are its options. All need defaults: a site has no recipe at first, and the lead no data.
 
     Attributes:
+        name: The name by which recipes and sites know the task.
         shared_options: The options that a recipe may set. A version only loads with the same values.
         free_options: Those of them that don't change what the weights mean, and may differ.
         newer_options: Those that earlier releases lacked. Their versions load as long as these have their defaults.
     """
 
     model_config = ConfigDict(extra="forbid", allow_inf_nan=False)
+    name: ClassVar[str] = ""
     shared_options: ClassVar[tuple[str, ...]] = ()
     free_options: ClassVar[tuple[str, ...]] = ()
     newer_options: ClassVar[tuple[str, ...]] = ()
@@ -51,6 +54,10 @@ class Options(BaseModel):
     def agreed(self) -> dict[str, Any]:
         """Return the options that all sites must agree on, as JSON values."""
         return self.model_dump(mode="json", include=set(self.shared_options))
+
+    def recipe_defaults(self) -> dict[str, Any]:
+        """Return the settings for a recipe that has none of its own."""
+        return built_in_defaults(self.name, self.model_dump(include={"tune", "outcome"}))
 
     def stamped(self, module: M) -> M:
         """Add the hash of `agreed()` to a module as a frozen tensor, so that its versions need the same options."""

@@ -50,6 +50,7 @@ class Texts(Classifier):
     shared_options: ClassVar[tuple[str, ...]] = (*Classifier.shared_options, "length", "windows")
     free_options: ClassVar[tuple[str, ...]] = (*Classifier.free_options, "windows")
     auto_class: ClassVar[str] = "AutoModelForSequenceClassification"
+    name: ClassVar[str] = "texts"
     noun: ClassVar[str] = "text"
 
     text: str = "text"

@@ -115,6 +115,7 @@ class Volumes(Cases):
 
     shared_options: ClassVar[tuple[str, ...]] = ("classes", "channels", *PLAN, "class_weights", "flips", "describe")
     free_options: ClassVar[tuple[str, ...]] = ("class_weights", "flips")
+    name: ClassVar[str] = "volumes"
     noun: ClassVar[str] = "image"
     has_files: ClassVar[bool] = True
     public_weights: ClassVar[bool] = True  # random, and the hash of the plan

@@ -6,28 +6,31 @@ from collections.abc import Sequence
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_messages import FlowerMessages
-from murmur.protocol.flower_recipes import adopt_from_sites, sites_with_task
+from murmur.protocol.flower_recipes import adopt_from_sites, sites_without
 from murmur.protocol.messages import FLOWER_MESSAGES
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.task_defaults import with_defaults_for_sites
 from murmur.protocol.views import ClientView
 
 
 def with_task_defaults(recipe: Recipe, clients: Sequence[ClientView]) -> tuple[Recipe, list[str]]:
-    """Return the recipe with the settings that it leaves out taken from the sites' Flower apps, and lines about them.
+    """Return the recipe with the settings that it leaves out taken from its task, and lines about them.
+
+    Built-in tasks and the sites' Flower apps have such settings.
 
     Raises:
         OperatorError: The run can't follow these apps, or their sites' agents are too old for it.
     """
+    recipe, note = with_defaults_for_sites(recipe, clients)
     adoption = adopt_from_sites(recipe, clients)
     recipe = adoption.complete(recipe)
     if recipe.train.flower:
-        recipe = _for_older_agents(recipe, sites_with_task(recipe, clients))
-    return recipe, adoption.lines + adoption.differences
+        recipe = _for_older_agents(recipe, sites_without(FLOWER_MESSAGES, recipe, clients))
+    return recipe, [*filter(None, [note]), *adoption.lines, *adoption.differences]
 
 
-def _for_older_agents(recipe: Recipe, sites: Sequence[ClientView]) -> Recipe:
+def _for_older_agents(recipe: Recipe, older: Sequence[str]) -> Recipe:
     """Leave out `train.flower` if an agent would reject it. Such an agent reads its own ServerApp's first message."""
-    older = [site.id for site in sites if site.info.get("tasks") and FLOWER_MESSAGES not in site.info.get("knows", ())]
     if not older:
         return recipe
     if changing_keys := FlowerMessages.model_validate(recipe.train.flower).changing_keys:

@@ -47,6 +47,7 @@ def check_plan_settings(job: Job | Assignment) -> None:
         'strategy.name = "scaffold"': job.algorithm == "scaffold",
         "train.distill": train.distill.weight > 0,
         "train.compile": train.compile,
+        "train.standardize": train.standardize,
         "train.qat": train.qat,
         "train.keep_zeros": train.keep_zeros,
     }

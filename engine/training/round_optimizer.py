@@ -17,6 +17,7 @@ from ..session import Session
 from ..task.job import Job
 from ..task.script_members import optimizer_of
 from .optimizer_settings import OPTIMIZER, apply_groups, follow_schedule, restore_state, state_of, steps_done
+from .standardized_steps import standardize_steps
 from .task_optimizer import TaskOptimizer, require_elementwise, session_optimizer
 from .task_schedule import PLATEAU, Progress, RunSchedule
 from .task_settings import RunRules, keeps_state, usable_schedulers, uses_optimizer
@@ -49,6 +50,8 @@ def round_optimizer(session: Session, job: Job) -> RoundOptimizer:
     optimizer = build(train.optimizer, session.model.parameters, train.lr, train.optimizer_options, foreach=None)
     if train.grouped:
         apply_groups(optimizer, session.module, train)
+    if train.standardize:
+        standardize_steps(optimizer, session)
     return RoundOptimizer(optimizer, job, is_kept=train.keep_optimizer)
 
 

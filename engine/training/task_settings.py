@@ -15,6 +15,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.optimizers import OPTIMIZERS, TASK_OPTIMIZER
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipe_training import OVERRIDABLE, Train
+from murmur.protocol.task_references import GROUP
 
 from ..data.loaders import LoaderSettings, loader_settings
 from ..model.files import build_model
@@ -23,7 +24,7 @@ from ..task.check_result import CheckResult, Report, yellow
 from ..task.job import Job
 from ..task.kind import TaskKind, kind_of
 from ..task.script_members import optimizer_of
-from ..task.task import Task, task_imports
+from ..task.task import Task, optional, task_imports
 from .task_optimizer import TaskOptimizer, create_optimizer, session_optimizer
 from .task_schedule import Scheduler
 
@@ -64,6 +65,13 @@ class RunRules:
             is_private=run.dp.mode == "local",
             metrics=run.metrics,
         )
+
+
+def defaults_of(task: Task) -> dict[str, Any]:
+    """Return a built-in task's defaults for a recipe; nothing for other tasks."""
+    recipe_defaults = optional(task, "recipe_defaults")
+    is_built_in = any(owner.__module__.startswith(f"{GROUP}.") for owner in type(task).__mro__)
+    return recipe_defaults() if recipe_defaults and is_built_in and not optimizer_of(task) else {}
 
 
 def complete_recipe(
@@ -124,7 +132,7 @@ def complete_job(session: Session, job: Job) -> Job:
 
 def uses_optimizer(train: Train, created: TaskOptimizer, rules: RunRules) -> bool:
     """Return whether the task's optimizer takes the steps, instead of one that [train] describes."""
-    return not (_names_another(train, created) or train.grouped or rules.even_steps)
+    return not (_names_another(train, created) or train.grouped or train.standardize or rules.even_steps)
 
 
 def usable_schedulers(train: Train, created: TaskOptimizer, rules: RunRules) -> list[Scheduler]:

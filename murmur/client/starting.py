@@ -10,20 +10,32 @@ from murmur.client.transport import parse_json
 from murmur.protocol.errors import MurmurError
 from murmur.protocol.flower_apps import TRAIN_SETTINGS
 from murmur.protocol.recipe import Recipe, apply_changes, parse_recipe
+from murmur.protocol.task_defaults import defaults_by_name
 from murmur.protocol.views import RunView
 
 
 def recipe_json(recipe: Recipe) -> dict[str, Any]:
     """Return a recipe for a request, without the settings that the coordinator chooses unless the user has set them.
 
-    These are what a Flower app's ServerApp decides, and a new seed for a repeated run.
+    These are what a Flower app's ServerApp or a built-in task decides, and a new seed for a repeated run.
     """
     unset: dict[str, Any] = {name: True for name in ("rounds", "seed") if name not in recipe.model_fields_set}
     unset["train"] = {*TRAIN_SETTINGS} - recipe.train.model_fields_set
     for name in ("cohort", "strategy", "dp"):
         table = getattr(recipe, name)
         unset[name] = type(table).model_fields.keys() - table.model_fields_set
-    return recipe.model_dump(mode="json", exclude=unset)
+    if not defaults_by_name(recipe):
+        return recipe.model_dump(mode="json", exclude=unset)
+
+    if "metrics" not in recipe.model_fields_set:
+        unset["metrics"] = True
+    unset["train"] = type(recipe.train).model_fields.keys() - recipe.train.model_fields_set
+    values = recipe.model_dump(mode="json", exclude=unset)
+
+    # `model_dump` omits these at their defaults, but the user may have chosen just those.
+    for name in {"schedule", "standardize"} & recipe.train.model_fields_set:
+        values["train"][name] = getattr(recipe.train, name)
+    return values
 
 
 def start_recipe(

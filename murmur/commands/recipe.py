@@ -12,6 +12,7 @@ import typer
 
 from murmur.commands.options import Json, parse_values
 from murmur.commands.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, print_json
+from murmur.protocol.task_references import BUILT_IN
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -56,7 +57,8 @@ def new_recipe(
         fail(f"cannot write {path}: {error.strerror}")
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write(text)
-    out.print(f"[bold]{plain(path)}[/] trains with Adam, and lists every other setting: take the # away to change it")
+    training = "trains with the task's defaults" if task in BUILT_IN else "trains with Adam"
+    out.print(f"[bold]{plain(path)}[/] {training}, and lists every other setting: take the # away to change it")
 
 
 @recipe.command("check")
@@ -106,7 +108,8 @@ def template(name: str, task: str) -> str:
     from murmur.protocol.recipe import Recipe
     from murmur.protocol.system import toml
 
-    chosen = {key: toml.value(value) for key, value in {"name": name, "task": task, **RECOMMENDED}.items()}
+    recommended = {} if task in BUILT_IN else RECOMMENDED  # they would replace the task's own defaults
+    chosen = {key: toml.value(value) for key, value in {"name": name, "task": task, **recommended}.items()}
     return "\n".join(_template_lines(Recipe, table="", chosen=chosen)) + "\n"
 
 

@@ -14,6 +14,8 @@ def print_training(optimizer: str, train: Train) -> None:
         return
     precision = resolve_precision(train.precision, default_device())
     out.print(f"Optimizer: {plain(optimizer)}. Precision: {precision}.", soft_wrap=True)
+    if train.scheduled:  # with a built-in task's defaults, a rate alone would replace all of them
+        return
 
     settings = ["train.lr=RATE"] if train.sets("optimizer") else ["train.optimizer=Adam", "train.lr=0.001"]
     if train.precision != "auto":

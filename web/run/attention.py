@@ -1,4 +1,4 @@
-"""What a run waits for, and which changes could help a failed one."""
+"""What a run waits for, and which changes could help one that has failed or learned nothing."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from urllib.parse import quote, urlencode
 
+from murmur.protocol.metrics import is_no_better_than_majority
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import AssignmentView, RoundView, RunView
@@ -171,6 +172,16 @@ _REMEDIES = (
     ({"policy_plain"}, _enable_masking),
     ({Why.NO_CONTACT, Why.NO_PROGRESS}, _double_patience),
 )
+
+
+def majority_warning(final_metrics: Mapping[str, float]) -> str:
+    """Return the warning for a model that is no better than the most common class; otherwise ""."""
+    if not is_no_better_than_majority(final_metrics):
+        return ""
+    return _(
+        "The model is no more accurate than always predicting each site's most common class. Train for more rounds, "
+        "or check the labels. If a class is rare, judge the model by the AUC of murmur model evaluate."
+    )
 
 
 def describe_run_state(run: RunView) -> str:

@@ -12,12 +12,16 @@ from murmur.protocol.views.runs import NameDifference
 from ..text.language import _
 from ..text.reasons import translate_reason
 from ..text.refusals import names
+from .attention import majority_warning
 
 
 def site_warnings(detail: RunDetail) -> Iterator[str]:
     """Yield the warnings about a run's sites as sentences, for the run's page and for the terminal."""
     run = detail.run
     code_hash = short_hash(run.code)
+
+    if run.state == "finished" and (warning := majority_warning(run.latest)):
+        yield warning
 
     if run.why_model_replaced:
         yield translate_reason(run.why_model_replaced)

@@ -133,7 +133,7 @@ def _train(
 
 def _start_run(federation: LocalFederation, entry: TaskEntry, recipe: Recipe, names: list[str], folder: Path) -> str:
     """Check the task here, where errors are easiest to read. Then start the agents and a run, and return its id."""
-    from murmur.commands.run.first_model import prepare_first_model
+    from murmur.commands.run.first_model import prepare_first_model, print_defaults
     from murmur.commands.training_note import print_training
     from murmur.engine.checks.member_check import unused_members
     from murmur.engine.data.review import review_data
@@ -143,7 +143,8 @@ def _start_run(federation: LocalFederation, entry: TaskEntry, recipe: Recipe, na
     from murmur.engine.task.task import load_task, task_imports
     from murmur.engine.task.task_code import code_digest
     from murmur.engine.task_share import check_shares
-    from murmur.engine.training.task_settings import complete_recipe
+    from murmur.engine.training.task_settings import complete_recipe, defaults_of
+    from murmur.protocol.task_defaults import with_defaults
     from murmur.protocol.task_references import SHARE_OPTION
     from murmur.simulation.metric_names import metric_names
     from murmur.web.text.language import many
@@ -151,6 +152,9 @@ def _start_run(federation: LocalFederation, entry: TaskEntry, recipe: Recipe, na
     check_shares(partial(load_task, entry.reference, entry.options, recipe.task_options), run=federation.call)
     options = entry.options | {SHARE_OPTION: f"1/{len(names)}"}
     first_task = load_task(entry.reference, options, recipe.task_options)
+    completed = with_defaults(recipe, defaults_of(first_task))
+    print_defaults(completed)
+    recipe = completed.recipe
     with task_imports(first_task):
         train = read(first_task, "train")
         review = review_data(first_task, train, read(first_task, "test"))

@@ -13,6 +13,7 @@ from murmur.engine.model.initial_weights import as_model_file
 from murmur.engine.task.kind import ScriptTask, is_script
 from murmur.protocol.flower_recipes import Adoption, adopt, chosen_values
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.task_defaults import Completed
 
 
 class FirstModel(NamedTuple):
@@ -104,6 +105,12 @@ def print_adoption(adoption: Adoption) -> None:
         err.print(plain(line), soft_wrap=True)
     for difference in adoption.differences:
         err.print(f"[yellow]warning[/]: {plain(difference)}", soft_wrap=True)
+
+
+def print_defaults(completed: Completed) -> None:
+    """Print to standard error what a run takes from a built-in task, or why it doesn't."""
+    if completed.note:
+        err.print(plain(completed.note), soft_wrap=True)
 
 
 def _fitted_to_script(recipe: Recipe, script: ScriptTask) -> Recipe:

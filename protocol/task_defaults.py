@@ -1,0 +1,122 @@
+"""The settings with which built-in tasks learn, and how they complete a recipe.
+
+They are here, and not in the tasks, because a coordinator starts runs without loading a task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from .flower_recipes import sites_without
+from .messages import TASK_DEFAULTS
+from .metrics import MAJORITY
+from .recipe import Recipe
+from .run_kinds import RunKind
+from .system import toml
+from .views import ClientView
+
+_ADAMW = {"optimizer": "AdamW", "schedule": "cosine", "precision": "auto"}
+# A head is one matrix product, so half precision would only round away small differences between features.
+_HEAD = {"optimizer": "AdamW", "schedule": "cosine", "lr": 0.1, "batch_size": 32, "standardize": True}
+_TRAIN: dict[tuple[str, str], dict[str, Any]] = {  # by task and `tune`
+    ("images", "head"): _HEAD,
+    ("images", "lora"): _ADAMW | {"lr": 1e-3, "batch_size": 16},
+    ("images", "all"): _ADAMW | {"lr": 3e-5, "batch_size": 16},
+    ("texts", "head"): _HEAD,
+    ("texts", "lora"): _ADAMW | {"lr": 2e-3, "batch_size": 8},
+    ("texts", "all"): _ADAMW | {"lr": 1e-4, "batch_size": 8},
+    ("chat", "lora"): _ADAMW | {"lr": 2e-3, "batch_size": 4},
+    ("volumes", "all"): _ADAMW | {"lr": 0.01, "batch_size": 1},
+}
+_USUAL_TUNE = {"images": "head", "texts": "head", "chat": "lora", "volumes": "all"}
+_METRICS = {  # by outcome
+    "class": ("loss", "accuracy", MAJORITY),
+    "findings": ("loss", "accuracy"),
+    "number": ("loss", "mae"),
+    "chat": ("loss", "accuracy"),
+    "volumes": ("loss", "dice"),
+}
+
+
+class Completed(NamedTuple):
+    """A recipe with a task's defaults, and a sentence that says which it has, or why not; "" if the user has chosen."""
+
+    recipe: Recipe
+    note: str = ""
+
+
+def built_in_defaults(task: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `train` and the `metrics` of a built-in task with this [model] table; nothing if that is invalid."""
+    train = _TRAIN.get((task, str(options.get("tune", _USUAL_TUNE.get(task)))))
+    metrics = _METRICS.get(task) or _METRICS.get(str(options.get("outcome", "class")))
+    return {"train": train, "metrics": metrics} if train and metrics else {}
+
+
+def defaults_by_name(recipe: Recipe) -> dict[str, Any]:
+    """Return the defaults of the recipe's task if its name and its [model] table are those of a built-in one."""
+    required_option = "channels" if recipe.task == "volumes" else "base"
+    return built_in_defaults(recipe.task, recipe.task_options) if required_option in recipe.task_options else {}
+
+
+def with_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
+    """Return the recipe with a task's defaults for the settings that the user has not chosen.
+
+    The defaults of [train] only work together. So a recipe gets none of them if it has its own rate or optimizer.
+    """
+    if not defaults or recipe.run_kind is not RunKind.TRAINING:
+        return Completed(recipe)
+
+    if "metrics" not in recipe.model_fields_set:
+        named_elsewhere = [name for name in recipe.metrics if name in (recipe.stop_metric, *recipe.directions)]
+        metrics = tuple(dict.fromkeys((*defaults["metrics"], *named_elsewhere)))
+        recipe = recipe.model_copy(update={"metrics": metrics})
+
+    train = recipe.train
+    chosen = {*train.model_fields_set, *train.overrides}
+    optimizer = defaults["train"]["optimizer"]
+    has_own_optimizer = "optimizer" in chosen and ("lr" in chosen or train.optimizer != optimizer)
+    if has_own_optimizer or not recipe.rounds:
+        return Completed(recipe)
+    if obstacle := _obstacle(recipe, chosen, defaults["train"]):
+        left_out = _settings_text(defaults["train"])
+        note = f"The task's defaults ({left_out}) are not used with {obstacle}."
+        return Completed(recipe, f"{note} It trains with {train.optimizer} at the rate {train.lr:g}.")
+
+    if train.lr_decay != 1:
+        chosen.add("schedule")
+    adopted = {name: value for name, value in defaults["train"].items() if name not in chosen}
+    recipe = recipe.model_copy(update={"train": train.model_copy(update=adopted)})
+    note = f"The task's defaults: {_settings_text(adopted)}. To change the rate, copy all of them into [train]."
+    return Completed(recipe, note)
+
+
+def with_defaults_for_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Completed:
+    """Return the recipe with the defaults of the built-in task that it names, if all its sites' agents have them."""
+    completed = with_defaults(recipe, defaults_by_name(recipe))
+    older = sites_without(TASK_DEFAULTS, recipe, clients)
+    if not older:
+        return completed
+    if completed.recipe.train == recipe.train:
+        return Completed(recipe, completed.note)
+    return Completed(recipe, f"The task's defaults are not used: upgrade the agent of {older[0]}, or set [train].")
+
+
+def _obstacle(recipe: Recipe, chosen: set[str], defaults: Mapping[str, Any]) -> str:
+    """Return the recipe's setting that the defaults of [train] are not made for, or ""."""
+    train = recipe.train
+    standardizes = defaults.get("standardize", False)
+    obstacles = {
+        "train.lr": "lr" in chosen,
+        "train.optimizer_options": bool(train.optimizer_options) and "optimizer" not in chosen,
+        f'strategy.name = "{recipe.strategy.name}"': recipe.strategy.name not in ("fedavg", "fedprox"),
+        "differential privacy": recipe.dp.mode != "off",
+        "train.standardize = false": standardizes and "standardize" in chosen and not train.standardize,
+        "train.keep_zeros": standardizes and train.keep_zeros,
+        "a split model": standardizes and recipe.parallel.model > 1,
+    }
+    return next((setting for setting, applies in obstacles.items() if applies), "")
+
+
+def _settings_text(settings: Mapping[str, Any]) -> str:
+    return ", ".join(f"{name} = {toml.value(value)}" for name, value in settings.items())

@@ -1,0 +1,113 @@
+"""A recipe gets a built-in task's defaults for what it leaves out, and keeps what it has chosen."""
+
+import tomllib
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from murmur.client.starting import recipe_json
+from murmur.commands.recipe import template
+from murmur.coordinator.service.task_defaults import with_task_defaults
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.messages import FEATURES, TASK_DEFAULTS
+from murmur.protocol.metrics import is_no_better_than_majority
+from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipe_training import Train
+
+IMAGES = {"name": "t", "task": "images", "model": {"base": "b"}}
+
+
+def started(knows: str = FEATURES, **values: Any) -> tuple[Recipe, str]:
+    """Return a run's recipe and the note about it, after their way through a client's request."""
+    recipe = parse_recipe(IMAGES | values)
+    site = SimpleNamespace(id="north", state="active", info={"tasks": [recipe.task], "knows": knows.split(",")})
+    completed, lines = with_task_defaults(parse_recipe(recipe_json(recipe)), [site])
+    return parse_recipe(completed.model_dump(mode="json")), " ".join(lines)
+
+
+@pytest.mark.parametrize(
+    ("task", "model", "precision", "metric"),
+    [
+        ("images", {"base": "b"}, "fp32", "majority_accuracy"),
+        ("images", {"base": "b", "tune": "lora", "outcome": "number"}, "auto", "mae"),
+        ("images", {"base": "b", "tune": "all", "outcome": "findings"}, "auto", "accuracy"),
+        ("texts", {"base": "b", "tune": "head"}, "fp32", "majority_accuracy"),
+        ("texts", {"base": "b", "tune": "lora"}, "auto", "majority_accuracy"),
+        ("texts", {"base": "b", "tune": "all"}, "auto", "majority_accuracy"),
+        ("chat", {"base": "b"}, "auto", "accuracy"),
+        ("volumes", {"channels": ["CT"]}, "auto", "dice"),
+    ],
+)
+def test_each_task_and_way_of_tuning_has_defaults(task: str, model: dict, precision: str, metric: str):
+    recipe, note = started(task=task, model=model)
+    train = recipe.train
+    assert (train.optimizer, train.schedule, train.precision) == ("AdamW", "cosine", precision)
+    assert train.standardize == (precision == "fp32")
+    assert recipe.metrics[-1] == metric and f"lr = {train.lr}" in note
+
+
+def test_chosen_settings_win_even_at_the_general_defaults():
+    train = {"schedule": "constant", "batch_size": 32, "precision": "fp32"}
+    recipe, _ = started(model={"base": "b", "tune": "all"}, train=train, metrics=["loss", "accuracy"])
+    assert recipe.train == Train(optimizer="AdamW", lr=3e-5) and recipe.metrics == ("loss", "accuracy")
+
+
+@pytest.mark.parametrize(
+    ("values", "cause"),
+    [
+        ({"train": {"lr": 0.01}}, "train.lr"),
+        ({"train": {"optimizer_options": {"momentum": 0.9}}}, "train.optimizer_options"),
+        ({"train": {"standardize": False}}, "train.standardize"),
+        ({"train": {"keep_zeros": True}}, "train.keep_zeros"),
+        ({"strategy": {"name": "scaffold"}}, "scaffold"),
+        ({"dp": {"mode": "local", "noise_multiplier": 1.0}}, "differential privacy"),
+        ({"knows": FEATURES.replace(TASK_DEFAULTS, "")}, "upgrade the agent of north"),
+    ],
+)
+def test_a_recipe_that_the_defaults_do_not_suit_trains_as_it_says_and_is_told_so(values: dict, cause: str):
+    recipe, note = started(**values)
+    assert recipe.train == Train(**values.get("train", {})) and cause in note
+
+
+def test_the_defaults_in_the_note_can_be_copied_to_change_the_rate():
+    recipe, note = started()
+    settings = tomllib.loads(f"train = {{{note.partition(': ')[2].partition('. To')[0]}}}")["train"]
+    assert started(train=settings | {"lr": 0.05})[0].train == recipe.train.model_copy(update={"lr": 0.05})
+
+
+def test_a_new_recipe_for_a_built_in_task_leaves_its_defaults_in_force():
+    assert started(**tomllib.loads(template("t", "images")))[0].train.standardize
+
+
+def test_a_stored_recipe_stays_as_it_is():
+    stored = parse_recipe(IMAGES)
+    assert started(**stored.model_dump(mode="json")) == (stored, "")
+
+
+def test_a_sites_own_task_with_the_name_of_a_built_in_one_gets_no_defaults():
+    assert started(model={"size": 64})[0].train == Train()
+
+
+def test_the_metric_that_stops_a_run_stays_measured():
+    recipe, _ = started(model={"base": "b", "outcome": "number"}, stop={"metric": "accuracy", "patience": 2})
+    assert recipe.metrics == ("loss", "mae", "accuracy")
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"dp": {"mode": "local", "noise_multiplier": 1.0}},
+        {"strategy": {"name": "fednova"}},
+        {"train": {"standardize": True, "keep_zeros": True}},
+    ],
+)
+def test_standardized_steps_are_refused_where_they_would_be_wrong(values: dict):
+    with pytest.raises(OperatorError, match=r"train\.standardize"):
+        parse_recipe(IMAGES | {"train": {"standardize": True}} | values)
+
+
+def test_a_tie_with_the_majority_class_is_no_better():
+    assert is_no_better_than_majority({"accuracy": 0.7, "majority_accuracy": 0.7})
+    assert not is_no_better_than_majority({"accuracy": 0.71, "majority_accuracy": 0.7})
+    assert not is_no_better_than_majority({"accuracy": 0.0})
