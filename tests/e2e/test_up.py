@@ -7,15 +7,18 @@ import os
 import shlex
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
+
+from murmur.protocol.evaluation.baseline_values import BaselineValues
 
 from ..command import RECIPE, TASK, murmur
 from ..scripts import TRAIN, write
@@ -126,6 +129,13 @@ WITH_ADAM = """
 """
 
 
+def stored_baselines(folder: Path) -> BaselineValues:
+    """The comparison that the page of the only run shows."""
+    with closing(sqlite3.connect(folder / "murmur-up" / "coordinator" / "murmur.db")) as database:
+        [(stored,)] = database.execute("SELECT baselines FROM run").fetchall()
+    return BaselineValues.model_validate_json(stored)
+
+
 @pytest.mark.slow
 def test_sites_with_two_processes_use_the_tasks_optimizer_and_loader_and_are_compared(tmp_path: Path):
     (tmp_path / "task.py").write_text(SLOPE + WITH_ADAM)
@@ -135,6 +145,7 @@ def test_sites_with_two_processes_use_the_tasks_optimizer_and_loader_and_are_com
     assert done.returncode == 0 and "warning" not in done.stderr, done.stdout + done.stderr
     assert "Optimizer: the task's Adam at the rate 0.1, StepLR by epoch, batches of 2. Precision: fp32." in done.stdout
     assert "site-3 alone" in done.stdout and "all 3, with Murmur" in done.stdout
+    assert len(stored_baselines(tmp_path).by_site) == 3
     assert "processes = 2" in (tmp_path / "murmur-up" / "site-1" / "client.toml").read_text()
 
     # All sites have the same four examples, so each equals this script.
@@ -188,6 +199,7 @@ def test_a_script_for_torchrun_trains_with_two_processes_at_each_site_and_is_com
     assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
     for text in ("site-1 has 8 training examples", "Training 4 rounds", "site-3 alone", "all 3, in one place"):
         assert text in done.stdout
+    assert len(stored_baselines(tmp_path).by_site) == 3
     assert "processes 2" in (tmp_path / "murmur-up" / "logs" / "site-1.log").read_text()
     assert load_file(tmp_path / "murmur-up" / "model.safetensors").keys() == {"0.weight", "1.weight", "1.bias"}
 

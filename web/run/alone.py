@@ -30,13 +30,21 @@ def baseline_bars(values: BaselineValues) -> AloneBars:
     """Return the bars of a simulation or the demo: each site's own model, the federated and the pooled one."""
     by_site = sorted(values.by_site.items(), key=lambda site_and_value: site_and_value[1])
     by_label: dict[str, float] = {}
-    if not by_site:
-        by_label[_("Each alone")] = values.alone
-    elif len(by_site) > MOST_SITES:
+    if len(by_site) > MOST_SITES:
         by_label[_("Lowest of {n:,} alone", n=len(by_site))] = by_site[0][1]
         by_label[_("Highest of {n:,} alone", n=len(by_site))] = by_site[-1][1]
     else:
         by_label = {_("{name} alone", name=site): value for site, value in by_site}
+
+    conclusion = ""
+    if values.alone is not None:
+        by_label[_("Each alone, on its own data")] = values.alone
+        conclusion = _(
+            "Tested only where they were trained, the models that learned alone reach {alone}. The federated one "
+            "reaches {federated}.",
+            alone=labels.number(values.alone),
+            federated=labels.number(values.federated),
+        )
 
     federated_label = _("Federated")
     by_label[federated_label] = values.federated
@@ -49,13 +57,6 @@ def baseline_bars(values: BaselineValues) -> AloneBars:
         for (label, value), share in zip(by_label.items(), shares, strict=True)
     ]
 
-    conclusion = ""
-    if by_site:
-        conclusion = _(
-            "Where they were trained, the models that learned alone reach {alone}, and the federated one {federated}.",
-            alone=labels.number(values.alone),
-            federated=labels.number(values.federated),
-        )
     caption = _("{metric} on the test data of all participants", metric=_metric_title(values.metric))
     return AloneBars(caption=caption, bars=bars, conclusion=conclusion)
 
@@ -74,5 +75,5 @@ def site_bars(comparison: SiteComparison) -> AloneBars:
 
 
 def _metric_title(metric: str) -> str:
-    title = _(METRICS[metric])
+    title = _(METRICS[metric]) if metric in METRICS else labels.metric(metric)  # a script names its own
     return _("{metric} (lower is better)", metric=title) if lower_is_better(metric) else title

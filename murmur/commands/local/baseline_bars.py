@@ -23,7 +23,7 @@ def baseline_bars(
         columns: The headings of the models and of the values.
     """
     values = {f"{titles.get(site, site)} alone": value for site, value in compared.by_site.items()}
-    if not values:
+    if not values and compared.alone is not None:
         values["each site alone"] = compared.alone
 
     federated_title = f"{everyone}, with Murmur"

@@ -124,7 +124,8 @@ def _train(
         federation.client.pull(federation.client.versions(run_id)[0].sha256, model_file)
         out.print(f"The model is in [bold]{plain(model_file)}[/].", soft_wrap=True)
         if baselines:
-            baselines.show(federation.client.run(run_id).run, model_file, folder.resolve())
+            values = baselines.show(federation.client.run(run_id).run, model_file, folder.resolve())
+            federation.add_baselines(run_id, values)
 
         if stay:
             out.print("The dashboard stays up until you press Ctrl-C.")

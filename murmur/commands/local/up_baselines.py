@@ -18,6 +18,7 @@ from murmur.engine.task.kind import is_script
 from murmur.engine.task.local_state import LocalState
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.evaluation.baseline_values import BaselineValues
 from murmur.protocol.evaluation.comparison import FEDERATED, Baselines
 from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.recipe import Recipe
@@ -43,7 +44,7 @@ class ScriptBaselines:
 
     def __init__(self, shares: Mapping[str, TaskEntry], whole: TaskEntry) -> None:
         """Raises OperatorError if the script doesn't measure the shared model."""
-        self._entries = {f"{site} alone": entry for site, entry in shares.items()}
+        self._shares = shares
         self._everyone = f"all {len(shares)}"
         self._whole = whole
 
@@ -54,7 +55,7 @@ class ScriptBaselines:
         if not self._metrics:
             raise OperatorError("--baselines compares the script's metrics: give murmur.epochs a function `evaluate`")
 
-    def show(self, run: RunView, model: Path, folder: Path) -> None:
+    def show(self, run: RunView, model: Path, folder: Path) -> BaselineValues:
         """Do the same as `SiteBaselines.show`."""
         out.print(ANNOUNCEMENT)
         measured = [name for name in self._metrics if name in run.latest]
@@ -62,11 +63,16 @@ class ScriptBaselines:
             raise OperatorError(f"--baselines compares the script's metrics: add {self._metrics[0]} to the recipe's")
         metric = next((name for name in measured if "acc" in name), measured[0])
 
-        values = {title: self._train(entry, run)[metric] for title, entry in self._entries.items()}
+        by_site = {site: self._train(entry, run)[metric] for site, entry in self._shares.items()}
+        pooled = self._train(self._whole, run)[metric]
+        federated = run.latest[metric]
+
         federated_title = f"{self._everyone}, with Murmur"
-        values[federated_title] = run.latest[metric]
-        values[f"{self._everyone}, in one place"] = self._train(self._whole, run)[metric]
-        out.print(bars(values, metric, federated_title, _columns(metric)))
+        by_title = {f"{site} alone": value for site, value in by_site.items()}
+        by_title[federated_title] = federated
+        by_title[f"{self._everyone}, in one place"] = pooled
+        out.print(bars(by_title, metric, federated_title, _columns(metric)))
+        return BaselineValues(metric=metric, by_site=by_site, federated=federated, pooled=pooled)
 
     def _train(self, entry: TaskEntry, run: RunView) -> Mapping[str, float]:
         rounds = min(run.round, run.recipe.rounds)
@@ -96,8 +102,11 @@ class SiteBaselines:
             initial_model(federation.task(federation.ids[0]), recipe.seed, first_model)
             self._testing_sites = [*predict_at_clients(federation, recipe, first_model)]
 
-    def show(self, run: RunView, model: Path, folder: Path) -> None:
-        """Train the other models as long as the finished run has, and print the bars. `folder` has the sites' ones."""
+    def show(self, run: RunView, model: Path, folder: Path) -> BaselineValues:
+        """Train the other models as long as the finished run has, print the bars, and return their values.
+
+        `folder` has the folders of the sites.
+        """
         out.print(ANNOUNCEMENT)
         rounds = min(run.round, run.recipe.rounds)
         recipe = run.recipe.model_copy(update={"rounds": rounds, "seed": self._seed})
@@ -109,14 +118,13 @@ class SiteBaselines:
             task = self._federation.task(site)
             [predicted] = predictions(task, recipe, [Weights(model, local_parts)], site, findings=Report())
             by_model[FEDERATED][site] = predicted
-        _print_bars(Baselines.of(by_model, matrix, notes))
 
-
-def _print_bars(baselines: Baselines) -> None:
-    values = baselines.main_values()
-    out.print(baseline_bars(values, {}, f"all {len(baselines.matrix)}", _columns(values.metric)))
-    for note in baselines.notes:
-        out.print(plain(note), soft_wrap=True)
+        baselines = Baselines.of(by_model, matrix, notes)
+        values = baselines.main_values()
+        out.print(baseline_bars(values, {}, f"all {len(baselines.matrix)}", _columns(values.metric)))
+        for note in baselines.notes:
+            out.print(plain(note), soft_wrap=True)
+        return values
 
 
 def _columns(metric: str) -> tuple[str, str]:
