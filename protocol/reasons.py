@@ -123,8 +123,8 @@ class Why(Enum):
         "restore from a backup. Resume the run when exactly the sites of the earlier sum are ready, or {what}"
     )
     MORE_ROUNDS = "the run got more rounds after this evaluation"
-    NO_EXAMPLES = "no client trained on any example"
-    STEP_DIVERGED = "the server's step makes {name!r} infinite or NaN: lower server_lr or the clients' lr"
+    NO_EXAMPLES = "the cohort trained on no example"
+    STEP_DIVERGED = "the server's step makes {name!r} infinite or NaN: lower server_lr or train.lr"
     ROUND_FAILED = "round {n} failed {attempts} times (cohort.attempts), the last time because {why}"
     BUDGET_SPENT = (
         "the privacy budget is spent: one more sum would bring epsilon to {epsilon} at delta {delta}, dp.budget is "
@@ -214,7 +214,7 @@ class Why(Enum):
     SECURE_NEEDS_THREE = "secure aggregation needs cohort.min of 3 or more: with two, each would see the other's update"
     MIN_ABOVE_SIZE = "cohort.min = {min} is more than cohort.size = {size}"
     NEEDS_EQUAL_WEIGHTS = '{setting} needs equal weights: set strategy.weighting = "uniform"'
-    NEEDS_COHORT_SIZE = "{setting} divides every sum by a fixed number of clients: set cohort.size"
+    NEEDS_COHORT_SIZE = "{setting} divides every sum by a fixed cohort size: set cohort.size"
     NEEDS_MASKS = "{setting} adds noise under the masks: set secure.on = true"
     ROUNDS_ABOVE_BUDGET = (
         "{rounds} rounds with dp.noise_multiplier = {times} would reach epsilon {epsilon} at delta {delta}, above "
@@ -274,12 +274,12 @@ class Why(Enum):
     LOG_TRUNCATED = "the log ends at entry {n}, but the earlier export has entry {kept}: its end was cut off"
     # what an epsilon means, and what it assumes
     CLIENT_LEVEL = (
-        "Client-level: anyone who sees the models learns little about any one organization's data as a whole. "
+        "Client-level: anyone who sees the models learns little about any one client's data as a whole. "
         "Its participation is not secret."
     )
     FEW_CLIENTS = (
         "{why} With {n} clients, the noise in the sum is {times} times the largest update of one client, so a small "
-        'epsilon leaves a model of little use. With few organizations, protect their examples: dp.mode = "local".'
+        'epsilon leaves a model of little use. With few clients, protect their examples: dp.mode = "local".'
     )
     TRUSTED_COORDINATOR = "the coordinator sees the sum without noise and is trusted to add it"
     ALL_ADD_NOISE = "all clients in a sum add their part of the noise and keep it to themselves"
@@ -401,6 +401,14 @@ EARLIER = {
     "no client named {client!r}": Why.NO_CLIENT,
     "a client named {client!r} is already enrolled": Why.CLIENT_EXISTS,
     "there is a client named {client!r}: the audit log could not tell them apart": Why.NAME_OF_CLIENT,
+    "no client trained on any example": Why.NO_EXAMPLES,
+    "the server's step makes {name!r} infinite or NaN: lower server_lr or the clients' lr": Why.STEP_DIVERGED,
+    "{setting} divides every sum by a fixed number of clients: set cohort.size": Why.NEEDS_COHORT_SIZE,
+    "Client-level: anyone who sees the models learns little about any one organization's data as a whole. Its "
+    "participation is not secret.": Why.CLIENT_LEVEL,
+    "{why} With {n} clients, the noise in the sum is {times} times the largest update of one client, so a small "
+    "epsilon leaves a model of little use. With few organizations, protect their examples: "
+    'dp.mode = "local".': Why.FEW_CLIENTS,
 }
 _NESTED_FIELDS = ("why", "what")  # their values may be reasons themselves
 DEPTH = 4  # how deeply nested reasons are recognized in a text, which may come from anyone

@@ -82,9 +82,10 @@ def _tables() -> Iterator[str]:
         *labels.SCRIPT,
         *labels.USUAL_METRICS,
     )
-    yield from (*labels.LEVEL, *audit_words.AUDITED, *audit_words.AUDIT_DETAILS)
+    yield from (*map(audit_words.english_label, audit_words.AUDITED), *audit_words.AUDIT_DETAILS)
     yield from (sentence for _, sentence in EVENTS.values())
-    yield from (*refusals.REASONS.values(), *reasons.STATES.values(), *WITHOUT_VALUES.values())
+    yield from (*refusals.REASONS.values(), *reasons.STATES.values(), *reasons.ABOUT_SITES.values())
+    yield from WITHOUT_VALUES.values()
     yield from (code.value for code in Why if code not in reasons.UNTRANSLATED)
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.PYDANTIC_MESSAGES.values())
     yield from corrections.STUDY_LABELS.values()

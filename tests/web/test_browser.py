@@ -89,6 +89,17 @@ def test_every_page_fits_a_phone_in_every_language(window: Callable, address: st
     assert [c for c in page.complaints if "404" not in c] == []
 
 
+@pytest.mark.parametrize(("links", "rows"), [(4, [4]), (5, [3, 2]), (6, [3, 3]), (7, [4, 3]), (8, [4, 4])])
+def test_the_navigation_wraps_evenly_on_a_phone(window: Callable, address: str, links: int, rows: list[int]) -> None:
+    """A site's own page has four to seven links."""
+    page = window(viewport={"width": 390, "height": 844})
+    page.goto(address + "/audit")
+    navigation = page.locator(".bar nav a")
+    navigation.evaluate_all("(links, count) => links.slice(count).forEach(link => link.remove())", links)
+    tops = navigation.evaluate_all("links => links.map(link => link.offsetTop)")
+    assert [tops.count(top) for top in sorted(set(tops))] == rows
+
+
 def test_every_page_keeps_its_policy_and_stays_on_its_host(window: Callable, address: str) -> None:
     page = window()
     for path in PAGES:

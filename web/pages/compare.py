@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -47,11 +47,10 @@ class VersionPoint:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Compared:
-    """A run with its label and colour, its points by metric, and its total cost."""
+    """A run with its label, its points by metric, and its total cost."""
 
     detail: RunDetail
     label: str
-    ink: str
     points: dict[str, list[VersionPoint]]
     seconds: float
     bytes: int
@@ -80,7 +79,7 @@ def prepare_runs(
     versions: Sequence[Sequence[VersionView]],
     rounds: Sequence[Iterable[RoundView]] | None = None,
 ) -> list[Compared]:
-    """Prepare runs for a comparison, giving each a colour.
+    """Prepare runs for a comparison.
 
     Args:
         details: The runs with their metrics.
@@ -90,13 +89,13 @@ def prepare_runs(
     rounds = [detail.rounds for detail in details] if rounds is None else rounds
     labels_by_run = run_labels([detail.run for detail in details])
     return [
-        _prepare_run(detail, run_versions, run_rounds, labels_by_run[detail.run.id], ink)
-        for detail, run_versions, run_rounds, ink in zip(details, versions, rounds, svg.INKS, strict=False)
+        _prepare_run(detail, run_versions, run_rounds, labels_by_run[detail.run.id])
+        for detail, run_versions, run_rounds in zip(details, versions, rounds, strict=True)
     ]
 
 
 def _prepare_run(
-    detail: RunDetail, versions: Sequence[VersionView], rounds: Iterable[RoundView], label: str, ink: str
+    detail: RunDetail, versions: Sequence[VersionView], rounds: Iterable[RoundView], label: str
 ) -> Compared:
     """Pair each finite value of a run's metrics with the time and traffic that the run had needed for its version.
 
@@ -142,7 +141,6 @@ def _prepare_run(
     return Compared(
         detail=detail,
         label=label,
-        ink=ink,
         points=points,
         seconds=max(seconds_by_version.values(), default=0.0),
         bytes=max(bytes_by_version.values()),
@@ -155,13 +153,16 @@ def metric_names(runs: Sequence[Compared]) -> list[str]:
     return sorted(metrics, key=lambda name: {"accuracy": 0, "loss": 1}.get(name, 2))
 
 
-def chart(runs: Sequence[Compared], name: str, by: Axis, *, log: bool, is_main: bool = False) -> Markup:
+def chart(
+    runs: Sequence[Compared], name: str, by: Axis, ink_by_run: Mapping[str, str], *, log: bool, is_main: bool = False
+) -> Markup:
     """Draw one metric as a line for each run.
 
     Args:
         runs: The runs to compare.
         name: The name of the metric.
         by: The quantity on the x axis.
+        ink_by_run: The colour of each run, by its id.
         log: Whether the y axis is logarithmic.
         is_main: Whether it is the page's large chart.
     """
@@ -170,6 +171,8 @@ def chart(runs: Sequence[Compared], name: str, by: Axis, *, log: bool, is_main: 
 
     all_series: list[svg.Series] = []
     for run in runs:
+        best = run.detail.run.trained_best(name)
+        best_x = None
         points: list[svg.Point] = []
         for point in run.points.get(name, ()):
             note = _(
@@ -181,7 +184,9 @@ def chart(runs: Sequence[Compared], name: str, by: Axis, *, log: bool, is_main: 
                 span=labels.format_duration(point.seconds),
             )
             points.append(svg.Point(x=_x_value(point, by) / unit_size, y=point.value, note=note))
-        all_series.append(svg.Series(name=run.label, points=points, ink=run.ink))
+            if best and point.version == best.version:
+                best_x = points[-1].x
+        all_series.append(svg.Series(name=run.label, points=points, ink=ink_by_run[run.detail.run.id], best=best_x))
 
     x_values = [point.x for series in all_series for point in series.points]
     x_range = (min(x_values, default=0.0), max(x_values, default=1.0))

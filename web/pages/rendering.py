@@ -27,6 +27,7 @@ from ..run.participation import participation_table
 from ..run.site_warnings import site_warnings
 from ..run.timeline import timeline
 from ..text import labels
+from ..text.audit import action_label
 from ..text.events import describe_event, is_step
 from ..text.language import ENGLISH, LANGUAGES, _, current_language, many, translate_markup, use_language
 from ..text.reasons import translate_reason
@@ -153,6 +154,7 @@ def environment() -> Environment:
         many=many,
         translate=_,
         translate_reason=translate_reason,
+        action_label=action_label,
         metric=labels.metric,
         coded=coded,
         yes_no=_booleans_as_yes_no,

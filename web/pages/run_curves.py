@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from markupsafe import Markup
 
 from murmur.protocol.metrics import lower_is_better, stated_directions
-from murmur.protocol.views import MetricPoint, RunView
+from murmur.protocol.views import Best, RunView
 
 from .. import svg
 from ..charts.plot import plot
@@ -23,12 +23,12 @@ CHART_HEIGHT = 210  # pixels
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Standing:
-    """A run's row in the legend of a chart. `value` is that of its newest measured version."""
+    """A run's row in the legend of a chart. `best` is None if no trained version is its best."""
 
     run: RunView
     label: str
     ink: str
-    value: float | None
+    best: Best | None
     leads: bool
 
 
@@ -64,13 +64,14 @@ def curves(console: Console, runs: Sequence[RunView], *, best: bool = False) -> 
     ranked = _best_first(runs, metric) if best_of else []
     drawn_runs = (ranked or runs)[:MAX_RUNS]
     points_by_run = {run.id: console.metric_outline(run, metric) for run in drawn_runs if metric in run.latest}
-    rows = standings(drawn_runs, metric, points_by_run)
+    rows = standings(drawn_runs, metric, inks(console, drawn_runs))
 
     all_series: list[svg.Series] = []
     for row in rows:
         if points := points_by_run.get(row.run.id):
             line = [svg.Point(x=point.version, y=point.value) for point in points]
-            all_series.append(svg.Series(name=row.label, points=line, ink=row.ink))
+            best_version = row.best.version if row.best else None
+            all_series.append(svg.Series(name=row.label, points=line, ink=row.ink, best=best_version))
 
     picture = Markup()
     if versions := [point.x for series in all_series for point in series.points]:
@@ -83,42 +84,61 @@ def curves(console: Console, runs: Sequence[RunView], *, best: bool = False) -> 
     return Curves(model=model, metric=metric, picture=picture, standings=rows, best_of=best_of)
 
 
-def standings(
-    runs: Sequence[RunView], metric: str, points_by_run: Mapping[str, Sequence[MetricPoint]]
-) -> list[Standing]:
-    """Return a row for each of at most `MAX_RUNS` runs, in their order. `points_by_run` has their metrics by id."""
+def inks(console: Console, runs: Sequence[RunView]) -> dict[str, str]:
+    """Return, by id, a different colour for each of at most `MAX_RUNS` runs.
+
+    The runs of a task take the colours in turn, so that a run has the same one in every chart. Only if an older run
+    in this chart has it too, the run gets a free one.
+    """
+    numbers = console.run_numbers([run.id for run in runs])
+    oldest_first = sorted(runs, key=lambda run: (run.created_at, run.id))
+    all_inks = list(svg.INKS)
+
+    ink_by_run: dict[str, str] = {}
+    displaced_ids: list[str] = []
+    for run in oldest_first:
+        own_ink = all_inks[numbers[run.id] % len(all_inks)]
+        if own_ink in ink_by_run.values():
+            displaced_ids.append(run.id)
+        else:
+            ink_by_run[run.id] = own_ink
+
+    free_inks = [ink for ink in all_inks if ink not in ink_by_run.values()]
+    return ink_by_run | dict(zip(displaced_ids, free_inks, strict=False))
+
+
+def standings(runs: Sequence[RunView], metric: str, ink_by_run: Mapping[str, str]) -> list[Standing]:
+    """Return a row for each run, in their order."""
     labels = run_labels(runs)
-    leader = _leader(runs, metric, points_by_run)
+    leader = _leader(runs, metric)
     return [
-        Standing(run=run, label=labels[run.id], ink=ink, value=run.latest.get(metric), leads=run is leader)
-        for run, ink in zip(runs, svg.INKS, strict=False)
+        Standing(
+            run=run, label=labels[run.id], ink=ink_by_run[run.id], best=run.trained_best(metric), leads=run is leader
+        )
+        for run in runs
     ]
 
 
 def _best_first(runs: Sequence[RunView], metric: str) -> list[RunView]:
-    """Return the runs that have a metric, sorted by its newest value."""
-    measured = [run for run in runs if math.isfinite(run.latest.get(metric, math.nan))]
-    should_fall = lower_is_better(metric, stated_directions(run.recipe.directions for run in measured))
-    return sorted(measured, key=lambda run: run.latest[metric], reverse=not should_fall)
+    """Return the runs whose best version by a metric is a trained one, sorted by its value."""
+    trained = [run for run in runs if run.trained_best(metric) and math.isfinite(run.best[metric].value)]
+    should_fall = lower_is_better(metric, stated_directions(run.recipe.directions for run in trained))
+    return sorted(trained, key=lambda run: run.best[metric].value, reverse=not should_fall)
 
 
-def _leader(runs: Sequence[RunView], metric: str, points_by_run: Mapping[str, Sequence[MetricPoint]]) -> RunView | None:
-    """Return the run whose newest value is the best, or None if there is a tie or the values are not comparable.
-
-    A run leads only if training has improved on its first model.
-    """
+def _leader(runs: Sequence[RunView], metric: str) -> RunView | None:
+    """Return the run with the best trained version, or None if there is a tie or the values are not comparable."""
     ranked = _best_first(runs, metric)
-    test_data = {_test_data(run, metric, points_by_run[run.id]) for run in ranked}
+    test_data = {_test_data(run, metric) for run in ranked}
     if len(ranked) < 2 or len(test_data) > 1:
         return None
 
     first, second = ranked[:2]
-    is_tie = first.latest[metric] == second.latest[metric]
-    return None if is_tie or not first.trained_best(metric) else first
+    is_tie = first.best[metric].value == second.best[metric].value
+    return None if is_tie else first
 
 
-def _test_data(run: RunView, metric: str, points: Sequence[MetricPoint]) -> tuple[str, tuple[str, ...]]:
-    """Return the task and the sites behind a run's newest value. Those of a cohort are only a sample, and left out."""
-    newest = max((point for point in points if point.name == metric), key=lambda point: point.version, default=None)
-    sites = newest.sites if newest and not run.recipe.cohort.size else ()
+def _test_data(run: RunView, metric: str) -> tuple[str, tuple[str, ...]]:
+    """Return the task and the sites behind a run's best value. Those of a cohort are only a sample, and left out."""
+    sites = () if run.recipe.cohort.size else run.best[metric].sites
     return run.recipe.task, sites

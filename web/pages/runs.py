@@ -19,7 +19,7 @@ from ..paper.report import section_html
 from ..text import labels
 from ..text.language import _
 from . import compare, content, recipe_form, run_table
-from .run_curves import MAX_RUNS, standings
+from .run_curves import MAX_RUNS, inks, standings
 from .tagged_runs import compare_tagged
 
 RUNS_OFFERED = 60  # newest runs that can be selected for comparison
@@ -89,11 +89,12 @@ class Listing:
         runs = compare.prepare_runs(details, versions, rounds)
         metrics = compare.metric_names(runs)
         main_metric = metrics[0] if metrics else ""
-        points_by_run = {detail.run.id: detail.metrics for detail in details}
+        selected = [detail.run for detail in details]
+        ink_by_run = inks(self._console, selected)
 
         # The list to choose from has the selected runs first.
         newest_runs = self._console.run_page(RunQuery(limit=RUNS_OFFERED)).runs
-        offered = [detail.run for detail in details] + [run for run in newest_runs if run.id not in run_ids]
+        offered = selected + [run for run in newest_runs if run.id not in run_ids]
 
         # By run, the clients that did not measure the first metric for its best or final version.
         left_out = compare.left_out(runs, main_metric)
@@ -101,7 +102,8 @@ class Listing:
         costs: list[tuple[str, tuple[float, list[compare.Cost]]]] = []
         if tab == "summary":
             for metric in metrics:
-                charts.append((metric, compare.chart(runs, metric, by, log=scale == "log", is_main=not charts)))
+                picture = compare.chart(runs, metric, by, ink_by_run, log=scale == "log", is_main=not charts)
+                charts.append((metric, picture))
         else:
             # A cost is the time and traffic that a run needed for the best value that all runs reached.
             costs = [(metric, found) for metric in metrics[:2] if (found := compare.costs(runs, metric))]
@@ -112,7 +114,7 @@ class Listing:
             runs=runs,
             tab=tab,
             metrics=metrics,
-            standings=standings([detail.run for detail in details], main_metric, points_by_run),
+            standings=standings(selected, main_metric, ink_by_run),
             charts=charts,
             costs=costs,
             left_out=left_out,

@@ -17,6 +17,7 @@ from ..paper.evaluation import evaluation_section, select_current_evaluations
 from ..paper.parts import Figure
 from ..text import labels
 from ..text.language import ENGLISH, use_language
+from ..text.reasons import translate_reason
 
 UNKNOWN_LICENCE = "unknown"  # model hubs' identifier for an unknown license
 MAX_LICENCE_CHARS = 64
@@ -96,9 +97,9 @@ def _introduction(lineage: LineageView) -> Iterator[str]:
             f"It came out of round {version.n} of {recipe.total_rounds}."
         )
     else:
-        organizations = labels.many(lineage.contributors, "organization")
+        sites = labels.many(lineage.contributors, "site")
         yield (
-            f"A model for the task `{recipe.task}`, trained by federated learning: {organizations} trained on data "
+            f"A model for the task `{recipe.task}`, trained by federated learning: {sites} trained on data "
             "of their own, which stayed where it is, and what they learned was combined. "
             f"It came out of round {version.n} of {recipe.total_rounds}."
         )
@@ -145,7 +146,7 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         if lineage.origin:
             rows.append(("the run started from", f"`{lineage.origin}`"))
     if lineage.creator:
-        rows.append(("first model", "created by a client from its installed task and the recipe's seed"))
+        rows.append(("first model", "created by a site from its installed task and the recipe's seed"))
     rows += [
         ("recipe", f"SHA-256 `{lineage.recipe}`"),
         ("code", _describe_code(lineage)),
@@ -179,13 +180,13 @@ def _describe_updates(recipe: Recipe) -> str:
 def _describe_code(lineage: LineageView) -> str:
     if not lineage.site_code:
         if not lineage.code:
-            return "not known; each organization trained with the task that it has installed"
+            return "not known; each site trained with the task that it has installed"
         return (
-            f"SHA-256 `{lineage.code}` of the task's file with which the run was started; each organization trained "
+            f"SHA-256 `{lineage.code}` of the task's file with which the run was started; each site trained "
             "with the task that it has installed, which the coordinator does not see"
         )
 
-    description = f"SHA-256 `{lineage.code_sha256}` of the task's files, as the organizations reported it"
+    description = f"SHA-256 `{lineage.code_sha256}` of the task's files, as the sites reported it"
     other_hashes = sorted({digest_of(code) for code in lineage.other_site_code.values()})
     if other_hashes:
         listed = ", ".join(f"`{sha256}`" for sha256 in other_hashes)
@@ -211,7 +212,7 @@ def _metrics_section(lineage: LineageView, evaluations: Sequence[Evaluation]) ->
             yield "Measured in the simulation; the mean over the test examples of all its clients."
         else:
             yield (
-                "Reported by the organizations themselves, each on the data it kept for testing; the mean over all "
+                "Reported by the sites themselves, each on the data it kept for testing; the mean over all "
                 "their examples together. Nobody has checked them."
             )
     else:
@@ -220,10 +221,10 @@ def _metrics_section(lineage: LineageView, evaluations: Sequence[Evaluation]) ->
     yield ""
 
     has_site_results = any(evaluation.by_site for evaluation in evaluations)
-    unknown = "" if has_site_results else "single organizations or "
+    unknown = "" if has_site_results else "single sites or "
     yield (
         f"Fairness: no figures for {unknown}groups of people are known here. A mean can hide that the "
-        "model is worse for some of them: each organization should measure that on its own data."
+        "model is worse for some of them: each site should measure that on its own data."
     )
     yield ""
 
@@ -272,11 +273,11 @@ def _privacy_section(lineage: LineageView) -> Iterator[str]:
     if lineage.privacy:
         yield f"Differential privacy: {lineage.privacy.text}, after {labels.many(lineage.privacy.spent, 'sum')}."
         if lineage.privacy.meaning:
-            yield lineage.privacy.meaning
+            yield _describe_privacy(lineage.privacy.meaning, lineage)
         yield ""
         yield "Assumed:"
         yield ""
-        yield from (f"- {line}" for line in lineage.privacy.assumptions)
+        yield from (f"- {_describe_privacy(line, lineage)}" for line in lineage.privacy.assumptions)
         if lineage.run.privacy and lineage.run.privacy != lineage.privacy:
             yield ""
             yield f"Whoever sees the run's later versions as well has: {lineage.run.privacy.text}."
@@ -284,7 +285,7 @@ def _privacy_section(lineage: LineageView) -> Iterator[str]:
         yield "This run has spent no privacy on it."
     elif dp.mode == "local" and not lineage.run.simulation:
         yield (
-            "Each organization added noise while it trained (DP-SGD). What that comes to is in the ledger of each, "
+            "Each site added noise while it trained (DP-SGD). What that comes to is in the ledger of each, "
             "which the coordinator does not see."
         )
     elif dp.mode == "off":
@@ -298,8 +299,13 @@ def _privacy_section(lineage: LineageView) -> Iterator[str]:
     yield ""
 
 
+def _describe_privacy(stored_text: str, lineage: LineageView) -> str:
+    with use_language(ENGLISH):
+        return translate_reason(stored_text, simulated=lineage.run.simulation is not None)
+
+
 def _limits_section(lineage: LineageView, evaluations: Sequence[Evaluation]) -> Iterator[str]:
-    """Yield a list of caveats: an unfinished run, missing organizations, and where the model was measured."""
+    """Yield a list of caveats: an unfinished run, missing sites, and where the model was measured."""
     yield "## Limits"
     yield ""
 
@@ -310,14 +316,14 @@ def _limits_section(lineage: LineageView, evaluations: Sequence[Evaluation]) -> 
         yield f"- The run was not brought to its end: it {outcome}."
     if missing_count := len(lineage.version.missing):
         verb = "is" if missing_count == 1 else "are"
-        yield f"- {labels.many(missing_count, 'organization')} asked for this round {verb} not in it."
+        yield f"- {labels.many(missing_count, 'site')} asked for this round {verb} not in it."
 
     evaluated_sites = {site for evaluation in evaluations for site in evaluation.by_site}
     held_out = evaluated_sites & set(lineage.run.recipe.cohort.hold_out)
     if held_out:
-        yield f"- It was measured at {labels.many(len(held_out), 'organization')} that its run held out of training."
+        yield f"- It was measured at {labels.many(len(held_out), 'site')} that its run held out of training."
     else:
-        yield "- No results are known for single organizations that its run held out. It may do worse elsewhere."
+        yield "- No results are known for single sites that its run held out. It may do worse elsewhere."
     yield "- For what it may be used, and for what not, is stated by whoever releases it, not here."
     yield ""
 

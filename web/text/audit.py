@@ -93,6 +93,16 @@ AUDIT_DETAILS = (
 )
 
 
+def english_label(action: str) -> str:
+    """Return the English label of a stored action. The log calls a site a client."""
+    return action.replace("client", "site")
+
+
+def action_label(action: str) -> str:
+    """Return the label of a stored action in the viewer's language."""
+    return _(english_label(action))
+
+
 def stored_action_name(search_text: str) -> str:
-    """Return the stored name of the action whose translation a user searches for. Other texts stay as they are."""
-    return next((action for action in AUDITED if _(action) == search_text), search_text)
+    """Return the stored name of the action whose label a user searches for. Other texts stay as they are."""
+    return next((action for action in AUDITED if action_label(action) == search_text), search_text)

@@ -120,7 +120,8 @@ def best_of(connection: Connection, newest: RunView) -> BestVersion | None:
     usual_sites = max(including_groups, key=len, default=None)
 
     ranked = results.where(result.c.name == metric, result.c.best < _BEYOND_ANY_METRIC)  # without NaN
-    ranked = ranked.order_by(result.c.best if lower else result.c.best.desc(), run.c.created_at)
+    is_untrained = result.c.best_version == 0  # such a version is only returned if there is no other
+    ranked = ranked.order_by(is_untrained, result.c.best if lower else result.c.best.desc(), run.c.created_at)
     with connection.execute(ranked) as rows:
         at_usual_sites = (row for row in rows if not usual_sites or row.sites in (None, usual_sites))
         comparable = (row for row in at_usual_sites if lower_is_better(metric, directions_of(row.recipe)) == lower)
@@ -132,6 +133,14 @@ def best_of(connection: Connection, newest: RunView) -> BestVersion | None:
     examples = connection.scalar(select(points.c.count).where(*best_point)) or 0
     basis: dict[str, Any] = {"sites": best.sites or (), "examples": examples}
     return BestVersion(run=best.run, n=best.best_version, metric=metric, value=best.best, **basis)
+
+
+def numbers_in_task(connection: Connection, ids: Sequence[str]) -> dict[str, int]:
+    """Return, by id, how many runs of the same task were created before each run. Deleted ones still count."""
+    other = run.alias()
+    is_earlier = tuple_(other.c.created_at, other.c.id) < tuple_(run.c.created_at, run.c.id)
+    earlier_runs = select(func.count()).where(other.c.task == run.c.task, is_earlier).scalar_subquery()
+    return {id: count for id, count in connection.execute(select(run.c.id, earlier_runs).where(run.c.id.in_(ids)))}
 
 
 def read_views(connection: Connection, ids: Sequence[str], *, deleted: bool = False) -> list[RunView]:
@@ -175,7 +184,8 @@ def _parse_sort(sort: str) -> tuple[ColumnElement[Any], bool, Any]:
     """
     descending = sort.startswith("-")
     name = sort.removeprefix("-")
-    for prefix, column in ((METRIC, result.c.value), (BEST, result.c.best)):
+    trained_best = case((result.c.best_version > 0, result.c.best))  # as `RunView.trained_best`
+    for prefix, column in ((METRIC, result.c.value), (BEST, trained_best)):
         if name.startswith(prefix):
             metric = name.removeprefix(prefix)
             with_result = run.outerjoin(result, and_(result.c.run == run.c.id, result.c.name == metric))

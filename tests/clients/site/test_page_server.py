@@ -121,9 +121,8 @@ def test_every_answer_has_the_policy_that_keeps_scripts_out(somebody):
 def test_the_first_page_has_the_runs_and_leads_to_the_messages_and_the_policy(somebody, site):
     first_page = somebody.get("/").text
     assert all(f'href="{path}"' in first_page for path in ("/runs/r", "/sent", "/policy"))
-    assert (
-        "No update has left this site yet. 1 message, " in text_of(first_page) and "Refusal or error" not in first_page
-    )
+    assert re.search(r"No update has left this site yet\. .* 1 message, ", text_of(first_page))
+    assert "Refusal or error" not in first_page
     (site.settings.directory / "client.toml").write_text('name = "alpha"\ncoordinator = "http://127.0.0.1:1"\n')
     assert describe_policy(SitePolicy())[0] in somebody.get("/policy").text
 
@@ -307,6 +306,14 @@ def test_the_question_about_totals_is_one_line_below_the_requests(somebody, site
     assert site.record.consent(A) == "waiting"
     page = somebody.get("/").text
     assert page.index("/approve/") < page.index('<details class="prompt">') < page.index('action="/totals"')
+
+
+def test_the_first_page_answers_three_questions_before_it_lists_runs(somebody, site):
+    assert site.record.consent(A) == "waiting"
+    page = text_of(somebody.get("/").text)
+    answers, _table = page.split("Questions and runs")
+    assert re.search(r"What is asked of this site\? .* What has left this site\? .* Did joining pay off\?", answers)
+    assert answers.count("Train a model with this site") == 1
 
 
 def test_the_first_page_draws_whether_joining_paid_off(somebody, site):

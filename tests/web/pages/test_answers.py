@@ -21,7 +21,6 @@ from murmur.web.text.waits import brief_wait_lines
 
 from ..federation import Federation, recipe
 from ..harness import PAGES as ADDRESSES
-from ..harness import RUN
 from ..markup import text_of
 
 VALUES = BaselineValues(metric="accuracy", people=300, by_site={"b": 0.7, "<a>": 0.5}, alone=0.81, federated=0.8)
@@ -77,10 +76,50 @@ def test_the_list_draws_the_best_of_its_runs(console: Service, federation: Feder
     assert [row.label for row in curves.standings] == ["lr 0.1", "lr 0.5", "lr 0.4", "lr 0.3"]
 
 
+def test_best_means_the_best_version_in_legend_and_table(viewer: TestClient, federation: Federation) -> None:
+    add_sweep(federation, 2, 5)
+    federation.overwrite(tables.result, tables.result.c.run == "sweep-1", best_version=1, best=0.9)
+    for path in ("/", "/runs", "/runs/compare?id=sweep-1&id=sweep-2"):
+        assert re.search(r"lr 0\.1 Best 0\.900 .{,70} best: version 1", text_of(viewer.get(path).text)), path
+    assert "0.900 version 1" in text_of(viewer.get("/runs").text)
+
+
+def test_an_untrained_version_ranks_last(console: Service, federation: Federation) -> None:
+    add_sweep(federation, 2, 5, 1)
+    federation.overwrite(tables.result, tables.result.c.run == "sweep-3", best_version=0, best=0.99)
+    for sort, ids in (("-best", ["sweep-2", "sweep-1", "sweep-3"]), ("best", ["sweep-1", "sweep-2", "sweep-3"])):
+        assert [run.id for run in runs(console, f"model=sweep&sort={sort}.accuracy").page.runs] == ids
+
+    best = console.best_version(console.run("sweep-3").run)
+    assert best and best.run == "sweep-2"
+
+
+def inks_on(page: str) -> dict[str, str]:
+    return {run: ink for ink, run in re.findall(r'<li class="ink-(\w)"><a href="/runs/([\w-]+)"', page)}
+
+
+def test_a_run_keeps_its_colour(viewer: TestClient, federation: Federation) -> None:
+    add_sweep(federation, 2, 5, 3)
+    listed = inks_on(viewer.get("/runs").text)
+    assert listed == {"sweep-1": "a", "sweep-2": "b", "sweep-3": "c"}
+    assert inks_on(viewer.get("/").text).items() >= listed.items()
+    assert inks_on(viewer.get("/runs?model=sweep&sort=-best.accuracy").text) == listed
+
+    compared = viewer.get("/runs/compare?id=sweep-3&id=sweep-2").text
+    assert inks_on(compared) == {"sweep-3": "c", "sweep-2": "b"} and "ink-a" not in compared
+
+
+def test_of_two_runs_with_one_colour_the_newer_gets_a_free_one(viewer: TestClient, federation: Federation) -> None:
+    add_sweep(federation, 1, 1, 1, 1, 1, 1)
+    compared = viewer.get("/runs/compare?id=sweep-5&id=sweep-6&id=sweep-1").text
+    assert inks_on(compared) == {"sweep-1": "a", "sweep-5": "c", "sweep-6": "b"}
+
+
 def test_no_run_is_the_best_if_it_is_untrained_tied_or_measured_elsewhere(viewer: TestClient, federation: Federation):
-    add_sweep(federation, 2, 5, 5)
-    federation.overwrite(tables.result, tables.result.c.run == "sweep-2", best_version=0)
-    for first, second in (("sweep-1", "sweep-2"), ("sweep-3", "sweep-2"), ("heart-disease", "heart-pilot")):
+    add_sweep(federation, 2, 5, 5, 6)
+    federation.overwrite(tables.result, tables.result.c.run == "sweep-4", best_version=0)
+    federation.overwrite(tables.result, tables.result.c.run == "heart-pilot", sites=["cleveland", "hungarian", "va"])
+    for first, second in (("sweep-1", "sweep-4"), ("sweep-3", "sweep-2"), ("heart-disease", "heart-pilot")):
         assert 'pill ok">Best' not in viewer.get(f"/runs/compare?id={first}&id={second}").text, first
 
 
@@ -104,7 +143,8 @@ def test_baselines_appear_on_the_page_of_their_run(viewer: TestClient, federatio
 
     federation.store.baselines.add("virtual", VALUES)
     page = text_of(viewer.get("/runs/virtual").text)
-    assert "&lt;a&gt; alone 0.500 b alone 0.700 Federated 0.800" in page and "learned alone reach 0.810" in page
+    assert "&lt;a&gt; alone 0.500 b alone 0.700 Each alone, on its own data 0.810 Federated 0.800" in page
+    assert "learned alone reach 0.810" in page
     assert PAGES["run"].stale([federation.last_event]) == ["run_baselines"]
     assert "Compared with training alone" in viewer.get("/runs/virtual/events").text
 
@@ -114,9 +154,16 @@ def test_of_many_baselines_the_lowest_and_the_highest_have_a_bar() -> None:
     assert [(bar.label, bar.share) for bar in baseline_bars(values).bars] == [
         ("Lowest of 100 alone", 0.0),
         ("Highest of 100 alone", 0.495),
+        ("Each alone, on its own data", 0.81),
         ("Federated", 0.8),
         ("All data in one place", 0.9),
     ]
+
+
+def test_the_baselines_of_a_script_have_its_own_metric() -> None:
+    drawn = baseline_bars(BaselineValues(metric="top5", by_site={"a": 0.5}, federated=0.8))
+    assert [bar.label for bar in drawn.bars] == ["a alone", "Federated"]
+    assert drawn.caption.startswith("Top5 on the test data") and not drawn.conclusion
 
 
 def test_bars_start_at_zero_and_leave_out_what_they_cannot_show() -> None:
@@ -130,9 +177,13 @@ def test_many_sites_that_wait_for_one_reason_share_a_line() -> None:
 
 
 def test_pages_call_an_organization_a_site(admin: TestClient) -> None:
-    """Except in stored texts: the audit log's actions, the assumptions of an epsilon, and the model card."""
     names_of_things = r"<code>.*?</code>|[Cc]lient-level|cohort\.clients|client\.toml|murmur client"
-    for path in ADDRESSES:
-        if not path.startswith(("/audit", "/privacy", f"{RUN}/versions")):
-            page = text_of(re.sub(names_of_things, "", admin.get(path).text))
-            assert re.findall(r"(?i).{0,30}\b(?:client|organization)s?\b.{0,30}", page) == [], path
+    for path in (*ADDRESSES, "/runs/heart-first-try", "/runs/heart-first-try/versions/3"):
+        page = text_of(re.sub(names_of_things, "", admin.get(path).text))
+        assert re.findall(r"(?i).{0,30}\b(?:client|organization)s?\b.{0,30}", page) == [], path
+
+
+def test_the_audit_log_is_searched_by_the_labels_that_it_shows(viewer: TestClient) -> None:
+    for search_text in ("site approved", "client approved"):
+        assert "site approved cleveland" in text_of(viewer.get("/audit", params={"what": search_text}).text)
+    assert '"action":"client approved"' in viewer.get("/audit.jsonl?what=site+approved").text

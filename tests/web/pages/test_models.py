@@ -120,13 +120,13 @@ def test_a_card_states_identity_origin_metrics_and_limits(console: Service) -> N
     facts = facts_of(card)
     assert facts["sha256"] == f'"{sha("heart-disease", 17)}"' and facts["parent"] == f'"{sha("heart-disease", 16)}"'
     assert (facts["license"], facts["version"], facts["contributors"]) == ("unknown", "17", "4")
-    assert "4 organizations trained on data of their own" in card
+    assert "4 sites trained on data of their own" in card
     assert "| contributors | 4 in all rounds up to this one; in this one 3 of 4 asked |" in card
     assert "fedprox, 2 epochs a round, SGD at 0.05, batches of 32" in card
     assert "masked: the coordinator could read their sum" in card
     assert "| accuracy | 0.803 | 720 |" in card  # 303 + 294 + 123 examples
     assert "No differential privacy" in card and "Fairness: no figures" in card
-    assert "The run had not ended" in card and "1 organization asked for this round is not in it" in card
+    assert "The run had not ended" in card and "1 site asked for this round is not in it" in card
     assert "Not stated." in card
     assert "When this card was written, `staging` pointed at this version." in card
 

@@ -41,13 +41,17 @@ def waiting_texts(console: Service) -> list[str]:
     return [entry.text for entry in overview(console, "").waiting]
 
 
+def test_the_title_of_a_result_is_not_cut_off(viewer: TestClient, study: StudyView):
+    assert '<h2><a href="/runs/heart-fit">' in viewer.get("/").text  # without the class "clamped"
+
+
 def test_a_viewer_sees_the_estimates_of_a_study_and_the_metrics_of_a_model(
     viewer: TestClient, console: Service, study: StudyView
 ):
     page = viewer.get("/").text
     results = text_of(page.partition('data-part="overview_runs"')[2])
     assert "Odds ratio (95 % CI)" in results and "1.24 (1.10 to 1.38), p = 0.004" in results
-    assert f"heart-pilot {console.run('heart-pilot').run.latest['accuracy']:.3f}" in results
+    assert f"heart-pilot {console.run('heart-pilot').run.best['accuracy'].value:.3f}" in results
     assert 'class="forest"' in page and page.count("data-plot=") == 3
     assert "<b>Cholesterol" not in page
 
@@ -78,7 +82,7 @@ def test_a_result_that_cannot_be_read_keeps_its_question_on_the_overview(
     federation: Federation, viewer: TestClient, study: StudyView, tmp_path: Path
 ):
     add_result(federation, "heart-new", FIT | {"estimates": [{"new": 1}]}, tmp_path)
-    assert '<h2><a class="clamped" href="/runs/heart-new"' in viewer.get("/").text
+    assert '<h2><a href="/runs/heart-new"' in viewer.get("/").text
 
 
 def test_the_overview_says_who_has_to_act(

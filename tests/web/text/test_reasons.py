@@ -26,6 +26,12 @@ def test_a_reason_of_a_known_shape_keeps_its_numbers_and_another_stays() -> None
         assert translate_reason("out of memory on a {strange} device") == "out of memory on a {strange} device"
 
 
+def test_an_epsilon_is_about_sites_or_about_the_clients_of_a_simulation() -> None:
+    assumption = Why.ADD_OR_REMOVE(what=Why.ONE_CLIENT())
+    assert translate_reason(assumption) == "neighbours differ in one site's whole participation: present or absent"
+    assert translate_reason(assumption, simulated=True) == assumption
+
+
 def test_a_sites_own_reason_is_shown_with_its_subject() -> None:
     why = "the run trains without local differential privacy, and this site limits epsilon to 3"
     assert client_reason_text(f"privacy_refusal:policy_dp: {why}").endswith(f"({why})")
