@@ -57,7 +57,7 @@ def take_dashboard(page: Page, coordinator: Client) -> None:
     """Take the pictures of the coordinator's pages."""
     url = coordinator.url
     demo_run = next(run.id for run in coordinator.runs() if run.name == "heart")
-    take(page, f"{url}/runs/{demo_run}", "run", height=810)
+    take(page, f"{url}/runs/{demo_run}", "run", height=850)
     take(page, f"{url}/clients", "sites", height=575)
     take(page, f"{url}/studies/{STUDY_NAME}", "study", height=900)
 

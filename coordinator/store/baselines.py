@@ -1,7 +1,7 @@
 """The comparison of a run with training alone.
 
-Only a process that has the data of all sites can make one: a simulation, or the demo. It writes to the database itself.
-No route accepts a comparison, because those of real sites stay there.
+Only a process that has the data of all sites can make one: a simulation, `murmur up`, or the demo. It writes to the
+database itself. No route accepts a comparison, because those of real sites stay there.
 """
 
 from __future__ import annotations

@@ -100,6 +100,12 @@ def test_the_navigation_wraps_evenly_on_a_phone(window: Callable, address: str, 
     assert [tops.count(top) for top in sorted(set(tops))] == rows
 
 
+def test_a_filters_label_stays_on_one_line_in_chinese(window: Callable, address: str) -> None:
+    page = window(locale="zh-CN")
+    page.goto(address + "/models/versions")
+    assert page.locator(".filter label").first.bounding_box()["height"] < 30
+
+
 def test_every_page_keeps_its_policy_and_stays_on_its_host(window: Callable, address: str) -> None:
     page = window()
     for path in PAGES:

@@ -27,7 +27,7 @@ class AloneBars:
 
 
 def baseline_bars(values: BaselineValues) -> AloneBars:
-    """Return the bars of a simulation or the demo: each site's own model, the federated and the pooled one."""
+    """Return the bars of a run on one machine: each site's own model, the federated and the pooled one."""
     by_site = sorted(values.by_site.items(), key=lambda site_and_value: site_and_value[1])
     by_label: dict[str, float] = {}
     if len(by_site) > MOST_SITES:

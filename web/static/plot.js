@@ -69,6 +69,7 @@ function draw(box) {
             if (!best) return;
             ctx.save();
             ctx.strokeStyle = colour(inks[line.ink]);
+            ctx.setLineDash([]);
             ctx.lineWidth = 2 * devicePixelRatio;
             ctx.beginPath();
             ctx.arc(chart.valToPos(best[0], "x", true), chart.valToPos(best[1], "y", true), 6 * devicePixelRatio, 0, 2 * Math.PI);

@@ -80,7 +80,7 @@ def test_best_means_the_best_version_in_legend_and_table(viewer: TestClient, fed
     add_sweep(federation, 2, 5)
     federation.overwrite(tables.result, tables.result.c.run == "sweep-1", best_version=1, best=0.9)
     for path in ("/", "/runs", "/runs/compare?id=sweep-1&id=sweep-2"):
-        assert re.search(r"lr 0\.1 Best 0\.900 .{,70} best: version 1", text_of(viewer.get(path).text)), path
+        assert re.search(r"lr 0\.1 Best 0\.900 .{,70} version 1", text_of(viewer.get(path).text)), path
     assert "0.900 version 1" in text_of(viewer.get("/runs").text)
 
 
@@ -116,11 +116,16 @@ def test_of_two_runs_with_one_colour_the_newer_gets_a_free_one(viewer: TestClien
 
 
 def test_no_run_is_the_best_if_it_is_untrained_tied_or_measured_elsewhere(viewer: TestClient, federation: Federation):
-    add_sweep(federation, 2, 5, 5, 6)
+    add_sweep(federation, 2, 5, 5, 6, 7)
     federation.overwrite(tables.result, tables.result.c.run == "sweep-4", best_version=0)
-    federation.overwrite(tables.result, tables.result.c.run == "heart-pilot", sites=["cleveland", "hungarian", "va"])
-    for first, second in (("sweep-1", "sweep-4"), ("sweep-3", "sweep-2"), ("heart-disease", "heart-pilot")):
+    federation.overwrite(tables.result, tables.result.c.run == "sweep-5", sites=["cleveland", "hungarian", "va"])
+    for first, second in (("sweep-1", "sweep-4"), ("sweep-3", "sweep-2"), ("sweep-1", "sweep-5")):
         assert 'pill ok">Best' not in viewer.get(f"/runs/compare?id={first}&id={second}").text, first
+
+
+def test_a_comparison_that_warns_calls_no_run_the_best(viewer: TestClient) -> None:
+    page = viewer.get("/runs/compare?id=heart-disease&id=heart-pilot").text
+    assert "Not comparable" in page and 'pill ok">Best' not in page
 
 
 def test_the_page_of_models_shows_the_promoted_and_the_newest_version(viewer: TestClient, federation: Federation):
