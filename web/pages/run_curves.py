@@ -87,7 +87,7 @@ def curves(console: Console, runs: Sequence[RunView], *, best: bool = False) -> 
 def inks(console: Console, runs: Sequence[RunView]) -> dict[str, str]:
     """Return, by id, a different colour for each of at most `MAX_RUNS` runs.
 
-    The runs of a task take the colours in turn, so that a run has the same one in every chart. Only if an older run
+    Runs take the colours in turn, so that a run has the same one in every chart. Only if an older run
     in this chart has it too, the run gets a free one.
     """
     numbers = console.run_numbers([run.id for run in runs])

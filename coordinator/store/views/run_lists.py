@@ -135,11 +135,11 @@ def best_of(connection: Connection, newest: RunView) -> BestVersion | None:
     return BestVersion(run=best.run, n=best.best_version, metric=metric, value=best.best, **basis)
 
 
-def numbers_in_task(connection: Connection, ids: Sequence[str]) -> dict[str, int]:
-    """Return, by id, how many runs of the same task were created before each run. Deleted ones still count."""
+def numbers(connection: Connection, ids: Sequence[str]) -> dict[str, int]:
+    """Return, by id, how many runs were created before each run. Deleted ones still count."""
     other = run.alias()
     is_earlier = tuple_(other.c.created_at, other.c.id) < tuple_(run.c.created_at, run.c.id)
-    earlier_runs = select(func.count()).where(other.c.task == run.c.task, is_earlier).scalar_subquery()
+    earlier_runs = select(func.count()).select_from(other).where(is_earlier).scalar_subquery()
     return {id: count for id, count in connection.execute(select(run.c.id, earlier_runs).where(run.c.id.in_(ids)))}
 
 

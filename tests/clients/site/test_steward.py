@@ -80,7 +80,7 @@ def test_a_request_says_who_asks_why_and_what_leaves(site, browser, answers):
     answers["/v1/runs/masked/request"] = REQUEST | {"description": "changed afterwards"}
     site.steward.describe_runs(site.link)
     page = words(browser.get("/"))
-    assert "Who asks rhea Why <b>Guideline</b> What Train a model with this site's task digits With beta" in page
+    assert "Who asks rhea Why <b>Guideline</b> With beta" in page
     assert "Up to 10 rounds" in page and "the coordinator sees only the total of 3 or more sites" in page
 
 

@@ -101,18 +101,18 @@ def inks_on(page: str) -> dict[str, str]:
 def test_a_run_keeps_its_colour(viewer: TestClient, federation: Federation) -> None:
     add_sweep(federation, 2, 5, 3)
     listed = inks_on(viewer.get("/runs").text)
-    assert listed == {"sweep-1": "a", "sweep-2": "b", "sweep-3": "c"}
+    assert listed == {"sweep-1": "d", "sweep-2": "a", "sweep-3": "b"}  # after three older runs
     assert inks_on(viewer.get("/").text).items() >= listed.items()
     assert inks_on(viewer.get("/runs?model=sweep&sort=-best.accuracy").text) == listed
 
     compared = viewer.get("/runs/compare?id=sweep-3&id=sweep-2").text
-    assert inks_on(compared) == {"sweep-3": "c", "sweep-2": "b"} and "ink-a" not in compared
+    assert inks_on(compared) == {"sweep-3": "b", "sweep-2": "a"} and "ink-d" not in compared
 
 
 def test_of_two_runs_with_one_colour_the_newer_gets_a_free_one(viewer: TestClient, federation: Federation) -> None:
     add_sweep(federation, 1, 1, 1, 1, 1, 1)
     compared = viewer.get("/runs/compare?id=sweep-5&id=sweep-6&id=sweep-1").text
-    assert inks_on(compared) == {"sweep-1": "a", "sweep-5": "c", "sweep-6": "b"}
+    assert inks_on(compared) == {"sweep-1": "d", "sweep-5": "b", "sweep-6": "a"}
 
 
 def test_no_run_is_the_best_if_it_is_untrained_tied_or_measured_elsewhere(viewer: TestClient, federation: Federation):
