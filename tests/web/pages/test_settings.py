@@ -27,7 +27,7 @@ def test_the_privacy_page_says_what_is_spent_and_what_is_to_come_with_unit_and_a
     assert detail.run.privacy and 0 < detail.run.privacy.value < detail.forecast
     spent, forecast = f"{detail.run.privacy.value:.3g}", f"{detail.forecast:.3g}"
     said = text_of(viewer.get("/privacy").text)
-    for words in (spent, forecast, "1e-05", "client, RDP", "2 of 5 rounds", "2 sums, distributed noise"):
+    for words in (spent, forecast, "1e-05", "client-level, RDP", "2 of 5 rounds", "2 sums, distributed noise"):
         assert words in said
     assert "Each site counts per example" in said
     assert "2 runs without differential privacy" in said  # for each hospital
@@ -35,7 +35,7 @@ def test_the_privacy_page_says_what_is_spent_and_what_is_to_come_with_unit_and_a
 
 def test_the_audit_log_is_filtered_and_exported_as_it_can_be_verified(viewer: TestClient, console: Service):
     said = text_of(viewer.get("/audit?by=ada&what=st-mary").text)
-    assert "client invited st-mary" in said and "run started" not in said and "1 matching entry" in said
+    assert "site invited st-mary" in said and "run started" not in said and "1 matching entry" in said
     whole = [AuditView.model_validate_json(line) for line in viewer.get("/audit.jsonl").text.splitlines()]
     assert verify_log(whole).head == console.audit()[0][0].sha256
     by_ada = [json.loads(line)["n"] for line in viewer.get("/audit.jsonl?by=ada").text.splitlines()]
