@@ -131,7 +131,7 @@ def test_a_comparison_that_warns_calls_no_run_the_best(viewer: TestClient) -> No
 def test_the_page_of_models_shows_the_promoted_and_the_newest_version(viewer: TestClient, federation: Federation):
     federation.add_run("untrained")
     page = text_of(viewer.get("/models?name=heart-disease").text)
-    assert "Version 16 is promoted to production." in page
+    assert "Use version 16: it is promoted to production." in page
     assert re.search(r"production Version 16 .* Accuracy 0\.792 .* staging Newest Version 17 .* Accuracy 0\.803", page)
     assert "No version is trained yet." in text_of(viewer.get("/models?name=untrained").text)
 
