@@ -8,26 +8,29 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, Self
 
 from pydantic import Field, model_validator
 
-from murmur import CheckResult
+from murmur import CheckResult, report_progress
 from murmur.protocol.errors import OperatorError
 from murmur.tables.grid import find
 
+from .cache import Cache
+from .caching import Caching
 from .columns import find_columns, report_columns
-from .examples import Array, Case, Example, Input, store_on_disk
+from .examples import Case, Example, Input, digest
 from .file_names import FileNames
-from .options import Options
+from .preparation import Preparation, Source
 from .problems import Problems, Unusable
 from .repeats import Repeats
 from .rows import Row, Rows, cell, filled_cell, names_nobody, read_rows
 from .splits import SPLITS, named_split, position_of
+from .stored_arrays import ArrayFile, StoredArrays
 
 UNREADABLE_TABLE = "the table can't be read", "check its path, its content, and the option columns"
 
@@ -39,7 +42,7 @@ class Site(NamedTuple):
     problems: Problems
 
 
-class Cases(Options):
+class Cases(Caching):
     """A task that reads a site's cases. Subclasses define `noun`, `input_columns` and `read_input`.
 
     Attributes:
@@ -97,8 +100,19 @@ class Cases(Options):
         return label | self.columns
 
     def read_input(self, case: Case, problems: Problems) -> Input:
-        """Return what the model gets of a case, and add warnings about it to `problems`. May raise Unusable."""
+        """Return what the model gets of a case, and add warnings about it to `problems`. May raise Unusable.
+
+        If cases have files, it is called in several threads at once, and only for those that the site's cache lacks.
+        """
         raise NotImplementedError
+
+    def input_files(self, case: Case) -> tuple[Path, ...]:
+        """Return the files that `read_input` reads. If one changes, the case is read again."""
+        return case.files
+
+    def input_settings(self) -> dict[str, Any]:
+        """Return all else that the result of `read_input` depends on. If it changes, all files are read again."""
+        return self.model_dump(mode="json", include=set(self.shared_options))
 
     def read_new_input(self, case: Case, problems: Problems) -> Input:
         """The same for a prediction. It only differs if the inputs of training include what is to be learned."""
@@ -255,27 +269,40 @@ class Cases(Options):
         self, cases: Iterable[tuple[Case, Any]], problems: Problems, *, is_labelled: bool
     ) -> list[Example]:
         """Read the input of each case with its target, compare them with each other, and keep their arrays on disk."""
+        cases_with_targets = [*cases]
+        read_input = self._reader([case for case, _ in cases_with_targets], is_labelled=is_labelled)
+
         repeats = Repeats(problems, self.noun)
-        read_input = self.read_input if is_labelled else self.read_new_input
         examples = list[Example]()
+        for case, target in cases_with_targets:
+            with problems.reading(case.name):
+                read = read_input(case, problems)
+                example = Example(case=case, arrays=read.arrays, details=read.details, target=target)
+                if is_labelled:
+                    person = self._named_person(case) or read.person
+                    example = replace(example, person=person, split=self._split(case, person, read))
+                repeats.add(example, read)
+                examples.append(example)
 
-        def read_arrays() -> Iterator[Sequence[Array]]:
-            for case, target in cases:
-                with problems.reading(case.name):
-                    read = read_input(case, problems)
-                    example = Example(case=case, arrays=(), details=read.details, target=target)
-                    if is_labelled:
-                        person = self._named_person(case) or read.person
-                        example = replace(example, person=person, split=self._split(case, person, read))
-                    repeats.add(example, read)
-                    examples.append(example)
-                    yield read.arrays
-
-        stored_arrays = store_on_disk(read_arrays())  # this also fills `examples`
-        examples = [replace(example, arrays=arrays) for example, arrays in zip(examples, stored_arrays, strict=True)]
         examples = repeats.without_conflicts(examples)
         self.review(examples, problems)
         return examples
+
+    def _reader(self, cases: list[Case], *, is_labelled: bool) -> Callable[[Case, Problems], Input]:
+        """Return a replacement of `read_input` for these cases, whose arrays are on disk. Files are read now."""
+        read_input = self.read_input if is_labelled else self.read_new_input
+        if not self.has_files or not cases:
+            return partial(_read_to_disk, read_input, ArrayFile.temporary())
+
+        sources = dict[int, Source]()
+        for case in cases:
+            report_progress()
+            sources[id(case)] = Source.of(case, self.input_files(case), None if self.is_built_in else case.cells)
+
+        cache = self.cache("inputs", self.input_settings()) if is_labelled else Cache()
+        preparation = Preparation(cache, read_input)
+        preparation.prepare([*sources.values()])
+        return lambda case, problems: preparation.input_of(sources[id(case)], problems)
 
     def _named_person(self, case: Case) -> str:
         """Return the person from the case's column, or from the part of its file's name that `person` matches."""
@@ -310,6 +337,14 @@ class Cases(Options):
 
         is_held_out = split == "train" and position >= 1 - self.validation_share
         return "validation" if is_held_out and self.validation_share else split
+
+
+def _read_to_disk(
+    read_input: Callable[[Case, Problems], Input], file: ArrayFile, case: Case, problems: Problems
+) -> Input:
+    read = read_input(case, problems)
+    places = [file.append(array) for array in read.arrays]
+    return replace(read, arrays=StoredArrays(file, places, digest(*read.arrays)))
 
 
 def _review_people(examples: list[Example], problems: Problems) -> None:

@@ -19,6 +19,7 @@ from murmur.protocol.export import write_rows
 
 from .cases import Cases
 from .examples import Array, Case, Example
+from .features import cached_features
 from .options import check_class_weights
 from .outcomes import Class, Criterion, Findings, Meaning, Metrics, Number, Outcome
 from .parts import Parts, PooledLogits, join_parts, pooled_outputs
@@ -86,6 +87,10 @@ class Classifier(Pretrained, Cases):
     def variants(self, parts: Parts) -> list[Parts]:
         """Return the forms of a training example, of which each step takes one at random."""
         return [parts]
+
+    def feature_settings(self) -> dict[str, Any]:
+        """Return what the features of an input depend on."""
+        return {name: value for name, value in self.agreed().items() if name not in self.free_options}
 
     # Data
 
@@ -245,12 +250,18 @@ class Classifier(Pretrained, Cases):
             return RandomVariants(variants, targets)
 
         all_variants = [variant for own_variants in variants for variant in own_variants]
-        features = pooled_outputs(self._with_head(nn.Identity()), all_variants, self.batch)
+        features = self._features(all_variants)
         if features.ndim != 2:
             raise OperatorError('this base has no features for tune = "head": set tune = "lora"').without_data()
         if len(features) == len(targets):
             return TensorDataset(features, targets)
         return RandomVariants(features.unflatten(0, (len(targets), -1)), targets)
+
+    def _features(self, examples: list[Parts]) -> Tensor:
+        if not self.has_lasting_cache:
+            return pooled_outputs(self._with_head(nn.Identity()), examples, self.batch)
+        cache = self.cache("features", self.feature_settings())
+        return cached_features(cache, lambda: self._with_head(nn.Identity()), examples, self.batch)
 
     def _collate(self, examples: list[Any]) -> tuple[dict[str, Tensor], Tensor]:
         inputs = join_parts([parts for parts, _ in examples], self.batch)

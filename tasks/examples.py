@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -44,7 +43,7 @@ class Input:
         original: A text that is equal for two cases if their inputs were equal before preprocessing.
         person: Who the data itself says that it is about, if it does.
         study: The examination that it is part of, if the data names one.
-        details: Anything else that the task wants to keep.
+        details: Anything else that the task wants to keep. A site's cache stores it as JSON.
     """
 
     arrays: Sequence[Array]
@@ -81,21 +80,3 @@ def digest(*arrays: Array) -> str:
         sha256.update(str(array.shape).encode())
         sha256.update(np.ascontiguousarray(array).data)
     return sha256.hexdigest()
-
-
-def store_on_disk(groups: Iterable[Sequence[Array]]) -> list[tuple[Array, ...]]:
-    """Return read-only copies of groups of arrays that need no memory, because they are mapped from a temporary file.
-
-    The file has no name, so it ends with the process.
-    """
-    with tempfile.TemporaryFile() as file:
-        layouts: list[list[tuple[Any, ...]]] = []
-        for arrays in groups:
-            layouts.append([])
-            for array in arrays:
-                layouts[-1].append((array.shape, array.dtype, file.tell()))
-                padding = bytes(-array.nbytes % 8)  # the next array begins at a multiple of 8 bytes
-                file.write(array.tobytes() + padding)
-        file.flush()
-        buffer = np.memmap(file, np.uint8, "r") if file.tell() else None
-    return [tuple(np.ndarray(shape, dtype, buffer, offset) for shape, dtype, offset in group) for group in layouts]

@@ -8,7 +8,7 @@ import numpy as np
 from PIL import Image
 
 from .examples import Array
-from .pictures import Pictures, Window, read_pictures
+from .pictures import Pictures, Window, decode_pictures
 from .problems import Unusable
 from .scan_files import reading
 
@@ -21,14 +21,14 @@ OTHER_WINDOW = "set window in the recipe's [model] to the values that matter, or
 
 def read_image(file: Path, window: Window = None) -> Image.Image:
     """Read a PNG, JPEG or DICOM file as an upright 8-bit RGB image. The arguments are those of `read_pictures`."""
-    return read_image_file(file, window).images[0]
+    return read_image_file(file, window).images[0].convert("RGB")
 
 
 def read_image_file(file: Path, window: Window) -> Pictures:
     """Read a PNG, JPEG or DICOM file. Raises Unusable if it can't be read, has several frames, or becomes blank."""
     # `reading` turns a library's errors into `Unusable` with this remedy, because they may quote paths and tags.
     with reading("export it again as PNG, JPEG or DICOM, or remove it"):
-        pictures = read_pictures(file, window)
+        pictures = decode_pictures(file, window)
     refuse_blank(pictures)
     return pictures
 
@@ -74,7 +74,7 @@ def study_in(pictures: Pictures) -> str:
 
 def _histogram(pictures: Pictures) -> Array:
     """Return the number of pixels at each of the 256 levels, in the channel whose values vary most."""
-    by_channel = np.sum([image.histogram() for image in pictures.images], 0).reshape(3, 256)
+    by_channel = np.sum([image.histogram() for image in pictures.images], 0).reshape(-1, 256)
     return max(by_channel, key=np.count_nonzero)
 
 

@@ -36,6 +36,7 @@ from .problems import Problems, Unusable
 from .rows import filled_cell
 from .scan_files import TILE, contact_sheet, files_in
 from .splits import SPELLINGS
+from .stored_arrays import FlippedArrays
 
 RESAMPLE = Image.Resampling.BICUBIC
 FLIPPED_AXES = {"vertical": 0, "horizontal": 1}
@@ -134,20 +135,28 @@ class Images(Classifier):
                 problems.warnings[rule].append(case.name)
         return cases
 
+    def input_settings(self) -> dict[str, Any]:
+        return self.model_dump(include={"size", "window", "slices", "plane"})
+
+    def feature_settings(self) -> dict[str, Any]:
+        return super().feature_settings() | self._processor
+
     def read_input(self, case: Case, problems: Problems) -> Input:
         (file,) = case.files
         pictures = self._read_scan(case, problems) if is_scan(file) else read_image_file(file, self.window)
         if is_faint(pictures):
             problems.warnings["an image has almost no contrast", OTHER_WINDOW].append(case.name)
 
-        arrays = [np.asarray(image.resize((self.size, self.size), RESAMPLE)) for image in pictures.images]
+        arrays = [
+            np.asarray(image.resize((self.size, self.size), RESAMPLE).convert("RGB")) for image in pictures.images
+        ]
         original = digest(pictures.original)
         return Input(arrays=arrays, original=original, person=person_in(pictures), study=study_in(pictures))
 
     def variants(self, parts: Parts) -> list[Parts]:
-        variants = [parts]
+        variants: list[Parts] = [parts]
         for flip in sorted({*self.flips}):
-            variants += [[np.flip(part, FLIPPED_AXES[flip]) for part in variant] for variant in variants]
+            variants += [FlippedArrays(variant, FLIPPED_AXES[flip]) for variant in variants]
         return variants
 
     def batch(self, parts: list[Array]) -> dict[str, Tensor]:

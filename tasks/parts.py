@@ -8,8 +8,8 @@ B = examples, K = the most parts of an example, P = all parts, C = outputs or fe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate, islice
 from typing import Any
 
 import torch
@@ -73,32 +73,39 @@ def join_parts(examples: Sequence[Parts], batch: Batch) -> dict[str, Tensor]:
     return inputs | {ROWS: rows_BK, SHARES: shares_BK}
 
 
-@torch.no_grad()
 def pooled_outputs(module: nn.Module, examples: Sequence[Parts], batch: Batch) -> Tensor:
-    """Run a module on all parts, on a GPU if there is one, and return each example's (B, C) output on the CPU.
+    """Run a module on all parts, on a GPU if there is one, and return each example's (B, C) output on the CPU."""
+    return torch.stack([*each_pooled_output(module, examples, batch)])
 
-    Batches are halved until they fit into the GPU's memory, because a task doesn't know the recipe's micro_batch.
-    """
-    all_parts = [part for parts in examples for part in parts]
-    outputs: list[Tensor] = []
-    batch_size = BATCH
-    start = 0
+
+def each_pooled_output(module: nn.Module, examples: Sequence[Parts], batch: Batch) -> Iterator[Tensor]:
+    """Yield the rows of `pooled_outputs`, with only one batch of inputs in memory."""
     with on_best_device(module.eval()) as device:
-        while start < len(all_parts):
-            report_progress()
-            inputs = batch(all_parts[start : start + batch_size])
+        outputs = _outputs_of_parts(module, (part for parts in examples for part in parts), batch, device)
+        for done, parts in enumerate(examples):
+            report_progress("running the model", done, len(examples))
+            own_outputs = torch.stack([*islice(outputs, len(parts))])
+            yield torch.tensordot(_shares(parts), own_outputs, 1)
+
+
+def _outputs_of_parts(
+    module: nn.Module, parts: Iterator[Array], batch: Batch, device: torch.device
+) -> Iterator[Tensor]:
+    """Batches are halved until they fit into the GPU's memory, because a task doesn't know the recipe's micro_batch."""
+    batch_size = BATCH
+    while waiting := [*islice(parts, batch_size)]:
+        while waiting:
+            inputs = batch(waiting[:batch_size])
             try:
-                outputs.append(module({name: tensor.to(device) for name, tensor in inputs.items()}).cpu())
+                with torch.no_grad():
+                    outputs_PC = module({name: tensor.to(device) for name, tensor in inputs.items()}).cpu()
             except torch.OutOfMemoryError:
                 if batch_size == 1:
                     raise
                 batch_size //= 2
             else:
-                start += batch_size
-
-    by_example = torch.cat(outputs).split([len(parts) for parts in examples])
-    means = [torch.tensordot(_shares(parts), own, 1) for parts, own in zip(examples, by_example, strict=True)]
-    return torch.stack(means)
+                waiting = waiting[batch_size:]
+                yield from outputs_PC
 
 
 def _shares(parts: Parts) -> Tensor:

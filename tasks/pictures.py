@@ -39,7 +39,7 @@ class Pictures(NamedTuple):
     """What was read of a file.
 
     Attributes:
-        images: One upright RGB image, or some slices of a scan.
+        images: One upright image, or some slices of a scan.
         original: The values that the file stores.
         header: The tags of a DICOM file.
     """
@@ -62,7 +62,7 @@ class _Table(NamedTuple):
 
 
 def read_pictures(file: str | Path, window: Window = None, slices: int = 32, plane: str = "axial") -> Pictures:
-    """Read an image, or evenly spaced slices of a scan. Transparent parts become black.
+    """Read an image, or evenly spaced slices of a scan, in RGB. Transparent parts become black.
 
     Args:
         file: The image or scan.
@@ -74,7 +74,12 @@ def read_pictures(file: str | Path, window: Window = None, slices: int = 32, pla
     Raises:
         UnusableFile: The file has several frames, its values can't be decoded, or its slices are too narrow.
     """
-    file = Path(file)
+    pictures = decode_pictures(Path(file), window, slices, plane)
+    return pictures._replace(images=[image.convert("RGB") for image in pictures.images])
+
+
+def decode_pictures(file: Path, window: Window, slices: int = 32, plane: str = "axial") -> Pictures:
+    """Like `read_pictures`, but gray images keep their one channel. Resizing them is faster, with the same result."""
     if is_scan(file):
         nibabel = importlib.import_module("nibabel")
         scan = nibabel.as_closest_canonical(nibabel.squeeze_image(nibabel.load(file)))
@@ -90,14 +95,18 @@ def read_pictures(file: str | Path, window: Window = None, slices: int = 32, pla
             raise UnusableFile("a file has several frames", "export one")
         if image.format == "PNG" and image.tile[0].args in PNG_LOW_BYTES:
             return _read_16_bit_channels(file, image, window)
-        image = ImageOps.exif_transpose(image)
+        ImageOps.exif_transpose(image, in_place=True)  # this also decodes it
 
     if image.mode.startswith("I"):  # more than 8 bits: `convert` would make all values above 255 white
         values = np.asarray(image)
-        return Pictures([_as_rgb(_to_8_bits(values, window))], values)
+        return Pictures([Image.fromarray(_to_8_bits(values, window))], values)
+    if image.mode in ("L", "RGB") and not image.has_transparency_data:
+        return Pictures([image], _without_needless_channels(np.asarray(image)))
+
     with_alpha = image.convert("RGBA")
     background = Image.new("RGBA", image.size, "black")
-    return Pictures([Image.alpha_composite(background, with_alpha).convert("RGB")], np.asarray(with_alpha))
+    on_black = Image.alpha_composite(background, with_alpha).convert("RGB")
+    return Pictures([on_black], _without_needless_channels(np.asarray(with_alpha)))
 
 
 def is_scan(file: Path) -> bool:
@@ -125,7 +134,7 @@ def slices_of(values_XYZ: Array, window: Window, slices: int, plane: str) -> Pic
     if not window:
         low, high = np.percentile(values_XYZ, SCAN_PERCENTILES).tolist()
         window = (low, high) if low < high else (float(values_XYZ.min()), float(values_XYZ.max()))
-    images = [_as_rgb(_to_8_bits(viewed_slice(values_XYZ, index, axis), window)) for index in indices]
+    images = [Image.fromarray(_to_8_bits(viewed_slice(values_XYZ, index, axis), window)) for index in indices]
     return Pictures(images, values_XYZ)
 
 
@@ -189,10 +198,22 @@ def render_dicom(scan: Any, stored: Array, window: Window) -> Array:
     if color_model == "PALETTE COLOR":
         return _render_palette(scan, stored)
     if color_model.startswith("MONOCHROME"):
-        return _render_grayscale(scan, stored, window)
+        return _render_each_value_once(scan, stored, window)
     if scan.BitsStored > 8 and window:  # pydicom has converted YBR to RGB
         return _to_8_bits(stored, window)
     return _to_8_bits(stored, (0, 2**scan.BitsStored - 1))
+
+
+def _without_needless_channels(pixels: Array) -> Array:
+    """Drop an opaque alpha channel and equal colors, so that an image has the same values however it was saved."""
+    if pixels.ndim == 3 and pixels.shape[2] == 4 and pixels[..., 3].min() == 255:
+        pixels = pixels[..., :3]
+    is_gray = pixels.ndim == 3 and pixels.shape[2] == 3 and all(map(_has_equal_colors, pixels))
+    return pixels[..., 0] if is_gray else pixels
+
+
+def _has_equal_colors(row: Array) -> bool:
+    return np.array_equal(row[:, 0], row[:, 1]) and np.array_equal(row[:, 0], row[:, 2])
 
 
 def _read_16_bit_channels(file: Path, image: Any, window: Window) -> Pictures:
@@ -208,7 +229,7 @@ def _read_16_bit_channels(file: Path, image: Any, window: Window) -> Pictures:
     if len(channels) == 4:
         opacity = values[..., 3:] / 65535
         pixels = np.rint(pixels * opacity).astype(np.uint8)
-    return Pictures([_as_rgb(pixels)], values)
+    return Pictures([Image.fromarray(pixels)], values)
 
 
 def _require_wide_slices(shape: tuple[int, ...], axis: int) -> None:
@@ -238,7 +259,7 @@ def _read_dicom(file: Path, window: Window) -> Pictures:
     except RuntimeError:  # no decoder for its compression is installed, or all have failed
         remedy = "install the extra images; for JPEG with 12 bits, also pylibjpeg-libjpeg"
         raise UnusableFile("a compressed DICOM file needs another decoder, or is damaged", remedy) from None
-    return Pictures([_as_rgb(render_dicom(scan, stored, window))], stored, scan)
+    return Pictures([Image.fromarray(render_dicom(scan, stored, window))], stored, scan)
 
 
 def _render_palette(scan: Any, stored: Array) -> Array:
@@ -251,6 +272,21 @@ def _render_palette(scan: Any, stored: Array) -> Array:
     tables = [_read_table(scan, descriptor, scan.get(f"{name}PaletteColorLookupTableData")) for name in PALETTE_COLORS]
     colors = np.stack([table.look_up(stored) for table in tables], 2)
     return _to_8_bits(colors, (0, _white_of(*tables)))
+
+
+def _render_each_value_once(scan: Any, stored: Array, window: Window) -> Array:
+    """Return `_render_grayscale`, computed for each value that occurs instead of for each of millions of pixels."""
+    if stored.dtype.kind not in "iu" or stored.itemsize > 2:
+        return _render_grayscale(scan, stored, window)
+
+    codes = stored.view(f"u{stored.itemsize}")
+    occurs = np.zeros(2**16, bool)
+    occurs[codes] = True
+    values = np.flatnonzero(occurs).astype(codes.dtype).view(stored.dtype)
+
+    gray_by_code = np.zeros(2**16, np.uint8)
+    gray_by_code[occurs] = _render_grayscale(scan, values, window)
+    return gray_by_code[codes]
 
 
 def _render_grayscale(scan: Any, stored: Array, window: Window) -> Array:
@@ -350,7 +386,3 @@ def _to_8_bits(values: Array, window: Window) -> Array:
     low, high = window or (float(values.min()), float(values.max()))
     brightness = ((values.astype(np.float32) - low) / (high - low or 1)).clip(0, 1)
     return np.rint(255 * brightness).astype(np.uint8)
-
-
-def _as_rgb(pixels: Array) -> Image.Image:
-    return Image.fromarray(pixels).convert("RGB")

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
 
 from murmur import CheckResult, report_progress
 from murmur.protocol.errors import OperatorError
@@ -89,6 +90,23 @@ class Problems:
     def record_cut(self, rule: Rule, name: str) -> None:
         self.warnings[rule].append(name)
         self.cut += 1
+
+    def to_json(self) -> list[Any]:
+        """Return what was recorded while one case was read, without its name. It is empty for most cases."""
+        recorded = [[*self.errors], [*self.warnings], self.notes, self.cut]
+        return recorded if any(recorded) else []
+
+    def add_json(self, recorded: list[Any], name: str) -> None:
+        """Add a result of `to_json` as the problems of the case `name`."""
+        if not recorded:
+            return
+        errors, warnings, notes, cut = recorded
+        for rule, remedy in errors:
+            self.errors[rule, remedy].append(name)
+        for rule, remedy in warnings:
+            self.warnings[rule, remedy].append(name)
+        self.notes += [(note, remedy) for note, remedy in notes]
+        self.cut += cut
 
     def results(self) -> Iterator[CheckResult]:
         """Yield the lines of `murmur client check`. They name cases, and must stay at the site."""

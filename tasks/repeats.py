@@ -6,9 +6,10 @@ import re
 from collections import defaultdict
 from collections.abc import Sequence
 
-from .examples import Example, Input, digest
+from .examples import Example, Input
 from .problems import Problems, Rule
 from .splits import SPLITS
+from .stored_arrays import identity_of
 
 NAME_THE_PEOPLE = "remove one, or name the people with the column or the option person"
 
@@ -39,7 +40,7 @@ class Repeats:
 
         if not read.arrays:
             return
-        arrays = "arrays", digest(*read.arrays)
+        arrays = "arrays", identity_of(read.arrays)
         same_arrays = self._first_with(arrays)
         if same_original is example and same_arrays is not example:
             rule = f"different {self._noun}s are equal for the model", "check the base and the recipe's [model]"

@@ -6,8 +6,9 @@ C = channels, X, Y, Z = voxels
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from itertools import permutations
+from typing import Any
 
 import numpy as np
 import torch
@@ -45,6 +46,16 @@ class Scan:
     intensity: Array
     classes: Array
 
+    def to_json(self) -> dict[str, Any]:
+        """Return the scan as the `details` of an input."""
+        return {name: np.asarray(value).tolist() for name, value in asdict(self).items()}
+
+    @staticmethod
+    def of(example: Example) -> Scan:
+        details: dict[str, Any] = example.details
+        fields: dict[str, Any] = {name: np.array(value) if np.ndim(value) else value for name, value in details.items()}
+        return Scan(**fields)
+
 
 def measure_scan(volume: Volume, values_CXYZ: Array, mask_XYZ: Array) -> Scan:
     """Return a case's geometry, its classes, and the range of its normalized values under the mask."""
@@ -61,8 +72,8 @@ def describe_people(examples: list[Example]) -> Tensor:
 
     A scan whose mask is not empty is preferred.
     """
-    empty_masks_first = sorted(examples, key=lambda example: bool(example.details.classes.any()))
-    last_scan_by_person = {example.person or example.case.name: example.details for example in empty_masks_first}
+    empty_masks_first = sorted(examples, key=lambda example: bool(Scan.of(example).classes.any()))
+    last_scan_by_person = {example.person or example.case.name: Scan.of(example) for example in empty_masks_first}
     return torch.tensor([[*scan.spacing, *scan.size, *scan.intensity.flat] for scan in last_scan_by_person.values()])
 
 
@@ -103,10 +114,10 @@ def on_other_scale(examples: list[Example], channels: Sequence[str], intensity: 
     is_ct_C = np.array([name.upper() == "CT" for name in channels])
     middle_C = np.reshape(intensity, (-1, 2)).mean(1)
 
-    measured = [example for example in examples if example.details.classes.any()]
+    measured = [example for example in examples if Scan.of(example).classes.any()]
     one_sided = list[Example]()
     for example in measured:
-        low_C, high_C = example.details.intensity.T
+        low_C, high_C = Scan.of(example).intensity.T
         misses_middle_C = (high_C < middle_C) | (middle_C < low_C)
         if (is_ct_C & misses_middle_C).any():
             one_sided.append(example)

@@ -32,6 +32,7 @@ SHEARED = (
     "a scan's axes are not at right angles, as after gantry tilt, so the model sees it distorted",
     "resample it and any mask to right angles; dcm2niix writes such a scan with _Tilt in its name",
 )
+UNKNOWN_LABEL = "a mask has a label that dataset.json does not name", "correct the mask or dataset.json"
 COLORS = np.array([(230, 159, 0), (86, 180, 233), (0, 158, 115), (240, 228, 66), (213, 94, 0), (204, 121, 167)])
 SIDE_LETTERS = ("APS", "RLS", "RLA")  # the body's side at the left, right and top of a slice across each axis
 
@@ -54,6 +55,8 @@ class Volume:
     def read(files: Sequence[Path]) -> Volume:
         """Read the files as the channels of one volume. Raises Unusable if one can't be used or they don't align."""
         first, *others = map(_read_nifti, files)
+        if not others:
+            return first
         for other in others:
             first.require_fit(other, "the channels of a case differ in size or position")
         values_CXYZ = np.concatenate([volume.values_CXYZ for volume in (first, *others)])
@@ -106,15 +109,20 @@ class Volume:
         mask = _read_nifti(file)
         self.require_fit(mask, "a mask differs from its image in size, spacing or position")
 
-        labels_CXYZ = np.rint(mask.values_CXYZ)
-        if np.abs(labels_CXYZ - mask.values_CXYZ).max() > 1e-3:  # scaled files have small errors
-            raise Unusable("a mask has values between its labels", "resample masks by nearest neighbor")
-        if len(labels_CXYZ) > 1 or not np.isin(labels_CXYZ, [*numbers]).all():
-            raise Unusable("a mask has a label that dataset.json does not name", "correct the mask or dataset.json")
+        if len(mask.values_CXYZ) > 1:
+            raise Unusable(*UNKNOWN_LABEL)
 
+        # Plane by plane, because each step on a whole CT would need 300 MB.
         classes_XYZ = np.zeros(mask.values_CXYZ.shape[1:], np.uint8)
-        for label, number in numbers.items():
-            classes_XYZ[labels_CXYZ[0] == label] = number
+        for x, values_YZ in enumerate(mask.values_CXYZ[0]):
+            labels_YZ = np.rint(values_YZ)
+            if np.abs(labels_YZ - values_YZ).max() > 1e-3:  # scaled files have small errors
+                raise Unusable("a mask has values between its labels", "resample masks by nearest neighbor")
+            for label in np.unique(labels_YZ).tolist():
+                if label not in numbers:
+                    raise Unusable(*UNKNOWN_LABEL)
+                if numbers[label]:
+                    classes_XYZ[x, labels_YZ == label] = numbers[label]
         return classes_XYZ
 
     def resampled(self, values_CXYZ: Array, spacing: Sequence[float], mode: str = "trilinear") -> Array:

@@ -1,4 +1,4 @@
-"""Segments 3D scans with MONAI's U-Net: trained on patches, tested with a sliding window. See docs/images.md.
+"""Segments 3D scans with MONAI's U-Net: on patches during a run, and on whole scans at its end. See docs/images.md.
 
 B = examples, C = channels, K = classes with the background, X, Y, Z = voxels, N = voxels of a mask
 """
@@ -36,7 +36,17 @@ from .problems import NO_LABEL, LeftOut, Problems, Unusable
 from .rows import cell, filled_cell
 from .scan_files import contact_sheet
 from .scan_measures import OTHER_SCALE, Scan, describe_people, deviations, measure_scan, on_other_scale
-from .segmentation import AXES, IGNORED, Patches, Windows, dice_and_cross_entropy, dice_of_cases
+from .segmentation import (
+    AXES,
+    IGNORED,
+    FixedPatches,
+    Patches,
+    WholeScans,
+    Windows,
+    dice_and_cross_entropy,
+    dice_of_cases,
+    dice_terms,
+)
 from .volume_files import Volume, draw_slices
 
 PLAN = ("spacing", "size", "intensity", "patch", "widths")
@@ -118,6 +128,7 @@ class Volumes(Cases):
     noun: ClassVar[str] = "image"
     has_files: ClassVar[bool] = True
     public_weights: ClassVar[bool] = True  # random, and the hash of the plan
+    final_split: ClassVar[str] = "whole test scans"
 
     folder: str = ""
     classes: tuple[str, ...] = Field(default=(), max_length=IGNORED - 1)
@@ -176,6 +187,16 @@ class Volumes(Cases):
                     raise LeftOut(*NO_LABEL)
                 yield case, None
 
+    def input_files(self, case: Case) -> tuple[Path, ...]:
+        return (*case.files, case.cells["label"])
+
+    def input_settings(self) -> dict[str, Any]:
+        options = self.model_dump(include={"channels", "spacing", "size", "intensity"})
+        return options | {"labels": self._dataset_file.class_by_label}
+
+    def examples_of(self, split: str) -> list[Example]:
+        return super().examples_of("test" if split == self.final_split else split)
+
     def read_input(self, case: Case, problems: Problems) -> Input:
         """Return a case's measures. With a plan, also its image, its mask and some positions in that, resampled."""
         volume = Volume.read(case.files)
@@ -188,7 +209,7 @@ class Volumes(Cases):
         scan = measure_scan(volume, values_CXYZ, mask_XYZ)
         original = digest(volume.values_CXYZ)
         if not self.spacing:
-            return Input(arrays=(), original=original, details=scan)
+            return Input(arrays=(), original=original, details=scan.to_json())
 
         self._warn_of_deviations(scan, case, problems)
         mask_XYZ = volume.resampled(mask_XYZ[None], self._plan.spacing, "nearest-exact")[0]
@@ -199,7 +220,7 @@ class Volumes(Cases):
         foreground_N3 = np.argwhere((mask_XYZ > 0) & (mask_XYZ != IGNORED))
         step = 1 + len(foreground_N3) // MAX_FOREGROUND_VOXELS
         arrays = self._model_input(volume, values_CXYZ), mask_XYZ, foreground_N3[::step]
-        return Input(arrays=arrays, original=original, details=scan)
+        return Input(arrays=arrays, original=original, details=scan.to_json())
 
     def review(self, examples: list[Example], problems: Problems) -> None:
         if not examples:
@@ -215,7 +236,10 @@ class Volumes(Cases):
                 problems.warnings[OTHER_SCALE].append(example.case.name)
 
     def data(self, split: str) -> Dataset[Any] | None:
-        """Return random patches for training and whole volumes otherwise, or with `describe` a row for each person."""
+        """Return random patches for training, whole scans for `final_split`, and fixed patches otherwise.
+
+        With `describe`, return a row for each person.
+        """
         examples = self.examples_of(split)
         if not examples:
             return None
@@ -224,8 +248,10 @@ class Volumes(Cases):
 
         patch = self._plan.patch  # refuses an incomplete plan, for every split
         arrays = [example.arrays for example in examples]
+        if split == self.final_split:  # a subclass may have its own model or loss, which need all logits
+            return WholeScans(arrays) if self.is_built_in else Patches(arrays, patch=None)
         if split != "train":
-            return Patches(arrays, patch=None)
+            return FixedPatches(arrays, patch)
         return Patches(arrays, patch, flipped_axes=sorted({AXES.index(flip) for flip in self.flips}))
 
     def loss(self, logits_BKXYZ: Tensor, mask_BXYZ: Tensor) -> Tensor:
@@ -236,7 +262,7 @@ class Volumes(Cases):
         return {"dice": (dice_B.nansum(), dice_B.isfinite().sum())}
 
     def predictions(self, logits_BKXYZ: Tensor, mask_BXYZ: Tensor) -> tuple[str, Tensor, Tensor]:
-        return "segmentation", logits_BKXYZ, mask_BXYZ
+        return "overlaps", *dice_terms(logits_BKXYZ, mask_BXYZ)
 
     def findings(self, show: bool) -> Iterator[CheckResult]:
         """Yield the lines of `murmur client check`, with the cases of each class and a picture of some."""
@@ -352,7 +378,7 @@ class Volumes(Cases):
                 channels.append(values_XYZ)
             else:
                 channels.append((values_XYZ - values_XYZ.mean()) / values_XYZ.std())
-        return np.stack(channels)
+        return np.stack(channels) if len(channels) > 1 else channels[0][None]  # a copy of a CT takes 300 MB
 
     def _model_input(self, volume: Volume, values_CXYZ: Array) -> Array:
         """Resample normalized values to the plan's spacing, and map CT from the plan's window to -1 to 1."""
@@ -373,7 +399,7 @@ class Volumes(Cases):
         """Return the number of cases whose mask has each class."""
         counts = dict[str, int]()
         for number, name in enumerate(self.classes, 1):
-            counts[name] = sum(number in example.details.classes for example in examples)
+            counts[name] = sum(number in Scan.of(example).classes for example in examples)
         return counts
 
     def _preview(self, examples: list[Example]) -> str:

@@ -51,6 +51,7 @@ from ..offers.trainer import OfferTrainer
 from ..offers.workplace import remove_workplaces
 from ..settings import Settings, TaskEntry, load_settings, with_tasks
 from ..site.page_server import SitePage
+from ..site.prepared_data import cache_option
 from ..site.stop_switch import refusal
 from ..trainer.fork_server import ForkServer
 from ..trainer.multi_node import Nodes
@@ -377,16 +378,15 @@ class Agent:
         if name in self.settings.studies:
             return Trainer(entry.reference, table_options(self.settings, name), processes=1, workdir=workdir)
 
+        options = entry.options | cache_option(self.settings, name)
         start = self.settings.trainer
         if start.launcher:
             launcher = Launcher(command=start.launcher, queue_s=start.queue_s, while_queued=self._site.reporter.queued)
-            return Trainer(
-                entry.reference, entry.options, processes=self.settings.ranks, workdir=workdir, launcher=launcher
-            )
+            return Trainer(entry.reference, options, processes=self.settings.ranks, workdir=workdir, launcher=launcher)
 
         ranks_command = command_line("murmur", "client", "ranks", dir=self.settings.directory, task=name)
         nodes = Nodes(workdir, self.settings.nodes, ranks_command) if self.settings.nodes > 1 else None
-        return Trainer(entry.reference, entry.options, processes=self.settings.ranks, workdir=workdir, nodes=nodes)
+        return Trainer(entry.reference, options, processes=self.settings.ranks, workdir=workdir, nodes=nodes)
 
     def _close(self) -> None:
         self._stopped.set()

@@ -40,7 +40,7 @@ def answer_check(agent: AgentPipes, request: Mapping[str, Any], ranks: int) -> N
 
     missing = unmet(request["requirements"])
     agent.send({"hello": {"missing": missing}})
-    report = Report(send)
+    report = Report(send, on_activity=lambda activity: agent.send({"activity": activity}))
     if missing:
         report.add(red("packages", f"missing: {', '.join(missing)}", "install them, and check the code again"))
     elif check_world_size(site, report):

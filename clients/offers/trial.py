@@ -80,7 +80,8 @@ def _check_confined(
         for message in messages:
             if "facts" in message:
                 return findings, missing
-            findings.append(_checked_finding(message["finding"]))
+            if "finding" in message:  # an activity doesn't extend the limit, because any code can report one
+                findings.append(_checked_finding(message["finding"]))
             if len(findings) > MAX_FINDINGS:
                 break
 

@@ -14,17 +14,18 @@ from murmur.protocol.system.folders import is_empty
 
 from ..settings import FILE as SETTINGS
 from ..settings import load_settings
+from .prepared_data import FOLDER as PREPARED
 from .record import FILE as RECORD
 from .stop_switch import REQUEST_FILE, STOPPING_FILE
 
 OUTER_WORKDIR = "outer-workdir"  # in a backup: a working folder that is not inside the client's folder
 _TEMPORARY = ("agent.lock", ".cache", REQUEST_FILE, STOPPING_FILE)  # in the client's folder
-_TEMPORARY_WORK = ("models", "kept", "updates", "trainers")  # in the working folder
+_TEMPORARY_WORK = ("models", "kept", "updates", "trainers", PREPARED)  # in the working folder
 _JOURNAL_LOG = "journal.log"
 
 
 def backup(directory: Path, to: Path) -> None:
-    """Copy a client's folder to a new one that only its owner can read, without downloads and current work.
+    """Copy a client's folder to a new one that only its owner can read, without downloads, caches and current work.
 
     Raises:
         OperatorError: The folder is not a client's, `to` exists or is inside it, or a file can't be copied.

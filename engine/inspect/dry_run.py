@@ -21,6 +21,7 @@ class Sampled:
         self._task: Any = load_task(reference, options)
         self._limits = {"train": train, "test": test, "validation": test}
         self.contract = None  # already checked
+        self.final_split = None  # the check measures the time of a usual round
         if is_script(self._task):
             self._task.limit_examples(train)
 

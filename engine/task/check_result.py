@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +47,14 @@ class CheckResult:
         return cls(**values)
 
 
+class Activity(NamedTuple):
+    """What a task is busy with, such as "reading files", and how far it is. Each part may be unknown."""
+
+    doing: str = ""
+    done: int = 0
+    total: int = 0
+
+
 @dataclass
 class Report:
     """The results of checks, each of them once.
@@ -55,11 +63,13 @@ class Report:
         on_finding: Called with each result when it is added.
         findings: The results in order.
         facts: Measured values by name, which later checks build on.
+        on_activity: Called while a check takes long.
     """
 
     on_finding: Callable[[CheckResult], None] = lambda finding: None
     findings: list[CheckResult] = field(default_factory=list[CheckResult])
     facts: dict[str, Any] = field(default_factory=dict[str, Any])
+    on_activity: Callable[[Activity], None] = lambda activity: None
 
     def add(self, *findings: CheckResult) -> None:
         for finding in findings:

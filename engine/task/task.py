@@ -22,6 +22,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import STUDY
 from murmur.protocol.task_references import (
     BUILT_IN,
+    CACHE_OPTION,
     FLOWER,
     GROUP,
     OFFERS,
@@ -30,6 +31,8 @@ from murmur.protocol.task_references import (
     names_script,
     split_reference,
 )
+
+from .check_result import Activity
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -67,12 +70,23 @@ class Task(Protocol):
 
 
 _on_progress: ContextVar[Callable[[], None] | None] = ContextVar("on_progress", default=None)
+_on_activity: ContextVar[Callable[[Activity], None] | None] = ContextVar("on_activity", default=None)
 
 
-def report_progress() -> None:
-    """Tell the coordinator that a slow `data()` still works, or it drops the site. Call it often; it costs little."""
+def report_progress(doing: str = "", done: int = 0, total: int = 0) -> None:
+    """Tell the coordinator that a slow `data()` still works, or it drops the site. Call it often; it costs little.
+
+    The arguments become a progress bar in `murmur client check`, and stay at the site.
+    """
     if report := _on_progress.get():
         report()
+    if show := _on_activity.get():
+        show(Activity(doing, done, total))
+
+
+def show_activity(show: Callable[[Activity], None]) -> None:
+    """Pass the arguments of all later calls of `report_progress` in this thread to a function."""
+    _on_activity.set(show)
 
 
 @contextmanager
@@ -124,7 +138,7 @@ def load_task(reference: str, options: Mapping[str, Any], shared: Mapping[str, A
         reference: "package.module:Name", "path/to/file.py:Name", a script's file, a built-in task or an entry point
             in murmur.tasks; "flower:" and a Flower ClientApp, see `engine.flower`; or "study:path/to/map.toml" for a
             site's table.
-        options: The arguments for the task's class or function, and perhaps `SHARE_OPTION`.
+        options: The arguments for the task's class or function, and perhaps `SHARE_OPTION` and `CACHE_OPTION`.
         shared: A recipe's `task_options`, which override `options`. The task must list them in `shared_options`.
 
     Raises:
@@ -138,6 +152,7 @@ def load_task(reference: str, options: Mapping[str, Any], shared: Mapping[str, A
     target = find(reference)
     check_shared(target, shared or {})
     options = {**options, **(shared or {})}
+    cache_folder = options.pop(CACHE_OPTION, "")
     if reference.startswith(FLOWER) and "contract" in options:
         refuse_contract()
 
@@ -158,7 +173,16 @@ def load_task(reference: str, options: Mapping[str, Any], shared: Mapping[str, A
 
     if missing := _missing_members(task):
         raise OperatorError(f"{reference!r} gave a {type(task).__name__} without {', '.join(missing)}: see murmur.Task")
+    if cache_folder:
+        _offer_cache_folder(cast(Task, task), Path(cache_folder))
     return cast(Task, task)
+
+
+def _offer_cache_folder(task: Task, folder: Path) -> None:
+    """Give a task that wants one its folder, unless this is another machine that lacks the site's working folder."""
+    use_folder = optional(task, "use_cache_folder")
+    if use_folder and folder.parents[1].is_dir():
+        use_folder(folder)
 
 
 def _check_options(target: Callable[..., Any], options: Mapping[str, Any], reference: str) -> None:

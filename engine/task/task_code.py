@@ -14,6 +14,7 @@ from pathlib import Path
 from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.task_references import BUILT_IN, FLOWER, GROUP, OFFERS, names_code, split_reference
 
+from .revisions import identity
 from .task import sibling_files
 
 
@@ -30,8 +31,10 @@ def code_digest(reference: str) -> str:
     """Return the SHA-256 of a task's file, or "" if it has none. Windows line endings make no difference.
 
     If the file imports others from its folder or package, directly or not, it is the SHA-256 of all their sorted
-    hashes.
+    hashes. A built-in task has the identity of its revision.
     """
+    if _is_built_in(reference):
+        return identity(reference)
     digests = sorted(code_files(reference).values())
     if len(digests) > 1:
         return hashlib.sha256("".join(digests).encode()).hexdigest()
@@ -77,6 +80,11 @@ def code_files(reference: str, extra_files: Sequence[Path] = ()) -> dict[Path, s
         return digests
     except (OSError, ImportError, SyntaxError, ValueError, IndexError):
         return {}
+
+
+def _is_built_in(reference: str) -> bool:
+    """Return whether this names one of Murmur's own tasks, and no entry point that replaces it."""
+    return reference in BUILT_IN and _resolve_reference(reference)[0].endswith(".py")
 
 
 def _locate(source: str) -> tuple[Path, str, list[Path]]:

@@ -49,6 +49,7 @@ from .divergence import explaining_divergence
 from .dpsgd import dpsgd
 from .evaluation import evaluate, evaluation_batches
 from .evaluation_round import evaluation_round
+from .final_data import measured_test
 from .gradient_hooks import LocalOutcome
 from .own_randomness import own_randomness
 from .progress_watch import Watch, probe_counter
@@ -137,7 +138,7 @@ class _Attempt:
         return Watch(self.session.ranks, batches, self.report, self.stop)
 
     def test_batches(self) -> int:
-        return evaluation_batches(self.job, self.session.data("test"), self.session.mesh)
+        return evaluation_batches(*measured_test(self.session, self.job), self.session.mesh)
 
     def test_examples(self) -> int:
         test = self.session.data("test")
@@ -315,7 +316,7 @@ def _only_measures(session: Session, job: Job) -> bool:
 
 def _measure(session: Session, job: Job, site: EngineSite | None, watch: Watch) -> Totals:
     """Evaluate the version on the site's held-out data; a custom algorithm may first load the site's weights."""
-    test = session.data("test")
+    test_job, test = measured_test(session, job)
     with nullcontext() if site is None else site.own_weights():
         totals = validate(session, job, watch)
         if site is not None:
@@ -323,7 +324,7 @@ def _measure(session: Session, job: Job, site: EngineSite | None, watch: Watch) 
         if test is None:
             return totals
 
-        totals = evaluate(session, job, test, watch) | totals
+        totals = evaluate(session, test_job, test, watch) | totals
         if custom_evaluate_of(session.task) and not session.mesh.splits_model:
             task_totals = run_custom_evaluate(session, job)
             totals |= {name: pair for name, pair in task_totals.items() if name in job.metrics}

@@ -23,6 +23,7 @@ from ..loss.criterion import KnownLoss, criterion_of, recognize_torch_loss
 from ..session import Session
 from ..task.job import Job
 from ..task.task import Task, member, optional
+from .final_data import final_test
 from .progress_watch import Watch
 
 _REGRESSIONS = (F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss)
@@ -41,7 +42,7 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
             probabilities instead of logits.
     """
     task = session.task
-    dataset = session.data(split)
+    job, dataset = final_test(session, job) if split == "test" else (job, session.data(split))
     device = session.ranks.device
     if dataset is None or not sum(sizes(dataset)):
         raise OperatorError(f'the task\'s data("{split}") is empty: evaluate without this site').without_data()

@@ -18,7 +18,7 @@ SECTIONS: dict[str, dict[str, str]] = {
         "Admins: operate a federation": "coordinator audit bundle",
     },
     "client": {
-        "Set up": "enroll task map check plan backup restore",
+        "Set up": "enroll task map check plan clear-cache backup restore",
         "Run the agent": "join service ranks status health",
         "Decide what this site takes part in": "site policy totals approve deny code confirm stop resume",
         "See what it sent and gained": "results compare model ledger receipt",

@@ -62,6 +62,7 @@ class Predictions:
             classes        logits (N, C) and class numbers (N,); two classes become one binary output
             regression     values, both (N,)
             segmentation   logits (N, C, …), and masks of that shape or class numbers (N, …)
+            overlaps       `predicted` and `actual` of a segmentation, both (N, C), if its logits would be too large
             tokens         the sum of the tokens' losses, and their number, both (N,)
 
         Raises:
@@ -77,6 +78,9 @@ class Predictions:
 
         if kind == "segmentation":
             return Predictions(kind, *_overlaps(output, target), people)
+        if kind == "overlaps":
+            _require(output.ndim == 2 and output.shape == target.shape, "overlaps need two arrays of the shape (N, C)")
+            return Predictions("segmentation", output, target.astype(np.float64), people)
         if kind == "classes":
             output, target = _one_against_rest(output, target)
             if output.shape[1] == 2:

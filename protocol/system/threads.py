@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from threading import local
 from typing import TypeVar
@@ -22,7 +22,7 @@ def processors() -> int:
 
 def in_order(
     make: Callable[[], Callable[[Piece], Output]], pieces: Iterable[Piece], *, threads: int = 0
-) -> Iterator[Output]:
+) -> Generator[Output]:
     """Process pieces in several threads, and yield the results in the order of the pieces.
 
     Only about two pieces per thread are computed in advance, which limits the memory. The first error of a piece, or of

@@ -9,8 +9,10 @@ from pydicom import Dataset, uid
 
 from murmur.clients.agent.failure_report import describe
 from murmur.protocol.errors import OperatorError
+from murmur.tasks.examples import Case
 from murmur.tasks.image_files import read_image
 from murmur.tasks.images import Images
+from murmur.tasks.problems import Problems
 from murmur.tasks.scan_files import Unusable
 
 from .dicom_files import lookup_table
@@ -153,8 +155,8 @@ def test_folders_and_tables_from_windows_give_the_same_classes(tmp_path):
     site = task(table=str(tmp_path / "labels.csv"))
     assert [(example.target, example.split) for example in site.site.examples] == [(2, "test")]
     assert [line.said for line in site.findings(False)][:3] == [
-        "a file does not exist: gone.png",
         "a class is not in the recipe's [model]: a ('lihgt')",
+        "a file does not exist: gone.png",
         "labels.csv: these columns are not used: patient_id",
     ]
 
@@ -197,3 +199,15 @@ def test_a_bad_file_is_refused_and_only_the_check_names_it(tmp_path, source, cop
     with pytest.raises(OperatorError, match=rule) as error:
         site.data("train")
     assert all("miller" not in describe(error.value, share=share)[1] for share in (True, "place"))
+
+
+def test_a_gray_image_gives_the_same_input_however_it_was_saved(tmp_path):
+    gray = Image.fromarray(np.random.default_rng(0).integers(0, 256, (37, 53), np.uint8))
+    expected = np.asarray(gray.convert("RGB").resize((16, 16), Image.Resampling.BICUBIC))
+    originals = set()
+    for mode in ("L", "LA", "RGB", "RGBA"):
+        gray.convert(mode).save(file := tmp_path / f"{mode}.png")
+        read = Images(size=16).read_input(Case(name=mode, cells={}, files=(file,)), Problems())
+        np.testing.assert_array_equal(read.arrays[0], expected)
+        originals.add(read.original)
+    assert len(originals) == 1

@@ -118,7 +118,7 @@ def test_a_site_reports_progress_while_it_reads_files_and_computes_features(tmp_
     monkeypatch.setattr("murmur.engine.training.progress_watch.PROBES_EVERY_S", 0.0)
     options, reports = tiny_base(tmp_path) | {"folder": str(images(tmp_path / "site"))}, []
     run_job(Images(**options), replace(job_for("images", options, tmp_path), kind="inspect"), report=reports.append)
-    assert [one.step for one in reports] == [*range(1, 20)]  # 18 files and one batch
+    assert [one.step for one in reports] == [*range(1, 3 * 18 + 12 + 1)]  # three steps for each file, and 12 features
 
 
 @pytest.mark.slow

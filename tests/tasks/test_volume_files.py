@@ -40,7 +40,7 @@ def test_upper_case_names_and_masks_with_rounding_errors_are_read(tmp_path):
 
 
 def test_resampling_keeps_places_and_invents_no_label(tmp_path):
-    image, mask = task(volumes(tmp_path, cases=1, stored="SRP"), spacing=[0.5, 1, 1]).data("test")[0]
+    image, mask = task(volumes(tmp_path, cases=1, stored="SRP"), spacing=[0.5, 1, 1], patch=[16] * 3).data("test")[0]
     assert np.array_equal(mask, MASK.repeat(2, 0).repeat(2, 2)) and image[0][mask == 2].min() > image[0].median()
 
 

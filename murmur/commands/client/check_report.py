@@ -10,8 +10,9 @@ from typing import Any
 from murmur.clients.checks.site_check import SiteUnderCheck, check, check_world_size, inspect, size_text
 from murmur.clients.offers.open_task_check import check_open_task
 from murmur.clients.settings import FILE, Settings, TaskEntry, absolute_reference, load_settings
+from murmur.clients.site.prepared_data import cache_option_for_command
 from murmur.commands.output import FAILED, out, plain, print_beside, print_json, print_table
-from murmur.engine.task.check_result import CheckResult, Report
+from murmur.engine.task.check_result import Activity, CheckResult, Report
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import load_recipe, parse_recipe
 from murmur.protocol.system.commands import command_line
@@ -19,6 +20,7 @@ from murmur.protocol.task_references import BUILT_IN, OFFERS, names_code
 
 LEVEL_LABELS = {"green": "[green]ok[/]     ", "yellow": "[yellow]warning[/]", "red": "[bold red]error[/]  "}
 SUBJECT_WIDTH = 20  # characters
+BAR_WIDTH = 30  # characters
 
 
 def find_site(
@@ -53,7 +55,7 @@ def find_site(
             task = run_recipe.task
         task = _choose_installed_task(directory, settings, task)
         entry = settings.tasks[task]
-        entry = entry.model_copy(update={"options": entry.options | options})
+        entry = entry.model_copy(update={"options": entry.options | options | cache_option_for_command(settings, task)})
 
     if run_recipe is None:
         # Without a recipe, no metric is required: the check shows those that the task has.
@@ -86,11 +88,23 @@ def show_finding(finding: CheckResult) -> None:
             print_beside(arrow, advice)
 
 
+def activity_text(activity: Activity) -> str:
+    """Return the text next to the spinner, with a bar if the task has counted its work."""
+    doing = plain(activity.doing or "checking")
+    if not activity.total:
+        return doing
+    filled = "━" * (BAR_WIDTH * activity.done // activity.total)
+    rest = "─" * (BAR_WIDTH - len(filled))
+    return f"{doing} [green]{filled}[/][dim]{rest}[/] {activity.done:,} of {activity.total:,}"
+
+
 def check_command(site: SiteUnderCheck, *, as_json: bool) -> int:
     """Check a site, and print each result immediately or all as JSON. Return the exit code: 1 if a result is red."""
     report = Report((lambda finding: None) if as_json else show_finding)
     shows_spinner = not as_json and out.is_terminal
-    with out.status("checking") if shows_spinner else nullcontext():
+    with out.status("checking") if shows_spinner else nullcontext() as status:
+        if status is not None:
+            report.on_activity = lambda activity: status.update(activity_text(activity))
         if site.entry.reference.startswith(OFFERS):
             check_open_task(site, report)
         else:

@@ -14,6 +14,7 @@ from murmur.aggregation.algorithm.installed import installed, load
 from murmur.aggregation.control_variates import first_version
 from murmur.clients.settings import Settings
 from murmur.clients.site.comparisons import keep_comparison
+from murmur.clients.site.prepared_data import cache_option_for_command
 from murmur.clients.site.record import FILE, Record
 from murmur.engine.model.files import initial_model
 from murmur.engine.model.initial_weights import as_model_file
@@ -77,7 +78,9 @@ def compare_at_site(
 
     entry = settings.tasks[recipe.task]
     site = settings.name
-    task = load_task(entry.reference, entry.options, recipe.task_options)
+    task = load_task(
+        entry.reference, entry.options | cache_option_for_command(settings, recipe.task), recipe.task_options
+    )
 
     # Tensors that the task keeps at the site are not in the model's file, but in the site's local state.
     local_parts = None

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from murmur.commands.client.backup import backup, restore
+from murmur.commands.client.cache import clear_cache
 from murmur.commands.client.check import check, plan
 from murmur.commands.client.code import code
 from murmur.commands.client.consent import approve, confirm, deny, receipt, resume, site, stop
@@ -181,6 +182,7 @@ def ledger(
 
 for command in (site, stop, resume, approve, deny, confirm, totals, receipt, backup, restore):
     client.command()(command)
+client.command("clear-cache")(clear_cache)
 client.command()(check)
 client.command()(plan)
 client.command()(ranks)
