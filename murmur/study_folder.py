@@ -224,10 +224,11 @@ class StudyFolder:
             except OperatorError as error:
                 raise OperatorError(f"{question.formula}: {error.detail}") from None
 
+        all_formulas = [question.formula for question in (*questions, *requested) if isinstance(question, FitQuestion)]
         for number, question in enumerate(questions, 1):
             is_table_one = number == 1 and isinstance(question, StatsQuestion)
             if counts_codes and isinstance(question, StatsQuestion):
-                question = report.with_levels_of_codes(question)
+                question = report.with_levels_of_codes(question, all_formulas)
             subject = "Table 1" if is_table_one else f"Question {number} of {QUESTIONS_FILE}"
             result = report.add(question, subject, event="" if formulas else event)  # a formula has its own outcome
             if result and any(_covers(question, new, event) for new in requested):

@@ -12,10 +12,12 @@ from .flower_recipes import sites_without
 from .messages import TASK_DEFAULTS
 from .metrics import MAJORITY
 from .recipe import Recipe
+from .recipe_privacy import Secure
 from .run_kinds import RunKind
 from .system import toml
 from .views import ClientView
 
+HEAD_CLIP_VALUE = 1024.0  # of masked updates; features that hardly vary need weights of 50 and more
 _ADAMW = {"optimizer": "AdamW", "schedule": "cosine", "precision": "auto"}
 # A head is one matrix product, so half precision would only round away small differences between features.
 _HEAD = {"optimizer": "AdamW", "schedule": "cosine", "lr": 0.1, "batch_size": 32, "standardize": True}
@@ -72,6 +74,27 @@ def with_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
         metrics = tuple(dict.fromkeys((*defaults["metrics"], *named_elsewhere)))
         recipe = recipe.model_copy(update={"metrics": metrics})
 
+    recipe, note = _with_train_defaults(recipe, defaults)
+    usual = Secure()
+    has_usual_range = (recipe.secure.clip_value, recipe.secure.ring_bits) == (usual.clip_value, usual.ring_bits)
+    if recipe.train.standardize and has_usual_range:
+        secure = recipe.secure.model_copy(update={"clip_value": HEAD_CLIP_VALUE})
+        recipe = recipe.model_copy(update={"secure": secure})
+    return Completed(recipe, note)
+
+
+def with_defaults_for_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Completed:
+    """Return the recipe with the defaults of the built-in task that it names, if all its sites' agents have them."""
+    completed = with_defaults(recipe, defaults_by_name(recipe))
+    older = sites_without(TASK_DEFAULTS, recipe, clients)
+    if not older:
+        return completed
+    if completed.recipe.train == recipe.train:
+        return Completed(recipe, completed.note)
+    return Completed(recipe, f"The task's defaults are not used: upgrade the agent of {older[0]}, or set [train].")
+
+
+def _with_train_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
     train = recipe.train
     chosen = {*train.model_fields_set, *train.overrides}
     optimizer = defaults["train"]["optimizer"]
@@ -89,17 +112,6 @@ def with_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
     recipe = recipe.model_copy(update={"train": train.model_copy(update=adopted)})
     note = f"The task's defaults: {_settings_text(adopted)}. To change the rate, copy all of them into [train]."
     return Completed(recipe, note)
-
-
-def with_defaults_for_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Completed:
-    """Return the recipe with the defaults of the built-in task that it names, if all its sites' agents have them."""
-    completed = with_defaults(recipe, defaults_by_name(recipe))
-    older = sites_without(TASK_DEFAULTS, recipe, clients)
-    if not older:
-        return completed
-    if completed.recipe.train == recipe.train:
-        return Completed(recipe, completed.note)
-    return Completed(recipe, f"The task's defaults are not used: upgrade the agent of {older[0]}, or set [train].")
 
 
 def _obstacle(recipe: Recipe, chosen: set[str], defaults: Mapping[str, Any]) -> str:

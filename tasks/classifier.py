@@ -120,16 +120,10 @@ class Classifier(Pretrained, Cases):
             self._datasets[split] = self._make_dataset(split)
         return self._datasets[split]
 
-    def training_features(self) -> Tensor:
-        """Return the (N, D) features of the training examples in all their forms, for `train.standardize`."""
-        dataset = self.data("train")
-        features = dataset.tensors[0] if isinstance(dataset, TensorDataset) else dataset.variants
-        return features.flatten(end_dim=-2)
-
     @property
     def collate(self) -> Callable[[list[Any]], Any] | None:
         """The function that makes a batch, or None for features, so that simulations can train many clients at once."""
-        return None if self.tune == "head" else self._collate
+        return None if self.tune == "head" else self._make_batch
 
     def findings(self, show: bool) -> Iterator[CheckResult]:
         """Yield the lines of `murmur client check`, with those about the labels."""
@@ -279,7 +273,7 @@ class Classifier(Pretrained, Cases):
         cache = self.cache("features", self.feature_settings())
         return cached_features(cache, lambda: self._with_head(nn.Identity()), examples, self.batch)
 
-    def _collate(self, examples: list[Any]) -> tuple[dict[str, Tensor], Tensor]:
+    def _make_batch(self, examples: list[Any]) -> tuple[dict[str, Tensor], Tensor]:
         inputs = join_parts([parts for parts, _ in examples], self.batch)
         return inputs, default_collate([target for _, target in examples])
 

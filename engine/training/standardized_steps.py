@@ -15,9 +15,13 @@ from torch.optim import Optimizer
 
 from murmur.protocol.errors import OperatorError
 
+from ..compute.randomness import seeded
+from ..data.batches import load
+from ..data.collating import collate_for
+from ..data.sources import Sets, Stream, sizes
 from ..session import Session
-from ..task.task import optional
 
+MOST_EXAMPLES = 4096  # from which the mean and the norm are estimated
 LEAST_SPREAD = 1e-3  # of the features' norm; centering features that vary less would leave only rounding errors
 
 
@@ -28,12 +32,17 @@ def standardize_steps(optimizer: Optimizer, session: Session) -> None:
         OperatorError: The task trains more than a head.
     """
     head = session.module
-    training_features = optional(session.task, "training_features")
-    if training_features is None or not isinstance(head, nn.Linear):
+    dataset = session.data("train")
+    if not isinstance(head, nn.Linear) or dataset is None or isinstance(dataset, Stream | Sets):
         problem = 'train.standardize is for built-in tasks with tune = "head"'
         raise OperatorError(f"{problem}: remove it, and choose train.lr for this model").without_data()
 
-    coordinates = _Coordinates(head, training_features())
+    size = sum(sizes(dataset))
+    rows_N = torch.linspace(0, size - 1, min(size, MOST_EXAMPLES), dtype=torch.float64).long()
+    with seeded(seed=0, device=session.ranks.device):  # all ranks must draw the same augmentations
+        ((features_ND, _),) = load(dataset, [rows_N], collate=collate_for(session.task, "train"))
+
+    coordinates = _Coordinates(head, features_ND)
     optimizer.register_step_pre_hook(lambda *_: coordinates.enter())
     optimizer.register_step_post_hook(lambda *_: coordinates.leave())
 

@@ -70,7 +70,7 @@ class RunRules:
 def defaults_of(task: Task) -> dict[str, Any]:
     """Return a built-in task's defaults for a recipe; nothing for other tasks."""
     recipe_defaults = optional(task, "recipe_defaults")
-    is_built_in = any(owner.__module__.startswith(f"{GROUP}.") for owner in type(task).__mro__)
+    is_built_in = getattr(recipe_defaults, "__module__", "").startswith(f"{GROUP}.")  # also through a wrapper
     return recipe_defaults() if recipe_defaults and is_built_in and not optimizer_of(task) else {}
 
 

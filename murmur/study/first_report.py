@@ -9,7 +9,7 @@ from pathlib import Path
 
 from murmur.protocol.category_names import in_quotes, spell_code
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.formula_syntax import formula_of, quoted, split_formula
+from murmur.protocol.formula_syntax import Node, formula_of, quoted, split_formula
 from murmur.protocol.questions import FitQuestion, Question, StatsQuestion
 from murmur.protocol.studies import SiteStatus
 from murmur.protocol.study_results import Fit, Summary
@@ -54,20 +54,16 @@ class Answers:
         return [*self.results[:1], *filter(None, [self.crude]), *self.results[1:]]
 
     def reveals_missing_values(self, fit: Fit) -> bool:
-        """Return whether the tables minus a regression's rows and events give a small or suppressed count.
-
-        If several columns have missing values, the difference is none of their counts, so only its size matters.
-        """
+        """Return whether subtracting a regression's rows and events from others can give a suppressed count."""
         tables = [result for result in self.results if isinstance(result, Summary)]
-        incomplete = [name for name, count in fit.missing.items() if count != 0]
-        if len(incomplete) != 1:
-            return any(0 < table.rows - fit.rows < fit.min_people for table in tables)
+        lacks_few_rows = any(0 < table.rows - fit.rows < fit.min_people for table in tables)
+        lacks_few_values = any(count is None for name, count in fit.missing.items() if name != fit.outcome)
 
-        (name,) = incomplete
+        incomplete = [name for name, count in fit.missing.items() if count != 0]
+        spellings = {*incomplete, *(f"factor({quoted(name)})" for name in incomplete)}
         groups = [group for table in tables for group in (table, *table.groups)]
-        spellings = (name, f"factor({quoted(name)})")
-        columns = [group.columns[spelling] for group in groups for spelling in spellings if spelling in group.columns]
-        return fit.missing[name] is None or any(not column.known for column in columns)
+        is_suppressed = any(not group.columns[name].known for group in groups for name in spellings & {*group.columns})
+        return lacks_few_rows or lacks_few_values or is_suppressed
 
 
 class FirstReport:
@@ -122,12 +118,22 @@ class FirstReport:
         self.answers.results.append(result)
         return result
 
-    def with_levels_of_codes(self, question: StatsQuestion) -> StatsQuestion:
-        """Return a question about all columns in which those that may be codes are counted by level."""
-        names = [name for name in describable(self._study) if name not in self._unusable and name != question.by]
-        if question.columns or not any(map(self._is_coded, names)):
+    def with_levels_of_codes(self, question: StatsQuestion, formulas: Sequence[str]) -> StatsQuestion:
+        """Return a question about all columns in which those that may be codes are counted by level.
+
+        A column that the report's `formulas` or the table's groups use as a number is not: its sum or the groups' sizes
+        would give a level that the table suppresses.
+        """
+        study = self._study
+        if question.columns or (question.by and question.by not in study.columns):
             return question
-        columns = [self._term_of(name) if self._is_coded(name) else name for name in names]
+
+        numbers = {study.outcome, *(name for formula in formulas for name in _used_as_numbers(formula, study))}
+        names = [name for name in describable(study) if name not in self._unusable and name != question.by]
+        counted = [name for name in names if self._is_coded(name) and name not in numbers]
+        if not counted:
+            return question
+        columns = [self._term_of(name) if name in counted else name for name in names]
         return question.model_copy(update={"columns": columns})
 
     def add_with_usable_terms(self, question: FitQuestion) -> FitQuestion | None:
@@ -276,6 +282,21 @@ def _outcome_and_event(study: Study, event: str) -> tuple[str, str]:
     if len(others) == 1:
         return f"I({name} != {_literal(others[0], column)})", ""
     return f"I({' | '.join(f'{name} == {_literal(code, column)}' for code in events)})", ""
+
+
+def _used_as_numbers(formula: str, study: Study) -> set[str]:
+    """Return the columns that a formula has outside of `factor`."""
+
+    def outside_of_factor(node: Node) -> set[str]:
+        if node.kind == "call" and node.value in ("factor", "as.factor"):
+            return set()
+        return {node.value} if node.kind == "name" else set[str]().union(*map(outside_of_factor, node.parts))
+
+    try:
+        roles = split_formula(formula, study.columns)
+    except OperatorError:  # the report gives this reason instead of the regression
+        return set()
+    return set[str]().union(*map(outside_of_factor, (roles.outcome, *roles.terms)))
 
 
 def _first_named(terms: Sequence[str], refusal: str) -> str | None:

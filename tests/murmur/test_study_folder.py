@@ -291,6 +291,31 @@ def test_the_likely_event_is_not_the_category_that_begins_with_a_negation():
     assert likely_events(Column(categories=("moderate or severe", "none or mild"))) == ["moderate or severe"]
 
 
+@pytest.mark.integration
+def test_rows_without_an_outcome_do_not_make_crude_counts_safe():
+    outcomes = iter([1] * 2 + [0] * 18 + [""] * 12 + [0, 1] * 150)
+    blanks = iter([True] * 20)
+    write_trial(
+        {
+            "stage": lambda rng: "" if next(blanks, False) else rng.choice(["I", "II"]),
+            "ill": lambda rng: next(outcomes),
+        }
+    )
+    assert prepare_study(TABLES, "heart", outcome="ill").write_report().crude.uncounted == ["ill ~ stage"]
+
+
+@pytest.mark.integration
+def test_codes_that_a_regression_or_the_groups_use_as_numbers_are_not_counted_by_level():
+    write_trial({name: lambda rng: rng.randint(0, 4) for name in ("score", "dose", "grade")})
+    formulas = ["score ~ dose + factor(grade)"]
+    folder = prepare_study(TABLES, "heart", formulas=formulas)
+    assert [*folder.write_report(formulas, counts_codes=True).results[0].columns] == ["score", "dose", "factor(grade)"]
+
+    study = LocalStudy(folder.dictionary_file, [site.map for site in folder.sites])
+    with pytest.raises(OperatorError, match="the groups are made from the levels of grade"):
+        study.stats(columns=["factor(grade)"], by="grade > 2")
+
+
 def test_seven_codes_are_categories_only_if_their_name_says_that_they_have_no_order():
     write_trial({name: lambda rng: rng.randint(1, 7) for name in ("Race", "cell_type", "visits", "age")})
     columns = prepare_study(TABLES, "heart", outcome="age").dictionary.columns

@@ -14,6 +14,7 @@ from murmur.protocol.messages import FEATURES, TASK_DEFAULTS
 from murmur.protocol.metrics import is_no_better_than_majority
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipe_training import Train
+from murmur.web.pages.recipe_form import values_of
 
 IMAGES = {"name": "t", "task": "images", "model": {"base": "b"}}
 
@@ -78,6 +79,17 @@ def test_the_defaults_in_the_note_can_be_copied_to_change_the_rate():
 
 def test_a_new_recipe_for_a_built_in_task_leaves_its_defaults_in_force():
     assert started(**tomllib.loads(template("t", "images")))[0].train.standardize
+
+
+def test_masks_leave_room_for_the_weights_of_a_standardized_head():
+    assert started()[0].secure.clip_value == 1024
+    assert started(secure={"clip_value": 2})[0].secure.clip_value == 2
+    assert started(model={"base": "b", "tune": "all"})[0].secure.clip_value == 8
+
+
+def test_the_dashboards_form_keeps_a_chosen_optimizer_and_metrics():
+    recipe, _ = started(**values_of({"train.optimizer": "SGD", "metrics": "loss, accuracy"}))
+    assert (recipe.train, recipe.metrics) == (Train(), ("loss", "accuracy"))
 
 
 def test_a_stored_recipe_stays_as_it_is():

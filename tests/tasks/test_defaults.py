@@ -37,9 +37,6 @@ class Head:
     def data(self, split: str) -> TensorDataset:
         return TensorDataset(self.features, self.labels)
 
-    def training_features(self) -> Tensor:
-        return self.features
-
 
 def logits_after_training(task: Head, **train: Any) -> Tensor:
     weights = simulate({"a": task}, rounds=3, train=TRAIN | train, progress=False).state_dict()

@@ -32,6 +32,7 @@ FLOWER_APP_SETTINGS = (
     "dp.clip_norm",
     "dp.noise_multiplier",
 )
+TASK_SETTINGS = (*FLOWER_APP_SETTINGS, "metrics", "train.optimizer")  # built-in tasks have their own for these too
 SECTION_TITLES = {
     "": "Run",
     "cohort": "Sites",
@@ -101,7 +102,7 @@ class Field:
     @property
     def unset(self) -> str:
         """The content of the field if the recipe leaves it out."""
-        return "" if self.key in FLOWER_APP_SETTINGS else self.default
+        return "" if self.key in TASK_SETTINGS else self.default
 
     @property
     def title(self) -> str:

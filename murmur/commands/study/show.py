@@ -21,7 +21,7 @@ ON_ALL_COLUMNS = (
     "--formula."
 )
 REVEALS_MISSING_VALUES = (
-    "Table 1 minus this model's rows and events gives a suppressed count of missing values. Round those two numbers "
+    "Table 1 minus this model's rows and events can give a suppressed count of missing values. Round those two numbers "
     "before you publish both."
 )
 
