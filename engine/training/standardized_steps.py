@@ -9,6 +9,8 @@ N = examples, C = outputs, D = features
 
 from __future__ import annotations
 
+from typing import cast
+
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -52,7 +54,7 @@ class _Coordinates:
 
     def __init__(self, head: nn.Linear, features_ND: Tensor) -> None:
         self._weight_CD = head.weight
-        self._bias_C: Tensor | None = head.bias
+        self._bias_C = cast("Tensor | None", head.bias)
 
         variance_D, mean_D = torch.var_mean(features_ND, dim=0, correction=0)
         spread = float(variance_D.sum().sqrt())

@@ -14,7 +14,7 @@ from murmur.protocol.recipe import parse_recipe
 from murmur.tasks.texts import Texts
 
 from .scans import write_table
-from .test_texts import bert
+from .tiny_text import bert
 
 TRAIN = {"optimizer": "AdamW", "lr": 0.1, "batch_size": 64}
 
@@ -68,12 +68,17 @@ def test_standardized_steps_are_refused_for_another_model():
 
 
 def sites_with(folder: Path) -> dict[str, Texts]:
-    """Three sites whose texts begin with 0 or 1. In three of four, it is 1."""
+    """Three sites whose texts begin with three windows of 0 or 1. In three of four, it is 1."""
+    torch.manual_seed(0)
     options = bert(folder)
     sites = {}
     for site in range(3):
         rows = [
-            {"text": f"{min(n % 4, 1)} {2 + n // 4} {20 + site}", "label": "wet" if n % 4 else "hot", "split": split}
+            {
+                "text": f"{min(n % 4, 1)} " * 9 + f"{n % 4} {n // 4} {site}",
+                "label": "wet" if n % 4 else "hot",
+                "split": split,
+            }
             for split, numbers in (("train", range(48)), ("test", range(48, 64)))
             for n in numbers
         ]

@@ -202,11 +202,13 @@ def test_a_masked_model_learns_and_its_figures_and_its_export_agree_with_its_pre
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("tune", ["head", "lora", "all"])
-def test_a_number_is_learned_from_many_features_with_the_default_optimizer(tmp_path: Path, tune: str):
+@pytest.mark.parametrize(
+    ("tune", "train"), [("head", {}), *((tune, {"optimizer": "SGD"}) for tune in ("head", "lora", "all"))]
+)
+def test_a_number_is_learned_from_many_features_without_choosing_a_rate(tmp_path: Path, tune: str, train: dict):
     sites, _ = make_sites("images", tmp_path, NUMBER | {"tune": tune}, width=512)
     recipe = parse_recipe({"name": "tiny", "task": "images", "rounds": 30, "metrics": ["loss", "mae"]})
-    history = simulate(sites[:1], recipe=recipe, backend="sequential")
+    history = simulate(sites[:1], recipe=recipe, train=train, backend="sequential")
     assert history.final["mae"] < 18  # the best constant has 20
 
 

@@ -2,7 +2,6 @@
 
 import csv
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -15,23 +14,9 @@ from murmur.tasks.texts import Texts
 
 from .cards import card_predict
 from .scans import write_table
+from .tiny_text import BERT_WORDS, bert
 
 pytestmark = pytest.mark.integration
-WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "note", *map(str, range(30))]
-
-
-def bert(folder: Path, words: list[str] = WORDS, **settings: Any) -> dict[str, Any]:
-    """The options for a base whose tokenizer files don't name their class, like BERT's on the hub."""
-    import transformers as hf
-
-    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
-    no_dropout = {"hidden_dropout_prob": 0, "attention_probs_dropout_prob": 0}
-    config = hf.BertConfig(vocab_size=50, initializer_range=0.5, **sizes, **no_dropout, **settings)
-    hf.BertForSequenceClassification(config).save_pretrained(folder / "bert")
-    if words:
-        (folder / "bert" / "vocab.txt").write_text("\n".join(words) + "\n")
-    register(folder / "bert", "bert", licence="mit")
-    return {"base": "bert", "bases": str(folder), "classes": ["hot", "wet"], "length": 5, "test_share": 0}
 
 
 def table(folder: Path, *texts: str, name: str = "a.csv") -> str:
@@ -108,7 +93,7 @@ def test_unknown_tokens_are_reported_or_refused_in_training_and_predictions_alik
 
 
 def test_a_cased_vocabulary_with_a_tokenizer_that_lowers_it_is_reported(tmp_path: Path):
-    options = bert(tmp_path, [*WORDS, "Note", "Patient", "patient"]) | {"table": table(tmp_path, "Note 1")}
+    options = bert(tmp_path, [*BERT_WORDS, "Note", "Patient", "patient"]) | {"table": table(tmp_path, "Note 1")}
     assert lines(Texts(**options), "yellow") == ["the base's vocabulary has capitals, but its tokenizer lowers them"]
     (tmp_path / "bert" / "tokenizer_config.json").write_text('{"do_lower_case": false}')
     register(tmp_path / "bert", "bert", licence="mit")

@@ -90,3 +90,20 @@ def check_processes_and_bf16(task: str, model: dict[str, Any], folder: Path, pro
     one = torch.cat([t.flatten() for t in map_tensors(job.update, read_layout(job.update)).values()])
     assert (exact - one).norm() < 1e-3 * one.norm()
     assert 0 < (rounded - exact).norm() < 0.2 * one.norm()
+
+
+BERT_WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "note", *map(str, range(30))]
+
+
+def bert(folder: Path, words: list[str] = BERT_WORDS, **settings: Any) -> dict[str, Any]:
+    """The options for a base whose tokenizer files don't name their class, like BERT's on the hub."""
+    import transformers as hf
+
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
+    no_dropout = {"hidden_dropout_prob": 0, "attention_probs_dropout_prob": 0}
+    config = hf.BertConfig(vocab_size=50, initializer_range=0.5, **sizes, **no_dropout, **settings)
+    hf.BertForSequenceClassification(config).save_pretrained(folder / "bert")
+    if words:
+        (folder / "bert" / "vocab.txt").write_text("\n".join(words) + "\n")
+    register(folder / "bert", "bert", licence="mit")
+    return {"base": "bert", "bases": str(folder), "classes": ["hot", "wet"], "length": 5, "test_share": 0}

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 from fastapi.testclient import TestClient
+from sqlalchemy import update
 
 from murmur.coordinator.api.http import Parts
 from murmur.coordinator.core import cleanup
 from murmur.coordinator.store.results import add_metrics, add_version
+from murmur.coordinator.store.tables import result
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.views.registry import Retention
 
@@ -88,7 +90,11 @@ def test_the_best_version_of_a_model_is_among_all_its_runs_that_are_not_deleted(
         later = world.start(name="heart")
         with world.store.db.write() as t:
             add_metrics(t, later, {0: {"accuracy": (accuracy, 1.0)}} if accuracy else {})
-    assert str(service(world).models()[0][0].best) == "run1@0"
+    assert str(service(world).models()[0][0].best) == f"{run}@7"  # the others are untrained
+
+    with world.store.db.write() as t:
+        t.execute(update(result).where(result.c.run == "run1").values(best_version=1))
+    assert str(service(world).models()[0][0].best) == "run1@1"
     world.store.runs.stop("run1", by="ada")
     world.store.deletion.delete("run1", by="ada")
     assert str(service(world).models()[0][0].best) == f"{run}@7"

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from sqlalchemy import update
 
 from murmur.coordinator.store.results import add_metrics, add_version
+from murmur.coordinator.store.tables import result
 from murmur.protocol.errors import BadRequest
 from murmur.protocol.views.run_lists import RunPage, RunQuery, cursor
 
@@ -20,6 +22,7 @@ def listed(world: World) -> World:
         if n < 5:
             with world.store.db.write() as t:
                 add_metrics(t, run, {0: {"accuracy": ((0.5, 0.6, 0.7, 0.7, 0.9)[n], 1.0), "loss": (9 - n, 1.0)}})
+                t.execute(update(result).values(best_version=1))  # an untrained version is never the best
     return world
 
 
