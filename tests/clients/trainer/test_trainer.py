@@ -289,7 +289,13 @@ def test_a_rank_that_does_not_listen_is_killed_when_its_job_is_cancelled(trainer
     deaf = trainer(fault="hangs")
     deaf.run(replace(job, kind="evaluate"))
     pids = deaf.pids
-    with patiently(deaf.cancel), pytest.raises(Cancelled, match="did not stop in time"):
+    hangs_at = time.monotonic() + 3  # until its first batch, a rank still listens
+
+    def cancel_once_it_hangs() -> None:
+        if time.monotonic() > hangs_at:
+            deaf.cancel()
+
+    with patiently(cancel_once_it_hangs), pytest.raises(Cancelled, match="did not stop in time"):
         deaf.run(job)
     assert not any(map(living, pids))
 
