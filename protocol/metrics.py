@@ -75,8 +75,10 @@ def why_target_is_unclear(metric: str, directions: Mapping[str, Direction] | Non
 
 def is_no_better_than_majority(values: Mapping[str, float]) -> bool:
     """Return whether a version's accuracy is at most that of the most common class. False if one is not measured."""
+    if "accuracy" not in values or MAJORITY not in values:
+        return False
     margin = 1e-6  # masked sums are rounded
-    return values.get("accuracy", 1.0) <= values.get(MAJORITY, -1.0) + margin
+    return values["accuracy"] <= values[MAJORITY] + margin
 
 
 def on_validation(metrics: Iterable[str]) -> tuple[str, ...]:

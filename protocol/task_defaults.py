@@ -32,7 +32,7 @@ _TRAIN: dict[tuple[str, str], dict[str, Any]] = {  # by task and `tune`
     ("volumes", "all"): _ADAMW | {"lr": 0.01, "batch_size": 1},
 }
 _USUAL_TUNE = {"images": "head", "texts": "head", "chat": "lora", "volumes": "all"}
-_METRICS = {  # by outcome
+_METRICS = {  # by outcome, or by task if it has no choice of outcomes
     "class": ("loss", "accuracy", MAJORITY),
     "findings": ("loss", "accuracy"),
     "number": ("loss", "mae"),
@@ -50,8 +50,10 @@ class Completed(NamedTuple):
 
 def built_in_defaults(task: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `train` and the `metrics` of a built-in task with this [model] table; nothing if that is invalid."""
-    train = _TRAIN.get((task, str(options.get("tune", _USUAL_TUNE.get(task)))))
-    metrics = _METRICS.get(task) or _METRICS.get(str(options.get("outcome", "class")))
+    tune = str(options.get("tune", _USUAL_TUNE.get(task)))
+    outcome = str(options.get("outcome", "class"))
+    train = _TRAIN.get((task, tune))
+    metrics = _METRICS.get(task) or _METRICS.get(outcome)
     return {"train": train, "metrics": metrics} if train and metrics else {}
 
 
@@ -74,7 +76,7 @@ def with_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
         metrics = tuple(dict.fromkeys((*defaults["metrics"], *named_elsewhere)))
         recipe = recipe.model_copy(update={"metrics": metrics})
 
-    recipe, note = _with_train_defaults(recipe, defaults)
+    recipe, note = _with_train_defaults(recipe, defaults["train"])
     usual = Secure()
     has_usual_range = (recipe.secure.clip_value, recipe.secure.ring_bits) == (usual.clip_value, usual.ring_bits)
     if recipe.train.standardize and has_usual_range:
@@ -97,18 +99,18 @@ def with_defaults_for_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Co
 def _with_train_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
     train = recipe.train
     chosen = {*train.model_fields_set, *train.overrides}
-    optimizer = defaults["train"]["optimizer"]
+    optimizer = defaults["optimizer"]
     has_own_optimizer = "optimizer" in chosen and ("lr" in chosen or train.optimizer != optimizer)
     if has_own_optimizer or not recipe.rounds:
         return Completed(recipe)
-    if obstacle := _obstacle(recipe, chosen, defaults["train"]):
-        left_out = _settings_text(defaults["train"])
+    if obstacle := _obstacle(recipe, chosen, defaults):
+        left_out = _settings_text(defaults)
         note = f"The task's defaults ({left_out}) are not used with {obstacle}."
         return Completed(recipe, f"{note} It trains with {train.optimizer} at the rate {train.lr:g}.")
 
     if train.lr_decay != 1:
         chosen.add("schedule")
-    adopted = {name: value for name, value in defaults["train"].items() if name not in chosen}
+    adopted = {name: value for name, value in defaults.items() if name not in chosen}
     recipe = recipe.model_copy(update={"train": train.model_copy(update=adopted)})
     note = f"The task's defaults: {_settings_text(adopted)}. To change the rate, copy all of them into [train]."
     return Completed(recipe, note)

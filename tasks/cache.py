@@ -171,7 +171,8 @@ class LastingCache(Cache):
 
     def _save(self) -> None:
         """Add the latest entries to the index, from which later starts know them."""
-        sources, self._unsaved = self._unsaved, []
+        sources = self._unsaved
+        self._unsaved = []
         if not sources:
             return
         assert self._file and self._index, "`add` has made them"

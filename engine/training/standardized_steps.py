@@ -59,9 +59,12 @@ class _Coordinates:
         variance_D, mean_D = torch.var_mean(features_ND, dim=0, correction=0)
         spread = float(variance_D.sum().sqrt())
         norm = float((variance_D + mean_D.square()).sum().sqrt())
-        is_centered = self._bias_C is not None and spread > LEAST_SPREAD * norm
-        self._mean_D = mean_D.to(head.weight) * is_centered
-        self._scale = spread if is_centered else norm or 1.0
+        if self._bias_C is not None and spread > LEAST_SPREAD * norm:
+            self._mean_D = mean_D.to(head.weight)
+            self._scale = spread
+        else:  # the features are only scaled
+            self._mean_D = head.weight.new_zeros(head.in_features)
+            self._scale = norm or 1.0
 
     @torch.no_grad()
     def enter(self) -> None:

@@ -66,7 +66,7 @@ def test_chosen_settings_win_even_at_the_general_defaults():
         ({"knows": FEATURES.replace(TASK_DEFAULTS, "")}, "upgrade the agent of north"),
     ],
 )
-def test_a_recipe_that_the_defaults_do_not_suit_trains_as_it_says_and_is_told_so(values: dict, cause: str):
+def test_a_recipe_that_the_defaults_do_not_suit_keeps_its_settings_and_gets_a_note(values: dict, cause: str):
     recipe, note = started(**values)
     assert recipe.train == Train(**values.get("train", {})) and cause in note
 

@@ -285,7 +285,7 @@ def _privacy_section(lineage: LineageView) -> Iterator[str]:
         yield "This run has spent no privacy on it."
     elif dp.mode == "local" and not lineage.run.simulation:
         yield (
-            "Each site added noise while it trained (DP-SGD). What that comes to is in the ledger of each, "
+            "Each site added noise while it trained (DP-SGD). The resulting epsilon is in its own ledger, "
             "which the coordinator does not see."
         )
     elif dp.mode == "off":
