@@ -146,7 +146,7 @@ def test_an_epsilon_in_a_card_comes_with_its_assumptions_and_the_runs_total(cons
     assert "- the coordinator is trusted" in card
     assert "later versions as well has: epsilon 5.5 at delta" in card
     local = run.model_copy(update={"privacy": None, "recipe": run.recipe.model_copy(update={"dp": Dp(mode="local")})})
-    assert "in the ledger of each" in card_of(console, run=local)
+    assert "epsilon is in its own ledger" in card_of(console, run=local)
 
 
 def test_the_card_of_a_first_version_does_not_promise_that_it_is_free_of_data(console: Service) -> None:
