@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from .flower_recipes import sites_without
+from .flower_recipes import sites_with_task, sites_without
 from .messages import TASK_DEFAULTS
 from .metrics import MAJORITY
 from .recipe import Recipe
 from .recipe_privacy import Secure
 from .run_kinds import RunKind
 from .system import toml
+from .task_references import BUILT_IN
 from .views import ClientView
 
 HEAD_CLIP_VALUE = 1024.0  # of masked updates; features that hardly vary need weights of 50 and more
@@ -31,6 +32,7 @@ _TRAIN: dict[tuple[str, str], dict[str, Any]] = {  # by task and `tune`
     ("chat", "lora"): _ADAMW | {"lr": 2e-3, "batch_size": 4},
     ("volumes", "all"): _ADAMW | {"lr": 0.01, "batch_size": 1},
 }
+_REQUIRED_OPTION = {"images": "base", "texts": "base", "chat": "base", "volumes": "channels"}  # of [model]
 _USUAL_TUNE = {"images": "head", "texts": "head", "chat": "lora", "volumes": "all"}
 _METRICS = {  # by outcome, or by task if it has no choice of outcomes
     "class": ("loss", "accuracy", MAJORITY),
@@ -57,10 +59,17 @@ def built_in_defaults(task: str, options: Mapping[str, Any]) -> dict[str, Any]:
     return {"train": train, "metrics": metrics} if train and metrics else {}
 
 
-def defaults_by_name(recipe: Recipe) -> dict[str, Any]:
-    """Return the defaults of the recipe's task if its name and its [model] table are those of a built-in one."""
-    required_option = "channels" if recipe.task == "volumes" else "base"
-    return built_in_defaults(recipe.task, recipe.task_options) if required_option in recipe.task_options else {}
+def may_be_built_in(recipe: Recipe) -> bool:
+    """Return whether the recipe's [model] table has a key that a built-in task requires."""
+    return any(option in recipe.task_options for option in _REQUIRED_OPTION.values())
+
+
+def defaults_at_sites(recipe: Recipe, clients: Sequence[ClientView]) -> dict[str, Any]:
+    """Return the defaults of the built-in task that the recipe names, or that its sites have under that name."""
+    task = recipe.task if recipe.task in BUILT_IN else _class_at_sites(recipe, clients).lower()
+    if _REQUIRED_OPTION.get(task) not in recipe.task_options:
+        return {}
+    return built_in_defaults(task, recipe.task_options)
 
 
 def with_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
@@ -87,13 +96,37 @@ def with_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
 
 def with_defaults_for_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Completed:
     """Return the recipe with the defaults of the built-in task that it names, if all its sites' agents have them."""
-    completed = with_defaults(recipe, defaults_by_name(recipe))
+    if may_be_built_in(recipe) and recipe.task not in BUILT_IN and not _reported_classes(recipe, clients):
+        return Completed(recipe, _unknown_task_note(recipe))
+
+    completed = with_defaults(recipe, defaults_at_sites(recipe, clients))
     older = sites_without(TASK_DEFAULTS, recipe, clients)
     if not older:
         return completed
     if completed.recipe.train == recipe.train:
         return Completed(recipe, completed.note)
     return Completed(recipe, f"The task's defaults are not used: upgrade the agent of {older[0]}, or set [train].")
+
+
+def _reported_classes(recipe: Recipe, clients: Sequence[ClientView]) -> set[str]:
+    """Return the names of the classes that the recipe's sites have as its task."""
+    codes = [site.info.get("code", {}).get(recipe.task, "") for site in sites_with_task(recipe, clients)]
+    return {code.partition(":")[2] for code in codes if code}
+
+
+def _class_at_sites(recipe: Recipe, clients: Sequence[ClientView]) -> str:
+    """Return the name of the class that all sites have as the recipe's task; "" if they differ."""
+    classes = _reported_classes(recipe, clients)
+    return classes.pop() if len(classes) == 1 else ""
+
+
+def _unknown_task_note(recipe: Recipe) -> str:
+    if {"lr", "optimizer"} & recipe.train.model_fields_set or not recipe.rounds:
+        return ""
+    return (
+        f"No site has reported its task {recipe.task} yet. If that is a built-in task, this run lacks its defaults: "
+        "start the agents first, or set [train]."
+    )
 
 
 def _with_train_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:

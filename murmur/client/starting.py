@@ -10,7 +10,7 @@ from murmur.client.transport import parse_json
 from murmur.protocol.errors import MurmurError
 from murmur.protocol.flower_apps import TRAIN_SETTINGS
 from murmur.protocol.recipe import Recipe, apply_changes, parse_recipe
-from murmur.protocol.task_defaults import defaults_by_name
+from murmur.protocol.task_defaults import may_be_built_in
 from murmur.protocol.views import RunView
 
 
@@ -24,7 +24,7 @@ def recipe_json(recipe: Recipe) -> dict[str, Any]:
     for name in ("cohort", "strategy", "dp"):
         table = getattr(recipe, name)
         unset[name] = type(table).model_fields.keys() - table.model_fields_set
-    if not defaults_by_name(recipe):
+    if not may_be_built_in(recipe):
         return recipe.model_dump(mode="json", exclude=unset)
 
     if "metrics" not in recipe.model_fields_set:

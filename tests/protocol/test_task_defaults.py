@@ -9,6 +9,7 @@ import pytest
 from murmur.client.starting import recipe_json
 from murmur.commands.recipe import template
 from murmur.coordinator.service.task_defaults import with_task_defaults
+from murmur.engine.task.task_code import task_code
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import FEATURES, TASK_DEFAULTS
 from murmur.protocol.metrics import is_no_better_than_majority
@@ -99,6 +100,26 @@ def test_a_stored_recipe_stays_as_it_is():
 
 def test_a_sites_own_task_with_the_name_of_a_built_in_one_gets_no_defaults():
     assert started(model={"size": 64})[0].train == Train()
+
+
+def started_as_xray(*references: str) -> tuple[Recipe, str]:
+    infos = [{"tasks": ["xray"], "knows": FEATURES.split(","), "code": {"xray": task_code(one)}} for one in references]
+    sites = [SimpleNamespace(id=f"site-{number}", state="active", info=info) for number, info in enumerate(infos)]
+    completed, lines = with_task_defaults(parse_recipe(recipe_json(parse_recipe(IMAGES | {"task": "xray"}))), sites)
+    return completed, " ".join(lines)
+
+
+def test_a_built_in_task_has_its_defaults_under_the_name_that_sites_gave_it():
+    recipe, note = started_as_xray("images", "images")
+    assert (recipe.train, note) == (started()[0].train, started()[1])
+    assert started_as_xray("images", "texts")[0].train == Train()
+    assert started_as_xray(f"{__file__}:Own")[0].train == Train()
+
+
+def test_a_run_that_starts_before_any_site_has_reported_its_task_says_that_it_has_no_defaults():
+    recipe, note = started_as_xray()
+    assert recipe.train == Train() and "start the agents first, or set [train]" in note
+    assert started(task="xray", train={"optimizer": "AdamW", "lr": 0.1})[1] == ""
 
 
 def test_the_metric_that_stops_a_run_stays_measured():

@@ -68,7 +68,7 @@ def start_run(
     from murmur.commands.run.report import warn_of_memory
     from murmur.engine.task.task_code import code_digest
     from murmur.protocol.flower_recipes import adopt_from_sites
-    from murmur.protocol.task_defaults import defaults_by_name, with_defaults_for_sites
+    from murmur.protocol.task_defaults import may_be_built_in, with_defaults_for_sites
     from murmur.protocol.task_references import FLOWER
 
     with exit_on_error():
@@ -108,9 +108,9 @@ def start_run(
                 first_model = nullcontext(FirstModel(None, run_recipe))  # a site creates the model
 
             with first_model as (model_file, run_recipe, is_random), connected(data) as client:
-                if defaults_by_name(run_recipe):  # the coordinator adds them
+                if may_be_built_in(run_recipe):  # the coordinator adds its defaults
                     print_defaults(with_defaults_for_sites(run_recipe, client.clients()))
-                elif not task or task.startswith(FLOWER):  # the coordinator takes what is missing from the sites' apps
+                if not task or task.startswith(FLOWER):  # the coordinator takes what is missing from the sites' apps
                     print_adoption(adopt_from_sites(run_recipe, client.clients()))
                 warn_of_memory(run_recipe, model_file)  # if the coordinator will need much memory to aggregate
                 # The hash of the task's code goes into the versions' lineage. It is empty without --task.
