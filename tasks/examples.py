@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +14,8 @@ import numpy as np
 from .rows import Row
 
 Array = np.ndarray[Any, Any]
+
+SAMPLE_STEP = 31  # between the values that a fingerprint hashes; a prime, so that all columns and colors have some
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -80,3 +83,12 @@ def digest(*arrays: Array) -> str:
         sha256.update(str(array.shape).encode())
         sha256.update(np.ascontiguousarray(array).data)
     return sha256.hexdigest()
+
+
+def fingerprint(values: Array) -> str:
+    """Return a text that is equal for copies of an image or a scan. It is several times faster than `digest`.
+
+    A checksum of all values has only 32 bits, so different images are also told apart by a hash of some values.
+    """
+    flat = np.ascontiguousarray(values).ravel()
+    return f"{values.shape} {zlib.crc32(flat.data)} {digest(flat[::SAMPLE_STEP])}"

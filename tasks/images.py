@@ -26,7 +26,7 @@ from murmur.protocol.errors import OperatorError
 
 from . import pictures as pictures_module
 from .classifier import Classifier
-from .examples import Array, Case, Example, Input, digest
+from .examples import Array, Case, Example, Input, fingerprint
 from .image_files import OTHER_WINDOW, is_faint, person_in, read_image_file, refuse_blank, study_in
 from .normalization import Normalization, measure_normalization, stated_normalization
 from .options import check_flips, library
@@ -151,7 +151,7 @@ class Images(Classifier):
         arrays = [
             np.asarray(image.resize((self.size, self.size), RESAMPLE).convert("RGB")) for image in pictures.images
         ]
-        original = digest(pictures.original)
+        original = fingerprint(pictures.original)
         return Input(arrays=arrays, original=original, person=person_in(pictures), study=study_in(pictures))
 
     def variants(self, parts: Parts) -> list[Parts]:

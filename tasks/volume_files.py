@@ -5,7 +5,7 @@ C = channels, K = classes with the background, X, Y, Z = voxels
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -42,7 +42,7 @@ class Volume:
     """A 3D scan with its geometry.
 
     Attributes:
-        values_CXYZ: The voxels as float32, in RAS order.
+        values_CXYZ: The voxels in RAS order, as float32 unless they are a mask.
         affine: The transform from the file's own voxel indices to millimeters.
         header: The file's header.
     """
@@ -106,7 +106,7 @@ class Volume:
         Raises:
             Unusable: The mask can't be read, is on another grid, or has a value that is not one of the labels.
         """
-        mask = _read_nifti(file)
+        mask = _read_nifti(file, _mask_voxels)
         self.require_fit(mask, "a mask differs from its image in size, spacing or position")
 
         if len(mask.values_CXYZ) > 1:
@@ -115,10 +115,8 @@ class Volume:
         # Plane by plane, because each step on a whole CT would need 300 MB.
         classes_XYZ = np.zeros(mask.values_CXYZ.shape[1:], np.uint8)
         for x, values_YZ in enumerate(mask.values_CXYZ[0]):
-            labels_YZ = np.rint(values_YZ)
-            if np.abs(labels_YZ - values_YZ).max() > 1e-3:  # scaled files have small errors
-                raise Unusable("a mask has values between its labels", "resample masks by nearest neighbor")
-            for label in np.unique(labels_YZ).tolist():
+            labels_YZ = _whole_numbers(values_YZ)
+            for label in _labels_in(labels_YZ):
                 if label not in numbers:
                     raise Unusable(*UNKNOWN_LABEL)
                 if numbers[label]:
@@ -199,7 +197,30 @@ def _mark_sides(tile: Image.Image, letters: str) -> None:
         ImageDraw.Draw(tile).text(position, letter, anchor="mm", font_size=14, stroke_width=2, stroke_fill="black")
 
 
-def _read_nifti(file: Path) -> Volume:
+def _whole_numbers(values: Array) -> Array:
+    if values.dtype.kind != "f":
+        return values
+    labels = np.rint(values)
+    if np.abs(labels - values).max() > 1e-3:  # scaled files have small errors
+        raise Unusable("a mask has values between its labels", "resample masks by nearest neighbor")
+    return labels
+
+
+def _labels_in(labels_YZ: Array) -> list[int]:
+    """Return the different values of a plane. Most voxels repeat their neighbor, and need not be sorted."""
+    changes = labels_YZ[:, 1:][labels_YZ[:, 1:] != labels_YZ[:, :-1]]
+    return np.union1d(labels_YZ[:, 0], changes).tolist()
+
+
+def _mask_voxels(image: Any) -> Array:
+    """Return a mask's voxels. Most masks are whole numbers of one byte, which need no conversion."""
+    is_scaled = (image.dataobj.slope, image.dataobj.inter) != (1, 0)
+    if image.get_data_dtype().kind in "iu" and not is_scaled:
+        return np.asarray(image.dataobj)
+    return real_voxels(image)
+
+
+def _read_nifti(file: Path, voxels: Callable[[Any], Array] = real_voxels) -> Volume:
     """Read a NIfTI file in RAS order, with its affine in millimeters. A fourth axis becomes the channels.
 
     Raises Unusable if the file can't be read, has no clear geometry, or is not a volume of finite real numbers.
@@ -208,7 +229,7 @@ def _read_nifti(file: Path) -> Volume:
     with reading("export it again as NIfTI"):
         image: Any = nib.load(file)
         header = image.header
-        values = real_voxels(image)
+        values = voxels(image)
 
         # A header has up to two affines, sform and qform. The code 0 means that one is not set.
         coded_affines = (header.get_sform(coded=True), header.get_qform(coded=True))
@@ -230,4 +251,12 @@ def _read_nifti(file: Path) -> Volume:
 
     values_XYZC = values.reshape(*values.shape[:3], -1)
     values_XYZC = orientations.apply_orientation(values_XYZC, orientations.io_orientation(affine))
-    return Volume(np.moveaxis(values_XYZC, 3, 0).copy(), affine, header)
+    return Volume(_contiguous(np.moveaxis(values_XYZC, 3, 0)), affine, header)
+
+
+def _contiguous(values_CXYZ: Array) -> Array:
+    """Return a copy in C order. NIfTI has the opposite order, and one plane at a time stays in the CPU's cache."""
+    copy_CXYZ = np.empty(values_CXYZ.shape, values_CXYZ.dtype)
+    for y in range(values_CXYZ.shape[2]):
+        copy_CXYZ[:, :, y] = values_CXYZ[:, :, y]
+    return copy_CXYZ

@@ -28,7 +28,7 @@ from murmur.protocol.errors import OperatorError
 from .cards import usage_section
 from .cases import Cases
 from .devices import on_best_device
-from .examples import Array, Case, Example, Input, digest
+from .examples import Array, Case, Example, Input, fingerprint
 from .nnunet_folders import DatasetFile, case_name, channel_files, image_cases, labelled_cases, read_dataset_file
 from .options import check_class_weights, check_flips, library
 from .pictures import is_scan
@@ -208,19 +208,20 @@ class Volumes(Cases):
             raise Unusable("a mask has only the label ignore", "draw a part of it, or remove the case")
 
         scan = measure_scan(volume, values_CXYZ, mask_XYZ)
-        original = digest(volume.values_CXYZ)
+        original = fingerprint(volume.values_CXYZ)
         if not self.spacing:
             return Input(arrays=(), original=original, details=scan.to_json())
 
         self._warn_of_deviations(scan, case, problems)
         mask_XYZ = volume.resampled(mask_XYZ[None], self._plan.spacing, "nearest-exact")[0]
-        if not np.isin(scan.classes, mask_XYZ).all():
+        foreground_N = np.flatnonzero((mask_XYZ > 0) & (mask_XYZ != IGNORED))
+        if not np.isin(scan.classes, mask_XYZ.take(foreground_N)).all():
             rule = "a class of a mask vanishes at the plan's spacing", "lower spacing in the recipe's [model]"
             problems.warnings[rule].append(case.name)
 
-        foreground_N3 = np.argwhere((mask_XYZ > 0) & (mask_XYZ != IGNORED))
-        step = 1 + len(foreground_N3) // MAX_FOREGROUND_VOXELS
-        arrays = self._model_input(volume, values_CXYZ), mask_XYZ, foreground_N3[::step]
+        step = 1 + len(foreground_N) // MAX_FOREGROUND_VOXELS
+        centers_N3 = np.column_stack(np.unravel_index(foreground_N[::step], mask_XYZ.shape))
+        arrays = self._model_input(volume, values_CXYZ), mask_XYZ, centers_N3
         return Input(arrays=arrays, original=original, details=scan.to_json())
 
     def review(self, examples: list[Example], problems: Problems) -> None:
@@ -387,7 +388,8 @@ class Volumes(Cases):
         for channel, (low, high) in enumerate(np.reshape(self.intensity, (-1, 2))):
             if self.channels[channel].upper() != "CT":
                 continue
-            image_CXYZ[channel] = 2 * (image_CXYZ[channel].clip(low, high) - low) / (high - low) - 1
+            for plane_YZ in image_CXYZ[channel]:  # each step on a whole CT would need 600 MB
+                plane_YZ[:] = 2 * (plane_YZ.clip(low, high) - low) / (high - low) - 1
             if np.ptp(image_CXYZ[channel]) < BLANK_RANGE:
                 raise Unusable("a CT is blank within the plan's intensity", "export it in Hounsfield units")
         return image_CXYZ

@@ -9,7 +9,7 @@ from pydicom import Dataset, uid
 
 from murmur.clients.agent.failure_report import describe
 from murmur.protocol.errors import OperatorError
-from murmur.tasks.examples import Case
+from murmur.tasks.examples import Case, fingerprint
 from murmur.tasks.image_files import read_image
 from murmur.tasks.images import Images
 from murmur.tasks.problems import Problems
@@ -211,3 +211,10 @@ def test_a_gray_image_gives_the_same_input_however_it_was_saved(tmp_path):
         np.testing.assert_array_equal(read.arrays[0], expected)
         originals.add(read.original)
     assert len(originals) == 1
+
+
+def test_images_that_differ_in_any_one_value_are_no_copies():
+    pixels = np.zeros((8, 8, 3), np.uint8)
+    changed = np.eye(pixels.size, dtype=np.uint8).reshape(-1, *pixels.shape)
+    assert len({*map(fingerprint, [pixels, pixels.reshape(4, 16, 3), *changed])}) == 2 + pixels.size
+    assert fingerprint(np.asfortranarray(changed[5])) == fingerprint(changed[5])
