@@ -25,6 +25,7 @@ from murmur.tables.remedies import SettingNeeded
 from murmur.tables.values import MISSING, Codes, convert
 
 from .examples import Case
+from .label_lists import with_a_cell_for_each_finding
 from .problems import NO_LABEL, LeftOut, Problems, Unusable
 from .rows import cell, is_no_value_mark
 
@@ -113,7 +114,7 @@ class Class:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """Each case has any number of the findings. Each has a column.
+    """Each case has any number of the findings. Each has a column, or else the column `label` lists them.
 
     Attributes:
         names: The findings, in the order of the model's outputs.
@@ -132,10 +133,11 @@ class Findings:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return self.names
+        return tuple(dict.fromkeys((*self.names, "label")))
 
     def read(self, cases: list[Case], problems: Problems) -> Iterator[tuple[Case, tuple[float, ...]]]:
         """Yield each case that has any label, with 1, 0 or NOT_LABELLED for each finding."""
+        cases = with_a_cell_for_each_finding(cases, self.names, problems)
         self._review_columns(cases, problems)
         for case in cases:
             with problems.catching(case.name):
@@ -167,7 +169,7 @@ class Findings:
         for name in self.names:
             kinds = _count_answers(cases, name)
             if kinds["-1"] and not self.minus_one:
-                problems.errors[UNEXPLAINED_MINUS_ONE].append(f"{name} ({kinds['-1']:,} cells)")
+                problems.errors[UNEXPLAINED_MINUS_ONE].append(f"{name} (in {kinds['-1']:,} of {len(cases):,} rows)")
 
             labelled_count = kinds["yes"] + kinds["no"]
             is_list_of_ticks = kinds["empty"] and not kinds["no"]

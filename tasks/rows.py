@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import json
 import re
 from codecs import BOM_UTF8
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
+from murmur.tables.files.compressed import open_unpacked
 from murmur.tables.grid import Written
 from murmur.tables.read import Format, column_positions, read_table
 from murmur.tables.remedies import SettingNeeded
@@ -124,7 +124,8 @@ def _is_json(path: Path) -> bool:
 
 def _json_rows(path: Path) -> dict[int, Row]:
     """Read a file, possibly gzipped, with one JSON object on each line or one list of objects. Rows count from 1."""
-    content = gzip.decompress(path.read_bytes()) if path.suffix.lower() == ".gz" else path.read_bytes()
+    with open_unpacked(path) as file:
+        content = file.read()
     if content.removeprefix(BOM_UTF8).lstrip().startswith(b"["):
         try:
             return {number: {**row} for number, row in enumerate(_parse_json(content, path.name), 1)}

@@ -56,6 +56,37 @@ def test_ticks_are_reported_and_another_label_is_refused(tmp_path: Path):
     assert lines[1] == ("yellow", "many cells are empty, and count as unknown, not as absent: hot")
 
 
+@pytest.mark.parametrize(
+    "lists",
+    [
+        ["Very_Hot|wet", "No Finding", "loud|WET", ""],
+        ["very hot; wet", "none", "loud; wet", "NA"],
+        ["['very hot', 'wet']", "[]", "['loud', 'wet']", "unknown"],
+    ],
+)
+def test_a_column_can_list_the_findings(tmp_path: Path, lists: list[str]):
+    site = read(tmp_path, {"Tags": lists}, outcome="findings", classes=["very hot", "wet", "dark"], label="tags")
+    assert site.examples("train")[1] == [(1, 1, -1), (0, 0, -1), (0, 1, -1)]
+    assert ("yellow", "dark is not labelled here") in said(site)
+
+
+def test_an_empty_list_means_what_the_site_says(tmp_path: Path):
+    site = read(tmp_path, {"label": ["hot", "", "wet"]}, empty_cell="absent", **FINDINGS)
+    assert site.examples("train")[1] == [(1, 0), (0, 0), (0, 1)]
+
+
+def test_labels_that_may_be_meant_as_findings_are_reported(tmp_path: Path):
+    lines = said(read(tmp_path, {"label": ["0", "1"]}, **FINDINGS))
+    assert lines[0] == ("red", "the column label names none of the recipe's findings: '0', '1'")
+    lines = said(read(tmp_path, {"label": ["hot", "hot wet", "wet"]}, **FINDINGS))
+    assert lines[0] == ("yellow", "a label contains a finding's name, but doesn't count as that finding: 'hot wet'")
+
+
+def test_columns_of_findings_win_over_a_list(tmp_path: Path):
+    site = read(tmp_path, {"label": ["wet", "hot"], "hot": ["1", "0"], "wet": ["0", "1"]}, **FINDINGS)
+    assert site.examples("train")[1] == [(1, 0), (0, 1)]
+
+
 def test_a_class_matches_the_number_that_a_spreadsheet_wrote(tmp_path: Path):
     assert read(tmp_path, {"label": ["0.0", "1.0", "1"]}, classes=[0, 1]).labels("train") == [0, 1, 1]
 

@@ -172,7 +172,7 @@ def test_a_site_says_what_empty_cells_and_minus_one_mean(tmp_path: Path):
     def site(**meanings: str) -> Images:
         return images(table, outcome="findings", classes=[*CLASSES, "cold"], **meanings)
 
-    assert lines(site(), "red") == ["a finding has the value -1: hot (1 cells)"]
+    assert lines(site(), "red") == ["a finding has the value -1: hot (in 1 of 6 rows)"]
     assert "many cells are empty, and count as unknown, not as absent: hot" in lines(site(minus_one="absent"), "yellow")
 
     stated = site(empty_cell="absent", minus_one="present")
