@@ -139,9 +139,42 @@ class LocalState:
     def _all(self, suffix: str, prefix: str = "") -> list[tuple[str, int]]:
         """Return the run and the round of each file whose name has this suffix and prefix."""
         try:
-            names = os.listdir(self._folder)  # not as paths, which are slow: a simulation has the files of all clients
+            names = os.listdir(self._folder)  # not as paths, which are slow
         except FileNotFoundError:
             return []
         stems = (name.removesuffix(suffix) for name in names if name.startswith(prefix) and name.endswith(suffix))
         name_parts = (stem.rpartition(".") for stem in stems)
         return [(run, int(number)) for run, _, number in name_parts if number.isdecimal()]
+
+
+class IndexedLocalState(LocalState):
+    """The files of a simulation, which has those of all its clients in one folder, under their names as runs.
+
+    It lists the folder once, so that a job takes the same time however many clients have trained before.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self._index: defaultdict[str, set[int]] | None = None  # rounds by run, also some whose files are gone
+
+    def list_again(self) -> None:
+        """Notice the files that another process has added."""
+        self._index = None
+
+    def adopt(self, run: str, round: int, path: Path) -> None:
+        self._rounds_by_run()[run].add(round)
+        super().adopt(run, round, path)
+
+    def _stored_rounds(self, run: str, suffix: str = _STATE) -> list[int]:
+        if suffix != _STATE:
+            return super()._stored_rounds(run, suffix)
+        rounds = self._rounds_by_run().get(run, set[int]())
+        rounds -= {round for round in rounds if not self._path(run, round).exists()}
+        return [*rounds]
+
+    def _rounds_by_run(self) -> defaultdict[str, set[int]]:
+        if self._index is None:
+            self._index = defaultdict(set)
+            for run, round in self._all(_STATE):
+                self._index[run].add(round)
+        return self._index

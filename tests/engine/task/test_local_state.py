@@ -1,7 +1,7 @@
 import os
 import time
 
-from murmur.engine.task.local_state import RETENTION_S, LocalState
+from murmur.engine.task.local_state import RETENTION_S, IndexedLocalState, LocalState
 
 
 def left(folder):
@@ -22,6 +22,24 @@ def test_a_round_begins_with_what_the_clients_last_one_left(tmp_path):
     assert own.before("r", 5).read_text() == "r after 4"
     assert own.before("r", 4).read_text() == "r after 1"  # a retry starts from the same state
     assert own.before("r", 1) is None and own.before("q", 9) is None
+
+
+def test_a_simulations_folder_is_listed_once_and_again_on_request(tmp_path, monkeypatch):
+    another_process = LocalState(tmp_path / "own")
+    keep(another_process, tmp_path, "a", 1)
+    own = IndexedLocalState(tmp_path / "own")
+    assert own.before("a", 2).read_text() == "a after 1"
+
+    with monkeypatch.context() as patch:
+        patch.delattr(os, "listdir")
+        for round in (2, 3, 7):
+            keep(own, tmp_path, "a", round)
+        assert own.before("a", 7).read_text() == "a after 3" and own.before("a", 3) is None
+
+    keep(another_process, tmp_path, "b", 7)
+    own.list_again()
+    assert own.before("b", 8).read_text() == "b after 7"
+    assert left(tmp_path / "own") == ["a.3.safetensors", "a.7.safetensors", "b.7.safetensors"]
 
 
 def test_runs_whose_names_begin_alike_are_two(tmp_path):
