@@ -14,9 +14,10 @@ from torch.nn import functional as F
 from torch.utils.data import TensorDataset
 
 from murmur.protocol.errors import OperatorError
-from murmur.simulation import simulate
+from murmur.simulation import from_arrays, simulate
 from murmur.simulation.backends import in_memory, sequential, sites
 from murmur.simulation.backends.batched import backend
+from murmur.simulation.partitioning import iid
 
 from .. import zoo
 from ..zoo import CE, ZOO, Balancing, Case, Net
@@ -97,6 +98,50 @@ def test_an_ordinary_task_is_trained_in_memory(name: str, monkeypatch: pytest.Mo
     )
     trained(zoo.sites(ZOO[name]), rounds=3, backend="sequential")
     assert rounds == [1, 1, 2, 2]  # only those of the trial
+
+
+@pytest.mark.parametrize(
+    ("rows", "train", "steps"),
+    [
+        (40, {}, [4, 4, 4, 4]),
+        (41, {}, [4, 4, 4, 4, 21]),
+        (41, {"steps": 20}, [4, 4, 4, 4]),
+        (40, {"epochs": 3}, [4, 4, 4, 4, 21]),
+        (12, {}, [6, 6, 6, 6]),
+    ],
+)
+def test_the_trial_of_a_long_round_is_short_and_reaches_an_epochs_end(
+    rows: int, train: dict[str, int], steps: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    taken: list[int] = []
+    run_job = sites.run_job
+
+    def record(task: Any, job: Any, session: Any) -> Any:
+        result = run_job(task, job, session=session)
+        taken.append(result.steps)
+        return result
+
+    monkeypatch.setattr(sites, "run_job", record)
+    simulate(long_clients(rows), rounds=1, backend="sequential", train={"batch_size": 2} | train)
+    assert taken == steps
+
+
+@pytest.mark.parametrize(("rows", "differs"), [(40, False), (41, True)])
+def test_a_shortcut_that_differs_only_in_an_epochs_last_batch_is_not_taken(
+    rows: int, differs: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def without_a_batch_of_one(batches: Any, steps: int) -> Any:
+        return (batch for number, batch in enumerate(itertools.islice(batches, steps)) if number != rows // 2)
+
+    caplog.set_level(logging.INFO, "murmur")
+    monkeypatch.setattr(in_memory, "islice", without_a_batch_of_one)
+    simulate(long_clients(rows), rounds=1, backend="sequential", train={"batch_size": 2})
+    assert ("in a trial with two clients, the update" in reasons(caplog)) == differs
+
+
+def long_clients(rows: int) -> Any:
+    x = torch.randn(3 * rows, 4, generator=torch.Generator().manual_seed(0))
+    return from_arrays(x, (x[:, 0] > 0).long(), lambda: nn.Linear(4, 2), iid(3 * rows, 3))
 
 
 def test_a_few_jobs_need_no_trial(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -268,9 +313,6 @@ def test_a_skipped_check_is_noted(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_clients_from_arrays_keep_their_state_in_worker_processes() -> None:
-    from murmur.simulation import from_arrays
-    from murmur.simulation.partitioning import iid
-
     x = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
     clients = from_arrays(x, (x[:, 0] > 0).long(), lambda: nn.Linear(4, 2), iid(60, 6), criterion=Balancing())
     torch.testing.assert_close(trained(clients, 4, backend="processes", workers=2), trained(clients, 4))
