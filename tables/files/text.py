@@ -9,6 +9,7 @@ from murmur.protocol.errors import OperatorError
 from ..remedies import SettingNeeded
 
 _C1_CONTROLS = re.compile("[\x80-\x9f]")  # control characters that no program writes on purpose
+_WINDOWS_PUNCTUATION = "\x91\x92\x93\x94\x95\x96\x97"  # quotation marks, a bullet and dashes
 
 
 def decode(content: bytes, encoding: str = "") -> tuple[str, str]:
@@ -30,12 +31,20 @@ def decode(content: bytes, encoding: str = "") -> tuple[str, str]:
         line = _line_number(content, error.start)
         raise OperatorError(f"line {line} has bytes that are not {name}: save the file as UTF-8") from None
 
-    if control_character := _C1_CONTROLS.search(text):
-        line = text.count("\n", 0, control_character.start()) + 1
-        raise OperatorError(
-            f"line {line} has control characters, so the text was once saved in a wrong encoding: export it again"
-        )
-    return text.removeprefix("\ufeff"), name
+    return _C1_CONTROLS.sub(_restored_punctuation, text).removeprefix("\ufeff"), name
+
+
+def _restored_punctuation(control: re.Match[str]) -> str:
+    """Return the sign of Windows-1252 that was once read as Latin-1. Raises OperatorError for anything else."""
+    text, position = control.string, control.start()
+    may_continue_utf8 = not text[position - 1 : position].isascii()
+    if control[0] in _WINDOWS_PUNCTUATION and not may_continue_utf8:
+        return control[0].encode("latin-1").decode("cp1252")
+
+    line = text.count("\n", 0, position) + 1
+    raise OperatorError(
+        f"line {line} has control characters, so the text was once saved in a wrong encoding: export it again"
+    )
 
 
 def _detect_encoding(content: bytes) -> str:

@@ -168,3 +168,8 @@ def test_a_stray_cell_after_the_last_column_is_left_out_and_named(tmp_path: Path
 def test_a_further_cell_is_not_taken_for_a_row_name_without_evidence(tmp_path: Path, text: str, message: str):
     with pytest.raises(OperatorError, match=message):
         read(tmp_path, text, ["age", "chol"])
+
+
+def test_punctuation_of_windows_that_was_once_read_as_latin_1_is_restored(tmp_path: Path):
+    (tmp_path / "a.csv").write_text("age,note\n61,\x93it\x92s fine\x94\n", encoding="utf-8")
+    assert read_table(tmp_path / "a.csv", ["note"]).columns == {"note": ["“it’s fine”"]}
