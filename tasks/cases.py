@@ -51,8 +51,8 @@ class Cases(Caching):
         test_file: Another such file, with the test data.
         test_share: The share of the people that is held out for the test, unless the site chooses its test data.
         validation_share: The share of the people that is held out for validation.
-        columns: The table's own names for the columns that the task uses.
-        ignore: The table's columns that should not be used, nor reported as unused.
+        columns: The table's own names for the columns that the task uses; their positions if it has no header.
+        ignore: The table's columns and labels that should not be used, nor reported as unused.
         label: Short for `columns = {label = …}`.
         person: Short for `columns = {person = …}`. If there is no such column, it is a regular expression for the
             part of a file's name that identifies the person.
@@ -67,9 +67,9 @@ class Cases(Caching):
     test_file: str = ""
     test_share: float = Field(default=0.2, ge=0, lt=1)
     validation_share: float = Field(default=0.0, ge=0, lt=1)
-    columns: dict[str, str] = Field(default_factory=dict[str, str])
+    columns: dict[str, str | int] = Field(default_factory=dict[str, str | int])
     ignore: tuple[str, ...] = ()
-    label: str = ""
+    label: str | int = ""
     person: str = ""
 
     @model_validator(mode="after")
@@ -94,7 +94,7 @@ class Cases(Caching):
         """Return the standard names of further columns that are part of the input, if a table has them."""
         return ()
 
-    def renamed_columns(self) -> dict[str, str]:
+    def renamed_columns(self) -> dict[str, str | int]:
         """Return the site's name for each column that it calls otherwise."""
         label = {"label": self.label} if self.label not in ("", "label") else {}
         return label | self.columns
@@ -185,7 +185,7 @@ class Cases(Caching):
         """Return the cases of a table for a prediction, which needs only their inputs."""
         rows = self._read_rows(table, self.input_columns(), problems)
         wanted = (*self.input_columns(), *self.optional_columns())
-        return self._make_cases(table, rows, find_columns(rows, wanted, self.renamed_columns(), self.ignore), problems)
+        return self._make_cases(table, rows, find_columns(rows, wanted, self._column_names, self.ignore), problems)
 
     def new_examples(self, cases: list[Case], problems: Problems) -> list[Example]:
         """Read cases for a prediction, with the checks of training. Raises OperatorError, with names, for an error."""
@@ -205,6 +205,10 @@ class Cases(Caching):
     @cached_property
     def _file_names(self) -> dict[Path, FileNames]:
         return {}
+
+    @property
+    def _column_names(self) -> dict[str, str]:
+        return {name: str(column) for name, column in self.renamed_columns().items()}
 
     def _listed_cases(self, problems: Problems) -> list[Case]:
         table = self.table or self.file
@@ -229,7 +233,7 @@ class Cases(Caching):
         rows = self._read_rows(table, self.input_columns(), problems)
         wanted = (*self.input_columns(), *self.optional_columns(), *self.label_columns(), "person", "split")
 
-        renamed = self.renamed_columns()
+        renamed = self._column_names
         if unknown := renamed.keys() - {*wanted}:
             raise OperatorError(f"the option columns has {min(unknown)!r}, but the task uses {', '.join(wanted)}")
         if self.person and (not self.has_files or find(rows.columns, self.person)):
@@ -243,8 +247,9 @@ class Cases(Caching):
         return self._make_cases(table, rows, columns, problems)
 
     def _read_rows(self, table: Path, required: Sequence[str], problems: Problems) -> Rows:
-        renamed = self.renamed_columns()
-        rows = read_rows(table, [renamed.get(name, name) for name in required], self.sheet)
+        site_names = [self._column_names.get(name, name) for name in required]
+        has_header = not any(isinstance(column, int) for column in self.renamed_columns().values())
+        rows = read_rows(table, site_names, self.sheet, has_header=has_header)
         problems.notes += [(f"{table.name}: {note}", "correct the file if that is wrong") for note in rows.notes]
         return rows
 
@@ -262,7 +267,7 @@ class Cases(Caching):
     @cached_property
     def _usable_examples(self) -> list[Example]:
         self.site.problems.raise_if_any()
-        self.site.problems.log_warnings()
+        self.site.problems.log_warnings(once_for=repr(self))
         return self.site.examples
 
     def _read_examples(

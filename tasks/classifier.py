@@ -101,7 +101,7 @@ class Classifier(Pretrained, Cases):
 
     def read_targets(self, cases: list[Case], problems: Problems) -> Iterable[tuple[Case, Any]]:
         self._require_classes()
-        return self._outcome.read(cases, problems)
+        return self._outcome.read(self._without_ignored_labels(cases, problems), problems)
 
     def examples(self, split: str) -> tuple[list[Parts], list[Any]]:
         """Return what the model gets of each example of a split, and the targets."""
@@ -242,6 +242,14 @@ class Classifier(Pretrained, Cases):
         counts = Counter(example.target for example in self.site.examples)
         return max(counts, key=counts.__getitem__)
 
+    def _without_ignored_labels(self, cases: list[Case], problems: Problems) -> list[Case]:
+        if self.outcome != "class":
+            return cases
+        ignored = {name.casefold() for name in self.ignore} - {name.casefold() for name in self.classes}
+        kept = [case for case in cases if str(case.cells.get("label")).strip().casefold() not in ignored]
+        problems.left_out += len(cases) - len(kept)
+        return kept
+
     def _require_classes(self) -> None:
         if not self._outcome.names:
             raise OperatorError("this task needs a recipe with classes in its [model] table").without_data()
@@ -268,7 +276,7 @@ class Classifier(Pretrained, Cases):
         return RandomVariants(features.unflatten(0, (len(targets), -1)), targets)
 
     def _features(self, examples: list[Parts]) -> Tensor:
-        if not self.has_lasting_cache:
+        if not (self.has_lasting_cache or self.is_built_in):
             return pooled_outputs(self._with_head(nn.Identity()), examples, self.batch)
         cache = self.cache("features", self.feature_settings())
         return cached_features(cache, lambda: self._with_head(nn.Identity()), examples, self.batch)

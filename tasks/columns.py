@@ -50,6 +50,7 @@ def report_columns(
 ) -> None:
     """Add a note for the columns that are neither used nor ignored, and for labels of codes, which are not used."""
     unused = [name for name in _without(rows.columns, ignored) if name not in columns.values()]
+    unused = [name for name in unused if any(row.get(name) not in ("", None) for row in rows.by_number.values())]
     if unused:
         remedy = "name them in the option columns if the task should use them, or else in the option ignore"
         people = [name for name in unused if names_person(name)]

@@ -10,7 +10,11 @@ from pathlib import Path
 
 from .problems import Unusable
 
-IMAGE_SUFFIX = re.compile(r"\.(png|jpe?g|dcm|nii|nii\.gz)$", re.IGNORECASE)
+# Formats that can't be read count too. Otherwise the mask 7.png would be taken for the image 7.tif.
+IMAGE_SUFFIX = re.compile(
+    r"\.(png|jpe?g|bmp|dcm|dicom|nii|nii\.gz|tiff?|gif|webp|p[bgp]m|jp2|avif|heic|svs|mh[ad]|nrrd)$", re.IGNORECASE
+)
+NUMBERED = re.compile(r"\D*0*(\d+)")  # a file's name without its suffix, such as 007 or image_007
 
 
 class FileNames:
@@ -23,8 +27,8 @@ class FileNames:
     def find(self, name: str) -> Path:
         """Return the file with this path from the folder, or else the only one whose path ends like it.
 
-        The name may have been written on Windows, and may begin above the folder. If no file has it, the path from the
-        folder is returned, and reading it will fail.
+        The name may have been written on Windows, and may begin above the folder. A number also stands for a name with
+        zeros or a word before it. If no file has the name, the path from the folder is returned, and reading will fail.
 
         Raises:
             Unusable: Several files have the name.
@@ -50,6 +54,8 @@ class FileNames:
         return self._companions[folder, named_folder]
 
     def _endings_to_try(self, path: str) -> Iterator[str]:
+        if path.isdecimal():  # first, so that 7.png is not chosen over image_7.png
+            yield _number_key(path)
         yield path.removeprefix("./")
         _, folder_name, below_folder = f"/{path}".rpartition(f"/{self._folder_name}/")
         if folder_name:
@@ -65,11 +71,24 @@ class FileNames:
         files: dict[str, Path | None] = {}
         for file in _all_files(self._folder):
             parts = file.relative_to(self._folder).as_posix().casefold().split("/")
-            for start in range(len(parts)):
-                ending = "/".join(parts[start:])
-                for spelling in {ending, IMAGE_SUFFIX.sub("", ending)}:
-                    files[spelling] = None if spelling in files else file
+            for spelling in _spellings(parts):
+                files[spelling] = None if spelling in files else file
         return files
+
+
+def _spellings(parts: list[str]) -> set[str]:
+    """Return the names that a table may have for the file with this path."""
+    endings = ["/".join(parts[start:]) for start in range(len(parts))]
+    spellings = {*endings, *(IMAGE_SUFFIX.sub("", ending) for ending in endings)}
+
+    stem, is_image = IMAGE_SUFFIX.subn("", parts[-1])
+    if is_image and (numbered := NUMBERED.fullmatch(stem)):
+        spellings.add(_number_key(numbered[1]))
+    return spellings
+
+
+def _number_key(digits: str) -> str:
+    return f"\0{digits.lstrip('0')}"  # no path has this character
 
 
 def _image_names_in(folder: Path) -> set[str]:

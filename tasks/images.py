@@ -124,6 +124,7 @@ class Images(Classifier):
             raise OperatorError("findings and numbers need a table: set the task's option table").without_data()
 
         classes = {name.casefold() for name in self.classes}
+        ignored = {name.casefold() for name in self.ignore}
         cases = list[Case]()
         for case in _cases_in(folder):
             *folders, _ = case.name.split("/")
@@ -131,7 +132,8 @@ class Images(Classifier):
             keys = ("split", "label") if starts_with_split else ("label",)
             cases.append(replace(case, cells={**case.cells, **dict(zip(keys, folders, strict=False))}))
 
-            if {name.casefold() for name in folders[len(keys) :]} & {*SPELLINGS, *classes}:
+            is_ignored = not ignored.isdisjoint(name.casefold() for name in folders[: len(keys)])
+            if {name.casefold() for name in folders[len(keys) :]} & {*SPELLINGS, *classes} and not is_ignored:
                 rule = "a folder below a class has the name of a split or class", "use SPLIT/CLASS/file, or a table"
                 problems.warnings[rule].append(case.name)
         return cases
@@ -181,7 +183,7 @@ class Images(Classifier):
         problems = Problems()
         if source.is_dir():
             cases = _cases_in(source)
-        elif is_scan(source) or source.suffix.lower() in (".png", ".jpg", ".jpeg", ".dcm", ""):
+        elif is_scan(source) or source.suffix.lower() in (".png", ".jpg", ".jpeg", ".bmp", ".dcm", ""):
             cases = [Case(name=source.name, cells={}, files=(source,))]
         else:
             cases = self.new_cases(source, problems)

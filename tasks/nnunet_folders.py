@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -19,6 +20,10 @@ from .segmentation import IGNORED
 
 NIFTI_SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
 SPLIT_BY_SUFFIX = {"Tr": "train", "Va": "validation", "Ts": "test"}
+NO_CASES = (
+    "the task's option folder must name a folder with imagesTr and labelsTr, or with images and labels. For another "
+    "layout, set the option table to a table with each case's scan and mask in the columns file and label"
+)
 IGNORE_LABEL = "ignore"  # nnU-Net's name for voxels that nobody has drawn
 USED_KEYS = {"labels", "channel_names", "modality"}
 # Keys of dataset.json that describe the data, or repeat what its folders show.
@@ -36,11 +41,13 @@ class DatasetFile(NamedTuple):
         class_by_label: The model's class for each label of the site's masks.
         unused_keys: The keys that may say something that Murmur doesn't follow.
         other_structures: The site's labels that the recipe lacks. They become background.
+        is_assumed: Whether the site has no such file, so that its labels and channels count in the recipe's order.
     """
 
     class_by_label: dict[int, int]
     unused_keys: list[str]
     other_structures: list[str]
+    is_assumed: bool = False
 
 
 def labelled_cases(folder: Path, problems: Problems) -> list[Case]:
@@ -48,13 +55,19 @@ def labelled_cases(folder: Path, problems: Problems) -> list[Case]:
 
     If there is no labelsTs, the cases of imagesTr have no split yet. Unusable files, such as an image without a mask,
     are added to `problems`.
+
+    Raises:
+        OperatorError: The folder has no subfolder of images.
     """
+    training_folders = _training_folders(folder)
     has_test_data = (folder / "labelsTs").is_dir()
     cases: list[Case] = []
     for suffix, split in SPLIT_BY_SUFFIX.items():
         image_folder = folder / f"images{suffix}"
         mask_folder = folder / f"labels{suffix}"
-        if suffix != "Tr" and not mask_folder.is_dir():
+        if suffix == "Tr":
+            image_folder, mask_folder = training_folders
+        elif not mask_folder.is_dir():
             if suffix != "Ts" and files_in(image_folder):  # challenges withhold the masks of their tests
                 note = f"{image_folder.name} is not used, because there is no {mask_folder.name}"
                 problems.notes.append((note, "add the masks if you have them"))
@@ -117,12 +130,16 @@ def read_dataset_file(folder: Path, classes: Sequence[str], channels: Sequence[s
         channels: The recipe's channels.
 
     Raises:
-        OperatorError: dataset.json is missing or malformed, lacks a class, or has other channels than the recipe.
+        OperatorError: dataset.json is malformed, lacks a class, or has other channels than the recipe.
     """
     # `without_data` marks a message as free of site data, so an agent may send it to the coordinator in full.
     recipe_classes = [name.casefold() for name in ("background", *classes)]
     if IGNORE_LABEL in recipe_classes:
         raise OperatorError("ignore marks voxels that nobody drew: remove it from the recipe's classes").without_data()
+
+    if not os.path.lexists(folder / "dataset.json"):
+        in_order = {number: number for number in range(len(recipe_classes))}
+        return DatasetFile(class_by_label=in_order, unused_keys=[], other_structures=[], is_assumed=True)
 
     try:
         dataset = json.loads((folder / "dataset.json").read_text("utf-8-sig"))
@@ -131,8 +148,7 @@ def read_dataset_file(folder: Path, classes: Sequence[str], channels: Sequence[s
         channel_names = dataset.get("channel_names") or dataset["modality"]
         site_channels = [channel_names[str(number)].casefold() for number in range(len(channel_names))]
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        labels = {name: number for number, name in enumerate(("background", *classes))}
-        example = json.dumps({"channel_names": dict(enumerate(channels)), "labels": labels}, ensure_ascii=False)
+        example = example_of_dataset_file(classes, channels)
         raise OperatorError(f"the site's folder needs a dataset.json such as {example}").without_data() from None
 
     # The site must have every class, because an organ that was never drawn is not background.
@@ -149,6 +165,21 @@ def read_dataset_file(folder: Path, classes: Sequence[str], channels: Sequence[s
         unused_keys=[key for key in dataset if key not in USED_KEYS | DESCRIPTIVE_KEYS],
         other_structures=[name for name in site_classes.values() if name not in numbers],
     )
+
+
+def example_of_dataset_file(classes: Sequence[str], channels: Sequence[str]) -> str:
+    labels = {name: number for number, name in enumerate(("background", *classes))}
+    return json.dumps({"channel_names": dict(enumerate(channels)), "labels": labels}, ensure_ascii=False)
+
+
+def _training_folders(folder: Path) -> tuple[Path, Path]:
+    """Return the folders of the images and of the masks. Outside of nnU-Net, their names often lack the "Tr"."""
+    if (folder / "imagesTr").is_dir():
+        return folder / "imagesTr", folder / "labelsTr"
+    for masks in ("labels", "masks"):
+        if (folder / "images").is_dir() and (folder / masks).is_dir():
+            return folder / "images", folder / masks
+    raise OperatorError(NO_CASES).without_data()
 
 
 def _class_names_by_label(labels: dict[str, Any]) -> dict[int, str]:

@@ -84,7 +84,8 @@ class Class:
                 elif not label and case.number:  # an empty cell, as opposed to a file outside of the classes' folders
                     raise LeftOut(*NO_LABEL)
                 else:
-                    rule = "a class is not in the recipe's [model]", f"use {', '.join(self.names)}"
+                    remedy = f"use {', '.join(self.names)}, or list it in the option ignore to leave its cases out"
+                    rule = "a class is not in the recipe's [model]", remedy
                     problems.errors[rule].append(f"{case.name} ({label!r})")
 
     def findings(self, targets: Sequence[int]) -> Iterator[CheckResult]:

@@ -1,4 +1,4 @@
-"""PNG, JPEG, 2D DICOM and NIfTI files as the 8-bit pictures that a viewer shows.
+"""PNG, JPEG, BMP, 2D DICOM and NIfTI files as the 8-bit pictures that a viewer shows.
 
 An exported model comes with a copy of this file, so it imports nothing of Murmur. It needs numpy and Pillow, pydicom
 for DICOM, and nibabel for NIfTI.
@@ -90,7 +90,7 @@ def decode_pictures(file: Path, window: Window, slices: int = 32, plane: str = "
         if has_dicom_signature or file.suffix.lower() == ".dcm":
             return _read_dicom(file, window)
 
-        image = Image.open(stream, formats=("PNG", "JPEG"))
+        image = Image.open(stream, formats=("PNG", "JPEG", "BMP"))
         if image.format == "PNG" and getattr(image, "n_frames", 1) > 1:
             raise UnusableFile("a file has several frames", "export one")
         if image.format == "PNG" and image.tile[0].args in PNG_LOW_BYTES:

@@ -19,6 +19,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
 
 log = logging.getLogger(__name__)
+_logged = set[object]()  # what `log_warnings` has logged in this process
 
 MAX_NAMES = 5  # cases in one line of a check
 MOST_UNUSABLE = 0.02  # the share of a site's cases that may break a rule; more suggest a wrong option or export
@@ -128,12 +129,22 @@ class Problems:
         write_rows(text, rows)
         return text.getvalue()
 
-    def log_warnings(self) -> None:
-        """Log the notes and the rules of the warnings, without the names of cases."""
+    def log_warnings(self, once_for: str = "") -> None:
+        """Log the notes and the rules of the warnings, without the names of cases.
+
+        Args:
+            once_for: Identifies the data. A simulation reads the same data for each share, and should warn only once.
+        """
+        counts = tuple((rule, len(names)) for rule, names in self.warnings.items())
+        report = once_for, tuple(self.notes), counts
+        if once_for and report in _logged:
+            return
+        _logged.add(report)
+
         for note, remedy in self.notes:
             log.warning("%s: %s", note, remedy)
-        for (rule, remedy), names in self.warnings.items():
-            log.warning("%s: %s", rule, remedy, extra={"cases": len(names)})
+        for (rule, remedy), count in counts:
+            log.warning("%s: %s", rule, remedy, extra={"cases": count})
 
     def with_warnings(self, summary: str) -> str:
         """Return a command's summary, followed by a line for each warning with its cases."""

@@ -27,6 +27,7 @@ class Repeats:
         self._examples: list[Example] = []
         self._positions = defaultdict[Key, list[int]](list)  # in `_examples`
         self._in_two_splits = set[Key]()
+        self._split_by_chance = set[Key]()
         self._with_two_labels = set[Key]()
         self._errors = defaultdict[Rule, list[str]](list)
 
@@ -56,13 +57,22 @@ class Repeats:
         labels are all left out. `examples` are those that were added, in the same order.
         """
         unusable = {position for key in self._with_two_labels for position in self._positions[key]}
-        for key in self._in_two_splits:
-            splits = {position: examples[position].split for position in self._positions[key]}
-            kept_split = max(splits.values(), key=SPLITS.index)
-            unusable |= {position for position, split in splits.items() if split != kept_split}
-
+        unusable |= self._outside_last_split(self._in_two_splits)
         self._problems.record_unusable(self._errors, len(unusable))
-        return [example for position, example in enumerate(examples) if position not in unusable]
+
+        spare_copies = self._outside_last_split(self._split_by_chance) - unusable
+        self._problems.left_out += len(spare_copies)
+        dropped = unusable | spare_copies
+        return [example for position, example in enumerate(examples) if position not in dropped]
+
+    def _outside_last_split(self, keys: set[Key]) -> set[int]:
+        """Return the positions of these groups' examples, apart from those in each group's last split."""
+        positions = set[int]()
+        for key in keys:
+            splits = {position: self._examples[position].split for position in self._positions[key]}
+            kept_split = max(splits.values(), key=SPLITS.index)
+            positions |= {position for position, split in splits.items() if split != kept_split}
+        return positions
 
     def _compare_people(self, example: Example, read: Input) -> None:
         if not example.person:
@@ -99,7 +109,11 @@ class Repeats:
             return
         has_pixels = bool(example.case.files)
 
-        if first.split != example.split:
+        if first.split != example.split and _has_hashed_split(first) and _has_hashed_split(example):
+            self._split_by_chance.add(key)  # no fault of the site, so any number of such copies is left out
+            rule = f"the same {self._noun} occurs twice, and is not trained on if a copy is held out", "remove one"
+            self._record(rule, first, example, is_error=False)
+        elif first.split != example.split:
             rule = f"the same {self._noun} is in two splits", NAME_THE_PEOPLE
             if example.person:
                 rule = rule[0], "remove one, or the test's results will be too good"
@@ -125,6 +139,11 @@ class Repeats:
         names_by_rule = self._errors if is_error else self._problems.warnings
         is_listed_twice = first.case.name == second.case.name
         names_by_rule[rule].append(first.case.name if is_listed_twice else f"{first.case.name} and {second.case.name}")
+
+
+def _has_hashed_split(example: Example) -> bool:
+    """Return whether nothing but the hash of its name has decided an example's split."""
+    return "split" not in example.case.cells and not example.person
 
 
 def _plain_spelling(person: str) -> str:

@@ -42,13 +42,14 @@ class Rows:
     value_labels: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
 
 
-def read_rows(path: Path, required: Sequence[str], sheet: str = "") -> Rows:
+def read_rows(path: Path, required: Sequence[str], sheet: str = "", *, has_header: bool = True) -> Rows:
     """Read all rows of a JSON file, a JSON Lines file or a table.
 
     Args:
         path: The file.
         required: The columns that a table must have, in any spelling. JSON files are not checked for them.
         sheet: The sheet of a workbook, if several have these columns.
+        has_header: Whether a row of a table names the columns. Otherwise they are called 1, 2, 3 and so on.
 
     Raises:
         OperatorError: The file is missing, empty or malformed, or a table lacks a column. The message may quote it.
@@ -62,7 +63,7 @@ def read_rows(path: Path, required: Sequence[str], sheet: str = "") -> Rows:
         return Rows(by_number=rows, columns=_columns_of(rows.values()))
 
     try:
-        table = read_table(path, required, Format(sheet=sheet), whole=True)
+        table = read_table(path, required, Format(sheet=sheet, header=None if has_header else False), whole=True)
     except SettingNeeded as error:
         raise OperatorError(error.without_mapping) from None
     column_positions(path, table.header_names, required)  # refuses a column that occurs twice
@@ -123,7 +124,7 @@ def _is_json(path: Path) -> bool:
 
 
 def _json_rows(path: Path) -> dict[int, Row]:
-    """Read a file, possibly gzipped, with one JSON object on each line or one list of objects. Rows count from 1."""
+    """Read a file, possibly gzipped, with a JSON object on each line, or all in one value. Rows count from 1."""
     with open_unpacked(path) as file:
         content = file.read()
     if content.removeprefix(BOM_UTF8).lstrip().startswith(b"["):
@@ -131,6 +132,9 @@ def _json_rows(path: Path) -> dict[int, Row]:
             return {number: {**row} for number, row in enumerate(_parse_json(content, path.name), 1)}
         except (ValueError, TypeError) as error:
             raise OperatorError(f"{path.name} is not a JSON list of objects in UTF-8: {error}") from None
+
+    if (wrapped := _rows_in_object(content, path.name)) is not None:
+        return dict(enumerate(wrapped, 1))
 
     rows: dict[int, Row] = {}
     for number, line in enumerate(content.splitlines(), 1):
@@ -140,6 +144,29 @@ def _json_rows(path: Path) -> dict[int, Row]:
             except (ValueError, TypeError):
                 raise OperatorError(f"line {number} of {path.name} is not a JSON object in UTF-8") from None
     return rows
+
+
+def _rows_in_object(content: bytes, file_name: str) -> list[Row] | None:
+    """Return the rows of a file that is one object, as in {"17": ROW, …} or {"data": [ROW, …]}; otherwise None."""
+    if Path(file_name.lower().removesuffix(".gz")).suffix != ".json":
+        return None
+    try:
+        whole = _parse_json(content, file_name)
+    except ValueError:  # such as several lines
+        return None
+
+    if not isinstance(whole, dict) or not whole:
+        return None
+    values: list[Any] = [*whole.values()]
+    if _are_objects(values):
+        return values
+    lists = [value for value in values if isinstance(value, list) and _are_objects(value)]
+    is_one_conversation = not {"messages", "conversations"}.isdisjoint(whole)
+    return lists[0] if len(lists) == 1 and not is_one_conversation else None
+
+
+def _are_objects(values: list[Any]) -> bool:
+    return bool(values) and all(isinstance(value, dict) for value in values)
 
 
 def _parse_json(content: bytes, place: str) -> Any:

@@ -53,7 +53,7 @@ class Texts(Classifier):
     name: ClassVar[str] = "texts"
     noun: ClassVar[str] = "text"
 
-    text: str = "text"
+    text: str | int = "text"
     length: int = Field(default=256, ge=4)
     windows: int = Field(default=16, ge=1)
 
@@ -74,7 +74,7 @@ class Texts(Classifier):
     def input_columns(self) -> tuple[str, ...]:
         return ("text",)
 
-    def renamed_columns(self) -> dict[str, str]:
+    def renamed_columns(self) -> dict[str, str | int]:
         return {"text": self.text} | super().renamed_columns()
 
     def read_input(self, case: Case, problems: Problems) -> Input:

@@ -29,7 +29,16 @@ from .cards import usage_section
 from .cases import Cases
 from .devices import on_best_device
 from .examples import Array, Case, Example, Input, fingerprint
-from .nnunet_folders import DatasetFile, case_name, channel_files, image_cases, labelled_cases, read_dataset_file
+from .nnunet_folders import (
+    NO_CASES,
+    DatasetFile,
+    case_name,
+    channel_files,
+    example_of_dataset_file,
+    image_cases,
+    labelled_cases,
+    read_dataset_file,
+)
 from .options import check_class_weights, check_flips, library
 from .pictures import is_scan
 from .problems import NO_LABEL, LeftOut, Problems, Unusable
@@ -174,8 +183,8 @@ class Volumes(Cases):
         return replace(case, name=name, cells=cells, files=files)
 
     def folder_cases(self, problems: Problems) -> list[Case]:
-        if not self.folder or not (self._folder / "imagesTr").is_dir():
-            raise OperatorError("the task's option folder must name a folder with imagesTr and labelsTr").without_data()
+        if not self.folder:
+            raise OperatorError(NO_CASES).without_data()
         return labelled_cases(self._folder, problems)
 
     def read_targets(self, cases: list[Case], problems: Problems) -> Iterator[tuple[Case, None]]:
@@ -225,6 +234,12 @@ class Volumes(Cases):
         return Input(arrays=arrays, original=original, details=scan.to_json())
 
     def review(self, examples: list[Example], problems: Problems) -> None:
+        has_order_to_confuse = len(self.classes) > 1 or len(self.channels) > 1
+        if self._dataset_file.is_assumed and (has_order_to_confuse or not examples):
+            assumed = example_of_dataset_file(self.classes, self.channels)
+            problems.notes.append(
+                (f"there is no dataset.json, so this is assumed: {assumed}", "save it, corrected if your files differ")
+            )
         if not examples:
             return
         if unused := [key for key in self._dataset_file.unused_keys if key not in self.ignore]:
@@ -336,7 +351,10 @@ class Volumes(Cases):
         """The recipe's spacing and patch. Reading it raises OperatorError if the plan is incomplete or invalid."""
         has_intensities = bool(self.channels) and len(self.intensity) == 2 * len(self.channels)
         if not (self.spacing and self.patch and self.classes and has_intensities):
-            raise OperatorError("the recipe's [model] has no complete plan: run murmur images describe").without_data()
+            keys = {"classes": self.classes, "spacing": self.spacing, "intensity": has_intensities, "patch": self.patch}
+            missing = ", ".join(key for key, is_set in keys.items() if not is_set)
+            problem = "the recipe's [model] has no complete plan"
+            raise OperatorError(f"{problem}: run murmur images describe, or set {missing}").without_data()
         if not all(low < high for low, high in np.reshape(self.intensity, (-1, 2))):
             raise OperatorError("intensity needs a lower and a higher value for each channel").without_data()
         return _Plan(self.spacing, self.patch)

@@ -198,7 +198,7 @@ def test_a_label_with_other_zeros_is_reported_unless_pandas_added_them(tmp_path:
     assert site.examples("train")[1] == [0, 1, 1]
 
 
-@pytest.mark.parametrize(("form", "place"), [("\n%s", "line 2 of a.json"), ("[%s]", "a.json")])
+@pytest.mark.parametrize(("form", "place"), [("\n%s", "a.json"), ("[%s]", "a.json")])
 def test_a_json_key_with_two_values_is_refused(tmp_path: Path, form: str, place: str):
     picture(tmp_path / "a.png", 0)
     table = tmp_path / "a.json"

@@ -200,3 +200,80 @@ def test_a_site_trains_on_some_of_its_structures_and_needs_all_of_the_recipes(tm
     assert not lines(site("right"), "yellow")
     with pytest.raises(OperatorError, match="must include the recipe's: background, right, spleen"):
         site("right", "spleen").data("train")
+
+
+@pytest.mark.parametrize("file_name", ["007.png", "BloodImage_00007.jpg", "7.bmp"])
+def test_a_number_finds_its_file(tmp_path: Path, file_name: str):
+    file = picture(tmp_path / file_name, 0)
+    for other in ("17.png", "70.png", "2_7.png"):
+        picture(tmp_path / other, 1)
+    site = images(write_table(tmp_path / "a.csv", [{"file": 7, "label": "hot"}]))
+    assert site.examples_of("train")[0].case.files == (file,)
+
+
+@pytest.mark.parametrize("image", ["100.bmp", "100.tif"])
+def test_a_mask_beside_an_image_of_another_format_is_not_taken_for_it(tmp_path: Path, image: str):
+    picture(tmp_path / image, 0)
+    picture(tmp_path / "100.png", 1)
+    table = write_table(tmp_path / "a.csv", [{"file": 100, "label": "hot"}])
+    assert lines(images(table), "red") == ["several files have a row's name: row 2"]
+
+
+def test_copies_that_the_hash_has_separated_never_stop_the_site(tmp_path: Path):
+    for number in range(40):
+        picture(tmp_path / "hot" / f"{number}.png", number // 2)
+    site = Images(folder=str(tmp_path), classes=CLASSES, size=8, test_share=0.5)
+    trained, tested = ({int(Path(name).stem) // 2 for name in names(site, split)} for split in ("train", "test"))
+    assert trained.isdisjoint(tested) and len(trained | tested) == 20
+    assert site.omitted()["left_out"] == 40 - len(site.site.examples) > 5
+
+
+def test_the_cases_of_an_ignored_label_or_folder_are_left_out(tmp_path: Path):
+    for seed, name in enumerate(("TRAIN/hot/a.png", "TRAIN/dry/b.png", "TEST_SIMPLE/wet/c.png")):
+        picture(tmp_path / name, seed)
+    options = {"folder": str(tmp_path), "classes": CLASSES, "size": 8}
+    with pytest.raises(OperatorError, match="list it in the option ignore"):
+        names(Images(**options))
+    site = Images(**options, ignore=["Dry", "TEST_SIMPLE"])
+    assert (names(site), site.omitted()["left_out"], lines(site, "yellow")) == (["TRAIN/hot/a.png"], 2, [])
+
+
+def test_positions_name_the_columns_of_a_table_without_a_header(tmp_path: Path):
+    rows = good_rows(tmp_path, 3)
+    (tmp_path / "labels").write_text(
+        "".join(f"{number}\t{row['file']}\t\n" for number, row in zip("212", rows, strict=True))
+    )
+    site = images(str(tmp_path / "labels"), classes=[1, 2], label=1, columns={"file": 2})
+    assert (site.labels("train"), lines(site, "yellow")) == ([1, 0, 1], [])
+
+
+@pytest.mark.parametrize("wrap", [lambda rows: dict(enumerate(rows)), lambda rows: {"version": 2, "data": rows}])
+def test_a_json_object_can_hold_the_rows(tmp_path: Path, wrap: Any):
+    (tmp_path / "a.json").write_text(json.dumps(wrap(good_rows(tmp_path, 3)), indent=1))
+    assert images(str(tmp_path / "a.json")).labels("train") == [0, 1, 0]
+
+
+def test_a_simulation_warns_once_and_computes_features_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+):
+    table = write_table(tmp_path / "a.csv", [row | {"note": "x"} for row in good_rows(tmp_path, 6)])
+    options = tiny_base(tmp_path / "bases") | {"table": table, "classes": CLASSES, "test_share": 0}
+    first = Images(**options).data("train")
+    monkeypatch.setattr(Images, "batch", None)
+    assert Images(**options).data("train").tensors[0].equal(first.tensors[0])
+    assert caplog.text.count("these columns are not used: note") == 1
+
+
+@pytest.mark.parametrize("masks", ["labels", "masks"])
+def test_scans_need_neither_the_suffix_tr_nor_a_dataset_file(tmp_path: Path, masks: str):
+    image, mask = scan(0)
+    save(image, tmp_path / "images" / "a.nii.gz")
+    save(mask, tmp_path / masks / "a.nii.gz")
+
+    def site() -> Any:
+        return load_task("volumes", PLAN | {"folder": str(tmp_path), "test_share": 0})
+
+    assert {*site().examples_of("train")[0].arrays[1].flat} == {0, 1, 2}
+    (warning,) = lines(site(), "yellow")
+    (tmp_path / "dataset.json").write_text(warning.partition("assumed: ")[2])
+    assert not lines(site(), "yellow") and names(site()) == ["images/a"]
