@@ -22,12 +22,14 @@ HEAD_CLIP_VALUE = 1024.0  # of masked updates; features that hardly vary need we
 _ADAMW = {"optimizer": "AdamW", "schedule": "cosine", "precision": "auto"}
 # A head is one matrix product, so half precision would only round away small differences between features.
 _HEAD = {"optimizer": "AdamW", "schedule": "cosine", "lr": 0.1, "batch_size": 32, "standardize": True}
+# Encoders of texts have small features, so a new head learns too slowly at the adapters' rate. PEFT names it so.
+_FASTER_HEAD = {"*.modules_to_save.*": 10.0}
 _TRAIN: dict[tuple[str, str], dict[str, Any]] = {  # by task and `tune`
     ("images", "head"): _HEAD,
     ("images", "lora"): _ADAMW | {"lr": 1e-3, "batch_size": 16},
     ("images", "all"): _ADAMW | {"lr": 3e-5, "batch_size": 16},
     ("texts", "head"): _HEAD,
-    ("texts", "lora"): _ADAMW | {"lr": 2e-3, "batch_size": 8},
+    ("texts", "lora"): _ADAMW | {"lr": 2e-3, "batch_size": 8, "lr_factors": _FASTER_HEAD},
     ("texts", "all"): _ADAMW | {"lr": 1e-4, "batch_size": 8},
     ("chat", "lora"): _ADAMW | {"lr": 2e-3, "batch_size": 4},
     ("volumes", "all"): _ADAMW | {"lr": 0.01, "batch_size": 1},
@@ -143,6 +145,8 @@ def _with_train_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Complet
 
     if train.lr_decay != 1:
         chosen.add("schedule")
+    if recipe.parallel.model > 1:  # a split model has one rate
+        chosen.add("lr_factors")
     adopted = {name: value for name, value in defaults.items() if name not in chosen}
     recipe = recipe.model_copy(update={"train": train.model_copy(update=adopted)})
     note = f"The task's defaults: {_settings_text(adopted)}. To change the rate, copy all of them into [train]."

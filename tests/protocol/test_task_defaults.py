@@ -78,6 +78,14 @@ def test_the_defaults_in_the_note_can_be_copied_to_change_the_rate():
     assert started(train=settings | {"lr": 0.05})[0].train == recipe.train.model_copy(update={"lr": 0.05})
 
 
+def test_the_head_beside_adapters_of_texts_gets_a_higher_rate_unless_the_model_is_split():
+    adapters = {"task": "texts", "model": {"base": "b", "tune": "lora"}}
+    recipe, note = started(**adapters)
+    assert recipe.train.lr_factors == {"*.modules_to_save.*": 10} and '"*.modules_to_save.*" = 10' in note
+    split, _ = started(**adapters, parallel={"shard": 2})
+    assert (split.train.lr, split.train.lr_factors) == (recipe.train.lr, {})
+
+
 def test_a_new_recipe_for_a_built_in_task_leaves_its_defaults_in_force():
     assert started(**tomllib.loads(template("t", "images")))[0].train.standardize
 
