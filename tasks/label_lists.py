@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from difflib import get_close_matches
 from functools import cache
 
 from murmur.tables.grid import find
@@ -15,12 +16,13 @@ from .problems import Problems
 from .rows import cell, is_no_value_mark
 
 SEPARATORS = "|;,"  # a column uses the first one that it contains, so names can contain the later ones
+SIMILARITY = 0.85  # "oedema" resembles "edema", but "pneumonia" not "pneumothorax"
 NO_FINDING_LISTED = (
     "the column label names none of the recipe's findings",
     "list them there as in the recipe, separated by |, or give each a column",
 )
-PART_OF_A_NAME = (
-    "a label contains a finding's name, but doesn't count as that finding",
+SIMILAR_NAME = (
+    "a label resembles a finding, but doesn't count as it",
     "if it should, write it as in the recipe, with | between findings",
 )
 
@@ -45,8 +47,8 @@ def with_a_cell_for_each_finding(cases: list[Case], findings: Sequence[str], pro
         problems.errors[NO_FINDING_LISTED] += map(repr, sorted(names) or [""])
         return []
     for name in sorted(names):
-        if not finding_called(name) and any(map(finding_called, re.split(r"[\s,;/+&]+", name))):
-            problems.warnings[PART_OF_A_NAME].append(repr(name))
+        if not finding_called(name) and _resembles(name, findings):
+            problems.warnings[SIMILAR_NAME].append(repr(name))
 
     cells_by_case = dict[int, dict[str, str]]()
     for case, own_names in zip(listing, lists, strict=True):
@@ -54,6 +56,13 @@ def with_a_cell_for_each_finding(cases: list[Case], findings: Sequence[str], pro
         answers = {finding: "" if own_names is None else str(int(finding in present)) for finding in labelled}
         cells_by_case[id(case)] = answers
     return [replace(case, cells={**case.cells, **cells_by_case.get(id(case), {})}) for case in cases]
+
+
+def _resembles(name: str, findings: Sequence[str]) -> bool:
+    """Return whether a name, or one of its words, is spelled almost like a finding."""
+    spellings = [finding.casefold() for finding in findings]
+    words = [name.casefold(), *re.split(r"\W+", name.casefold())]
+    return any(get_close_matches(word, spellings, cutoff=SIMILARITY) for word in words)
 
 
 def _lists_of(cases: list[Case]) -> list[list[str] | None]:

@@ -152,7 +152,9 @@ def _rows_in_object(content: bytes, file_name: str) -> list[Row] | None:
         return None
     try:
         whole = _parse_json(content, file_name)
-    except ValueError:  # such as several lines
+    except ValueError as error:
+        if re.match(rb"\s*\{\s*\n", content.removeprefix(BOM_UTF8)):  # so it has no object on each line either
+            raise OperatorError(f"{file_name} is not JSON in UTF-8: {error}") from None
         return None
 
     if not isinstance(whole, dict) or not whole:

@@ -78,8 +78,8 @@ def test_an_empty_list_means_what_the_site_says(tmp_path: Path):
 def test_labels_that_may_be_meant_as_findings_are_reported(tmp_path: Path):
     lines = said(read(tmp_path, {"label": ["0", "1"]}, **FINDINGS))
     assert lines[0] == ("red", "the column label names none of the recipe's findings: '0', '1'")
-    lines = said(read(tmp_path, {"label": ["hot", "hot wet", "wet"]}, **FINDINGS))
-    assert lines[0] == ("yellow", "a label contains a finding's name, but doesn't count as that finding: 'hot wet'")
+    lines = said(read(tmp_path, {"label": ["hot", "hot wet", "wett", "wet"]}, **FINDINGS))
+    assert lines[0] == ("yellow", "a label resembles a finding, but doesn't count as it: 'hot wet', 'wett'")
 
 
 def test_columns_of_findings_win_over_a_list(tmp_path: Path):

@@ -252,6 +252,9 @@ def test_a_json_object_can_hold_the_rows(tmp_path: Path, wrap: Any):
     (tmp_path / "a.json").write_text(json.dumps(wrap(good_rows(tmp_path, 3)), indent=1))
     assert images(str(tmp_path / "a.json")).labels("train") == [0, 1, 0]
 
+    (tmp_path / "a.json").write_text('{\n "1": {"file": "0.png"},\n}')
+    assert "a.json is not JSON in UTF-8" in lines(images(str(tmp_path / "a.json")), "red")[0]
+
 
 def test_a_simulation_warns_once_and_computes_features_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
