@@ -153,6 +153,8 @@ class Classifier(Pretrained, Cases):
         network, head_name, new_layers = self._load_with_new_head()
         head = network.get_submodule(head_name)
         if self.tune == "head":
+            for weights in head.parameters():
+                nn.init.zeros_(weights)  # a small site would need most of its steps to unlearn random ones
             return self.stamped(head)
         if self.tune == "lora":
             network = self.with_adapters(network, [*new_layers, head_name])

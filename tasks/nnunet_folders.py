@@ -30,7 +30,7 @@ USED_KEYS = {"labels", "channel_names", "modality"}
 DESCRIPTIVE_KEYS = {
     *("name", "description", "reference", "citation", "licence", "license", "release", "relase", "converted_by"),
     *("tensorImageSize", "file_ending", "numTraining", "numTest", "overwrite_image_reader_writer"),
-    *("training", "validation", "test"),
+    *("training", "validation", "test", "quantitative"),
 }
 
 

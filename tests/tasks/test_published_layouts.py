@@ -280,3 +280,14 @@ def test_scans_need_neither_the_suffix_tr_nor_a_dataset_file(tmp_path: Path, mas
     (warning,) = lines(site(), "yellow")
     (tmp_path / "dataset.json").write_text(warning.partition("assumed: ")[2])
     assert not lines(site(), "yellow") and names(site()) == ["images/a"]
+
+
+def test_a_simulation_takes_a_recipe_for_a_built_in_task(tmp_path: Path):
+    table = write_table(tmp_path / "a.csv", good_rows(tmp_path, 12))
+    model = tiny_base(tmp_path / "bases") | {"classes": CLASSES}
+    options = ["-o", f"table={table}", "-o", f"bases={model.pop('bases')}"]
+    keys = "".join(f"{key} = {json.dumps(value)}\n" for key, value in model.items())
+    (tmp_path / "r.toml").write_text(f'name = "r"\ntask = "images"\nrounds = 2\n[model]\n{keys}')
+
+    done = murmur("simulate", "images", "--recipe", tmp_path / "r.toml", "--clients", 3, "--no-store", *options)
+    assert done.code == 0 and "2 rounds in" in done.out and "masked" in done.out

@@ -46,8 +46,8 @@ def simulate(
     target: Annotated[
         str,
         typer.Argument(
-            help="a script or task.py:Class, whose data is divided among the clients; a folder with task.py and "
-            "recipe.toml; module:name of a federation; or flower:APP"
+            help="a script, task.py:Class or built-in task, whose data is divided among the clients; a folder "
+            "with task.py and recipe.toml; module:name of a federation; or flower:APP"
         ),
     ] = "",
     clients: Annotated[int, typer.Option(min=1, help="number of simulated clients")] = 10,
@@ -99,6 +99,9 @@ def simulate(
     plot: Annotated[Path | None, typer.Option(help="file for a chart of the simulated time (SVG)")] = None,
     json_: Json = False,
     script_arguments: ScriptArguments = None,
+    recipe_file: Annotated[
+        Path | None, typer.Option("--recipe", help="recipe.toml \\[default: that of the target's folder, if any]")
+    ] = None,
 ) -> None:
     """Simulate many clients on this machine, with the tasks and algorithms of a real run."""
     from murmur.protocol.recipe import parse_recipe
@@ -170,7 +173,7 @@ def simulate(
                 arguments["baselines"] = True
             overrides = {}
         else:
-            recipe = _load_recipe(target, recipe_changes)
+            recipe = _load_recipe(target, recipe_changes, recipe_file)
             if data is not None:
                 # UNNAMED is the recipe of a target that has none: only a name and a task, so all defaults apply.
                 total_rounds = (recipe or parse_recipe(UNNAMED)).rounds if rounds is None else rounds
@@ -265,13 +268,13 @@ def _recipe_digest(recipe: Recipe | None) -> str:
     return sha256(recipe.model_dump_json().encode()).hexdigest() if recipe else ""
 
 
-def _load_recipe(target: str, changes: dict[str, Any]) -> Recipe | None:
-    """Return the target folder's recipe, or else a default one, with the changes. Without file and changes, None."""
+def _load_recipe(target: str, changes: dict[str, Any], file: Path | None = None) -> Recipe | None:
+    """Return the recipe of the file or the target's folder, or a default one, with the changes; None without any."""
     from murmur.protocol.recipe import apply_changes, load_recipe, parse_recipe
     from murmur.simulation.resolve_recipe import UNNAMED
 
-    path = Path(target) / "recipe.toml"
-    if path.exists():
+    path = file or Path(target) / "recipe.toml"
+    if file or path.exists():
         return load_recipe(path, **changes)
     if not changes:
         return None
