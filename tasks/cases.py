@@ -176,7 +176,10 @@ class Cases(Caching):
         problems.tolerate_few_unusable(len(examples))
 
         if not examples and not problems.errors:
-            rule = "no case can be used", "see the warnings, and check the task's options"
+            rule = "no case can be used", "check the task's options"
+            if problems.warnings:
+                cause, remedy = max(problems.warnings, key=lambda rule: len(problems.warnings[rule]))
+                rule = f"no case can be used, because {cause}", remedy
             problems.errors[rule].append(f"{len(cases):,} were found")
         _review_people(examples, problems)
         return Site(examples, problems)

@@ -245,10 +245,8 @@ class Classifier(Pretrained, Cases):
         return max(counts, key=counts.__getitem__)
 
     def _without_ignored_labels(self, cases: list[Case], problems: Problems) -> list[Case]:
-        if self.outcome != "class":
-            return cases
         ignored = {name.casefold() for name in self.ignore} - {name.casefold() for name in self.classes}
-        kept = [case for case in cases if str(case.cells.get("label")).strip().casefold() not in ignored]
+        kept = [case for case in cases if str(case.cells.get("label", "")).strip().casefold() not in ignored]
         problems.left_out += len(cases) - len(kept)
         return kept
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import shutil
 from collections import defaultdict
 from collections.abc import Iterator
@@ -27,12 +28,13 @@ from murmur.protocol.errors import OperatorError
 from . import pictures as pictures_module
 from .classifier import Classifier
 from .examples import Array, Case, Example, Input, fingerprint
+from .file_names import IMAGE_SUFFIX
 from .image_files import OTHER_WINDOW, is_faint, person_in, read_image_file, refuse_blank, study_in
 from .normalization import Normalization, measure_normalization, stated_normalization
 from .options import check_flips, library
 from .parts import Parts
 from .pictures import PLANES, Pictures, UnusableFile, is_scan, slices_of
-from .problems import Problems, Unusable
+from .problems import LeftOut, Problems, Unusable
 from .rows import filled_cell
 from .scan_files import TILE, contact_sheet, files_in
 from .splits import SPELLINGS
@@ -40,9 +42,11 @@ from .stored_arrays import FlippedArrays
 
 RESAMPLE = Image.Resampling.BICUBIC
 FLIPPED_AXES = {"vertical": 0, "horizontal": 1}
+MASK_ENDING = re.compile(r"[-_. ](mask|seg|segmentation|gt|label|annotation)s?([-_]?\d+)?$", re.IGNORECASE)
 THICK_SLICES = 2.5  # a scan's slices are thick if they are this many times farther apart than its pixels
 PREVIEW_PER_LABEL = 6  # images of each label in the picture of a check
 MAX_PREVIEW = 60  # images in that picture
+MAX_CAPTION = 28  # characters below each
 
 PREDICTION_CODE = """\
 processor = transformers.AutoImageProcessor.from_pretrained(folder)
@@ -126,7 +130,7 @@ class Images(Classifier):
         classes = {name.casefold() for name in self.classes}
         ignored = {name.casefold() for name in self.ignore}
         cases = list[Case]()
-        for case in _cases_in(folder):
+        for case in _without_masks(_cases_in(folder), problems):
             *folders, _ = case.name.split("/")
             starts_with_split = folders and folders[0].casefold() in SPELLINGS.keys() - classes
             keys = ("split", "label") if starts_with_split else ("label",)
@@ -282,8 +286,21 @@ class Images(Classifier):
         for example in chosen[:MAX_PREVIEW]:
             middle_slice = Image.fromarray(example.arrays[len(example.arrays) // 2])
             caption = f"{self.caption(example)}: {example.case.files[0].name}"
+            if len(caption) > MAX_CAPTION:  # the label matters most
+                caption = caption[: MAX_CAPTION - 1] + "…"
             tiles.append((caption, middle_slice.resize((TILE, TILE), Image.Resampling.NEAREST)))
         return contact_sheet(tiles, PREVIEW_PER_LABEL)
+
+
+def _without_masks(cases: list[Case], problems: Problems) -> Iterator[Case]:
+    """Yield the cases apart from masks that are named after an image beside them, as a_mask.png is after a.jpg."""
+    stems = {IMAGE_SUFFIX.sub("", case.name) for case in cases}
+    for case in cases:
+        image_stem, is_named_as_mask = MASK_ENDING.subn("", IMAGE_SUFFIX.sub("", case.name))
+        with problems.catching(case.name):
+            if is_named_as_mask and image_stem in stems:
+                raise LeftOut("a file is named as the mask of an image, and is left out", "to use it, rename it")
+            yield case
 
 
 def _cases_in(folder: Path) -> list[Case]:

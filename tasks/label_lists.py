@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from difflib import get_close_matches
@@ -16,6 +17,7 @@ from .problems import Problems
 from .rows import cell, is_no_value_mark
 
 SEPARATORS = "|;,"  # a column uses the first one that it contains, so names can contain the later ones
+MOST_SHOWN = 20  # of the names that are no findings
 SIMILARITY = 0.85  # "oedema" resembles "edema", but "pneumonia" not "pneumothorax"
 NO_FINDING_LISTED = (
     "the column label names none of the recipe's findings",
@@ -41,14 +43,12 @@ def with_a_cell_for_each_finding(cases: list[Case], findings: Sequence[str], pro
         return next((findings[position] for position in find(findings, name)), None)
 
     lists = _lists_of(listing)
-    names = {name for own_names in lists for name in own_names or ()}
+    names = Counter(name for own_names in lists for name in own_names or ())
     labelled = {finding for name in names if (finding := finding_called(name))}
     if not labelled:
         problems.errors[NO_FINDING_LISTED] += map(repr, sorted(names) or [""])
         return []
-    for name in sorted(names):
-        if not finding_called(name) and _resembles(name, findings):
-            problems.warnings[SIMILAR_NAME].append(repr(name))
+    _report_other_names([name for name, _ in names.most_common() if not finding_called(name)], findings, problems)
 
     cells_by_case = dict[int, dict[str, str]]()
     for case, own_names in zip(listing, lists, strict=True):
@@ -56,6 +56,16 @@ def with_a_cell_for_each_finding(cases: list[Case], findings: Sequence[str], pro
         answers = {finding: "" if own_names is None else str(int(finding in present)) for finding in labelled}
         cells_by_case[id(case)] = answers
     return [replace(case, cells={**case.cells, **cells_by_case.get(id(case), {})}) for case in cases]
+
+
+def _report_other_names(names: Sequence[str], findings: Sequence[str], problems: Problems) -> None:
+    """Show the most frequent names that are no findings, because one such as "todo" makes all findings absent."""
+    if names:
+        listed = ", ".join(names[:MOST_SHOWN]) + (", …" if len(names) > MOST_SHOWN else "")
+        problems.remarks.append(f"not in the recipe, and so none of its findings: {listed}")
+    for name in sorted(names):
+        if _resembles(name, findings):
+            problems.warnings[SIMILAR_NAME].append(repr(name))
 
 
 def _resembles(name: str, findings: Sequence[str]) -> bool:

@@ -107,12 +107,23 @@ def image_cases(source: Path, problems: Problems, channel_count: int) -> list[Ca
     return cases
 
 
-def channel_files(file: Path, channel_count: int) -> tuple[Path, ...]:
-    """Return the files of all channels if this is NAME_0000, or else the file alone."""
-    numbered = re.fullmatch(r"(.*)_0000(\.nii(\.gz)?)", file.name, re.IGNORECASE)
-    if not numbered:
+def channel_files(file: Path, channels: Sequence[str]) -> tuple[Path, ...]:
+    """Return the files of all channels if this one is NAME_0000 or has the first one's name, or else the file alone."""
+    if numbered := re.fullmatch(r"(.*)_0000(\.nii(\.gz)?)", file.name, re.IGNORECASE):
+        return tuple(file.with_name(f"{numbered[1]}_{number:04}{numbered[2]}") for number in range(len(channels)))
+    if len(channels) < 2:
         return (file,)
-    return tuple(file.with_name(f"{numbered[1]}_{channel:04}{numbered[2]}") for channel in range(channel_count))
+
+    around_name = re.split(rf"(?<![a-z\d]){re.escape(channels[0])}(?![a-z\d])", file.name, flags=re.IGNORECASE)
+    if len(around_name) != 2:
+        return (file,)
+
+    files = [file]
+    for channel in channels[1:]:
+        spellings = channel, channel.lower(), channel.upper(), channel.capitalize()
+        candidates = [file.parent / spelling.join(around_name) for spelling in spellings]
+        files += [candidate for candidate in candidates if os.path.exists(candidate)][:1]
+    return tuple(files) if len(files) == len(channels) else (file,)
 
 
 def case_name(path: str) -> str:

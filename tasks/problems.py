@@ -42,6 +42,7 @@ class Problems:
         errors: For each broken rule, the names of the cases that break it. Any error stops the task.
         warnings: The same for rules that don't stop it.
         notes: What was left out of a whole file or assumed about it, each with its remedy.
+        remarks: How the cases were understood, for green lines of a check.
         left_out: The number of cases that did not become examples.
         cut: The number of cases of which the model gets only a part.
     """
@@ -50,6 +51,7 @@ class Problems:
         self.errors = defaultdict[Rule, list[str]](list)
         self.warnings = defaultdict[Rule, list[str]](list)
         self.notes: list[tuple[str, str]] = []
+        self.remarks: list[str] = []
         self.left_out = 0
         self.cut = 0
         self._unusable_count = 0
@@ -119,6 +121,7 @@ class Problems:
         if any(len(names) > MAX_NAMES for names in (*self.errors.values(), *self.warnings.values())):
             results[-1] = replace(results[-1], cases=self._all_cases())
         yield from results
+        yield from (CheckResult("cases", "green", remark) for remark in self.remarks)
 
     def _all_cases(self) -> str:
         """Return a CSV file with a row for each case and each rule that it breaks."""

@@ -179,7 +179,7 @@ class Volumes(Cases):
         cells = {**case.cells}
         if mask_name := cell(cells, "label"):
             cells["label"] = self.named_file(mask_name, self.folder, table)
-        files = channel_files(self.named_file(name, self.folder, table), len(self.channels))
+        files = channel_files(self.named_file(name, self.folder, table), self.channels)
         return replace(case, name=name, cells=cells, files=files)
 
     def folder_cases(self, problems: Problems) -> list[Case]:
@@ -388,7 +388,8 @@ class Volumes(Cases):
     def _normalize(self, volume: Volume) -> Array:
         """Scale each channel to mean 0 and standard deviation 1, except CT, which alone has fixed units."""
         if len(volume.values_CXYZ) != len(self.channels):
-            raise Unusable("a case has other channels than the recipe", "name its files NAME_0000, NAME_0001 and so on")
+            remedy = "name its files NAME_0000, NAME_0001 and so on, or with a table, after the recipe's channels"
+            raise Unusable("a case has other channels than the recipe", remedy)
         if not all(values.max() > values.min() for values in volume.values_CXYZ):
             raise Unusable("all voxels of an image are equal", "export it again, or remove it")
 

@@ -176,3 +176,10 @@ def compiled_once(common: Path) -> Iterator[None]:
             rendering, "_Templates", partial(rendering._Templates, bytecode_cache=FileSystemBytecodeCache(str(folder)))
         )
         yield
+
+
+@pytest.fixture(autouse=True)
+def _nothing_prepared() -> None:
+    """Many tests have the same tiny base and images, whose features a process would compute only once."""
+    if cache := sys.modules.get("murmur.tasks.cache"):
+        cache._temporary_cache.cache_clear()

@@ -13,6 +13,7 @@ from murmur.engine.task.task import load_task
 from murmur.protocol.errors import OperatorError
 from murmur.tables.files import limits
 from murmur.tasks.images import Images
+from murmur.tasks.nnunet_folders import channel_files
 
 from ..command import murmur
 from .scans import PLAN, picture, save, scan, tiny_base, write_table
@@ -291,3 +292,31 @@ def test_a_simulation_takes_a_recipe_for_a_built_in_task(tmp_path: Path):
 
     done = murmur("simulate", "images", "--recipe", tmp_path / "r.toml", "--clients", 3, "--no-store", *options)
     assert done.code == 0 and "2 rounds in" in done.out and "masked" in done.out
+
+
+def test_masks_beside_their_images_are_left_out_however_many_they_are(tmp_path: Path):
+    for seed, name in enumerate(("a (1).jpg", "a (1)_mask.png", "a (1)_mask_1.png", "face_mask.png")):
+        picture(tmp_path / "hot" / name, seed)
+    site = Images(folder=str(tmp_path), classes=CLASSES, size=8, test_share=0)
+    assert (names(site), site.omitted()["left_out"]) == (["hot/a (1).jpg", "hot/face_mask.png"], 2)
+
+
+def test_a_list_that_names_no_finding_is_shown_and_can_be_ignored(tmp_path: Path):
+    rows = [row | {"label": label} for row, label in zip(good_rows(tmp_path, 3), ("hot", "todo", "wet"), strict=True)]
+    table = write_table(tmp_path / "a.csv", rows)
+    assert "not in the recipe, and so none of its findings: todo" in lines(images(table, outcome="findings"), "green")
+    assert names(images(table, outcome="findings", ignore=["todo"])) == ["0.png", "2.png"]
+
+
+def test_a_site_without_a_usable_case_says_why(tmp_path: Path):
+    table = write_table(tmp_path / "a.csv", [row | {"label": ""} for row in good_rows(tmp_path, 2)])
+    with pytest.raises(OperatorError, match="no case can be used, because a case has no label"):
+        names(images(table))
+
+
+def test_the_files_of_channels_are_found_by_their_names(tmp_path: Path):
+    files = [tmp_path / f"t1x_{name}.nii.gz" for name in ("T1", "t1ce", "flair")]
+    for file in files:
+        file.touch()
+    assert channel_files(files[0], ["t1", "FLAIR", "T1ce"]) == (files[0], files[2], files[1])
+    assert channel_files(files[0], ["t1", "t2"]) == (files[0],)
