@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -36,7 +37,7 @@ class OtherShape(Algorithm):
 
 class OwnRandomNumbers(Algorithm):
     def step(self, server: Server, mean: Tensors) -> None:
-        server.model = server.model + mean * (1 + os.urandom(1)[0] / 1e3)
+        server.model = server.model + mean * random.SystemRandom().uniform(1, 2)
 
 
 class Undeclared(Algorithm):
