@@ -12,6 +12,7 @@ The parts of a block, in order, with their numbers of words:
     (sum, count) of each metric         2 per metric; the low words in a long block
     integer tensors                     I
     capped                              1; this part and those below are only in a long block
+    checksum of the ring vector         1; only in a scaled round
     clipped values of each tensor       T
     low words of the statistics         S
     high words of the statistics        S
@@ -51,6 +52,7 @@ class Totals:
         clipped_T: The number of clipped values in each tensor, int64. Only in a long block.
         statistics: The summed statistics, (S,) float64. Only in a long block.
         capped: The number of clients whose weight was capped. Only in a long block.
+        checksum: The sum of the clients' checksums, modulo 2^64. Only in a scaled round.
     """
 
     clients: int
@@ -61,12 +63,14 @@ class Totals:
     clipped_T: Array = field(default_factory=lambda: np.zeros(0, np.int64))
     statistics: Array = field(default_factory=lambda: np.zeros(0))
     capped: int = 0
+    checksum: int = 0
 
 
 class _LongParts(NamedTuple):
     """Views of the parts that only a long block has. They are empty for a short block."""
 
     capped_1: Array
+    checksum: Array
     clipped_T: Array
     statistics_low_S: Array
     statistics_high_S: Array
@@ -85,6 +89,7 @@ class Block:
         long: Whether this is a long block. Its metrics have a second word, which allows 1e21 and more.
         tensors: T, the number of tensors whose clipped values a long block counts.
         statistics: S, the number of statistics in a long block.
+        has_checksum: Whether a long block has a word for `scaled.Checksum`.
     """
 
     metrics: tuple[str, ...] = ()
@@ -93,17 +98,23 @@ class Block:
     long: bool = False
     tensors: int = 0
     statistics: int = 0
+    has_checksum: bool = False
 
     @property
     def size(self) -> int:
         """A, the elements of the block."""
         if not self.long:
             return self._short_size
-        return self._short_size + 1 + self.tensors + 2 * self.statistics + 2 * len(self.metrics)
+        return self._short_size + sum(self._long_sizes)
 
     @property
     def _short_size(self) -> int:
         return _HEAD + 2 * len(self.metrics) + self.integers
+
+    @property
+    def _long_sizes(self) -> tuple[int, ...]:
+        """The numbers of words of the `_LongParts`."""
+        return 1, int(self.has_checksum), self.tensors, self.statistics, self.statistics, 2 * len(self.metrics)
 
     @property
     def _integer_span(self) -> slice:
@@ -129,6 +140,7 @@ class Block:
         clipped_T: Array | None = None,
         statistics: Array | None = None,
         capped: bool = False,
+        checksum: int = 0,
     ) -> Array:
         """Return one client's block, (A,) uint64 in two's complement.
 
@@ -141,6 +153,7 @@ class Block:
             clipped_T: The number of clipped values in each tensor. Only for a long block.
             statistics: The weight * delta of the statistics, (S,). Only for a long block.
             capped: Whether the client's weight was capped. Only for a long block.
+            checksum: That of the client's ring vector, below 2^64. Only for a block that has one.
 
         Raises:
             BadUpdate: A number is not finite, or so large that the sum could wrap. The message names it.
@@ -156,6 +169,7 @@ class Block:
         if self.long:
             parts = self._long_parts(block)
             parts.capped_1[:] = capped
+            parts.checksum.view(AUX)[:] = checksum
             parts.clipped_T[:] = 0 if clipped_T is None else clipped_T
             self._write_statistics(parts, statistics)
         return block.view(AUX)
@@ -187,6 +201,7 @@ class Block:
             clipped_T=parts.clipped_T.copy(),
             statistics=(parts.statistics_low_S + parts.statistics_high_S * self._high_unit) / STATISTIC_SCALE,
             capped=int(parts.capped_1.sum()),
+            checksum=int(parts.checksum.view(AUX).sum()),
         )
 
     def _write_metrics(self, block: Array, metrics: Mapping[str, tuple[float, float]]) -> None:
@@ -233,7 +248,7 @@ class Block:
         parts.statistics_low_S[:] = np.rint(scaled_S - parts.statistics_high_S * self._high_unit)
 
     def _long_parts(self, block: Array) -> _LongParts:
-        ends = np.cumsum([1, self.tensors, self.statistics, self.statistics])
+        ends = np.cumsum(self._long_sizes[:-1])
         return _LongParts(*np.split(block[self._short_size :], ends))
 
 

@@ -10,7 +10,7 @@ the scale.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NotRequired, Protocol, TypedDict, Unpack
 
 import numpy as np
@@ -24,6 +24,7 @@ from .masks import CHUNK, Array, Keystream
 
 RING_BITS = 32
 WIDE_BITS = 48  # while the clients' weights are unknown: 16 more bits make up for the default max_weight of 2^16
+SCALED_BITS = 16  # with a scale for each tensor: see `scaled`
 EXACT_BITS = 20  # with this many bits per value, the error of rounding to nearest is negligible for training
 _NOISE = np.dtype("<u2")  # type of the random numbers for rounding
 _NOISE_RANGE = 1 << 16  # they are below this
@@ -132,11 +133,7 @@ class Quantizer:
             self._clip = clip_value * min(1.0, total_weight / weight)
 
         self._work = np.empty(CHUNK, np.float64)
-        self._noise: Keystream | None = None
-        if needs_rounding(n, ring_bits):
-            self._noise = Keystream(rounding)
-            self._random_words = np.empty(CHUNK, _NOISE)
-            self._uniform = np.empty(CHUNK, np.float64)
+        self._rounding = RandomRounding(rounding) if needs_rounding(n, ring_bits) else None
 
     def quantize(self, values: Array, out: Array, position: int = 0) -> None:
         """Write the words of a piece, (m,) float32 or float64, into `out`, (m,) of `ring_dtype`.
@@ -157,20 +154,33 @@ class Quantizer:
         np.clip(work, -self._clip, self._clip, out=work)
         np.multiply(work, self._factor, out=work)
 
-        if self._noise is None:
+        if self._rounding is None:
             np.rint(work, out=work)
         else:
-            # Stochastic rounding: floor(x + uniform). The random numbers depend on the position, not on the pieces.
-            uniform = self._uniform[: len(values)]
-            random_words = self._random_words[: len(values)]
-            self._noise.seek(position * _NOISE.itemsize)
-            self._noise.into(random_words.view(np.uint8).data)
-            np.add(random_words, 0.5, out=uniform)
-            np.multiply(uniform, 1 / _NOISE_RANGE, out=uniform)  # in (0, 1), with the mean 1/2
-            np.add(work, uniform, out=work)
-            np.floor(work, out=work)
+            self._rounding.apply(work, position)
 
         out.view(f"<i{out.itemsize}")[...] = work  # written as signed integers, which gives two's complement
+
+
+class RandomRounding:
+    """Rounds numbers up or down at random, so that their expectation is exact. `key` has 32 bytes."""
+
+    def __init__(self, key: bytes) -> None:
+        self._noise = Keystream(key)
+        self._random_words = np.empty(CHUNK, _NOISE)
+        self._uniform = np.empty(CHUNK, np.float64)
+
+    def apply(self, values: Array, position: int) -> None:
+        """Round at most CHUNK float64 values in place. The random numbers depend on their position in the update."""
+        random_words = self._random_words[: len(values)]
+        self._noise.seek(position * _NOISE.itemsize)
+        self._noise.into(random_words.view(np.uint8).data)
+
+        uniform = self._uniform[: len(values)]
+        np.add(random_words, 0.5, out=uniform)
+        np.multiply(uniform, 1 / _NOISE_RANGE, out=uniform)  # in (0, 1), with the mean 1/2
+        np.add(values, uniform, out=values)
+        np.floor(values, out=values)
 
 
 def needs_rounding(n: int, ring_bits: int) -> bool:
@@ -207,6 +217,14 @@ def chunks(values_D: Iterable[Array], dim: int) -> Iterator[tuple[int, Array]]:
         raise BadUpdate(f"the update has {position + buffered_elements} elements, its layout has {dim}")
     if buffered_elements:
         yield position, _concatenate(parts)
+
+
+def tensor_views(piece: Array, position: int, spans: Mapping[str, slice]) -> Iterator[tuple[str, Array]]:
+    """Yield the name and a view of each span that overlaps a piece, which starts at this position of the update."""
+    end = position + len(piece)
+    for name, span in spans.items():
+        if span.start < end and span.stop > position:
+            yield name, piece[max(span.start - position, 0) : span.stop - position]
 
 
 def _concatenate(parts: Sequence[Array]) -> Array:

@@ -14,7 +14,7 @@ MurmurError
 │   ├── TooLarge
 │   ├── BadRequest              malformed body
 │   └── BadUpdate               an invalid update
-│       └── SumTooLarge         a masked sum that may have wrapped; repeated without the bound on the weights
+│       └── SumTooLarge         a masked sum that may have wrapped; repeated with more bits
 ├── PrivacyRefusal              continuing could reveal private data (see `privacy`)
 ├── OperatorError               invalid settings or files; the message says what to change
 │   ├── StorageDenied           the storage denies access; continues once it is granted (507)

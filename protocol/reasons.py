@@ -197,6 +197,7 @@ class Why(Enum):
         "each of {n} sites masks with {degree} others and {threshold} shares unmask, so a part of the sum could be "
         "read: remove secure.degree and secure.corrupt from the recipe"
     )
+    SCALE_OUTGROWN = "the model changed more than 16 bits can hold, so the round is repeated with more bits"
     MASKS_OUTDATED = "the round starts again with stronger masks after an upgrade"
     SUMMED_BEFORE = "{what} was already summed with {n} sites; a sum with others could reveal it"
     UPDATE_OF_ROUND = "this site's update of round {n}"

@@ -50,6 +50,11 @@ class Secure(Section):
         description="Bits per value in transfer; below 32, clip_value and strategy.max_weight must be close to "
         "real values",
     )
+    auto_bits: bool = Field(
+        default=True,
+        exclude_if=lambda auto_bits: auto_bits,  # earlier releases refuse unknown keys
+        description="Send large models in 16 bits or fewer where that is precise enough; false: always ring_bits",
+    )
     degree: int = Field(
         default=0,
         ge=0,

@@ -74,6 +74,14 @@ def pack_ring(words: Array, ring_bits: int) -> Array:
     return words.astype(np.uint16 if ring_bits == 16 else np.uint32, copy=False).view(np.uint8)
 
 
+def words_of(packed: memoryview, ring_bits: int) -> Array:
+    """Return the words that `pack_ring` has made these bytes of."""
+    if ring_bits in (16, 32):
+        return np.frombuffer(packed, f"<u{ring_bits // 8}")
+    thirds = np.frombuffer(packed, f"<u{ring_bits // 24}")
+    return unpack_ring(thirds, np.empty(len(thirds) // 3, ring_dtype(ring_bits)))
+
+
 def unpack_ring(packed: Array, out: Array) -> Array:
     """Expand packed words of 24 or 48 bits into the start of `out`, and return that part of it.
 

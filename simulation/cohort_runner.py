@@ -114,7 +114,7 @@ class CohortRunner:
 
         for client, result in self._run_clients(job, partial_work):
             with blame_client(client, job.assignment):
-                masked_round.upload(client, job.assignment, result, self._folder / "upload.safetensors")
+                masked_round.upload(client, job.assignment, result)
             if result.update is not None:
                 result.update.unlink()
 

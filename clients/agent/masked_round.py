@@ -9,7 +9,7 @@ from murmur.engine.task.job import Result
 from murmur.engine.task.updates import write_masked
 from murmur.privacy import bodies
 from murmur.privacy.client import ClientSession
-from murmur.privacy.terms import context_of
+from murmur.privacy.terms import context_of, rounding_key
 from murmur.protocol.errors import PeerError
 from murmur.protocol.messages import AnswerKind, Assignment, SecureTerms, Step, StepKind
 from murmur.protocol.tensors import Layout
@@ -56,6 +56,7 @@ class MaskedPart:
         """
         self._assignment = assignment
         self._layout = layout
+        self._rounding = rounding_key(assignment, me)
         self._terms = terms
         self._policy = policy
         self._journal = memory
@@ -113,7 +114,7 @@ class MaskedPart:
         Raises:
             BadUpdate: The update is not finite, or has another layout than the model.
         """
-        write_masked(path, self._session, self._assignment, self._layout, result)
+        write_masked(path, self._session, self._assignment, self._layout, result, self._rounding)
 
 
 class _JoinedAttempts:

@@ -26,7 +26,7 @@ ChooseGarbage = Callable[[set[str]], set[str]]
 class Mark(StrEnum):
     """What the store notes about a blob, as an empty file in the folder of this name."""
 
-    UPDATE = "updates"  # it is a site's update, which its content does not show
+    UPDATE = "updates"  # only one round needs it: a site's update, or the change between two versions
     DISCARDED = "discarded"  # no run will use it, such as a round's result that will never be committed
     UNRECORDED = "unrecorded"  # the database has had no record of it since the mark was made
 

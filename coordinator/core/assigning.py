@@ -6,8 +6,9 @@ import logging
 from collections.abc import Sequence
 
 from murmur.privacy.fixed_point import weight_bound
+from murmur.privacy.scaled import fits_scaled_ring
 from murmur.privacy.terms import may_widen
-from murmur.protocol.messages import CREATE, LONG_BLOCK, TOTAL_WEIGHT, WIDE_RING, Kind
+from murmur.protocol.messages import CREATE, LONG_BLOCK, SCALED, TOTAL_WEIGHT, WIDE_RING, Kind
 from murmur.protocol.reasons import Why
 
 from ..store import Store
@@ -44,6 +45,7 @@ def assign_cohort(store: Store, hub: Hub, attempt: Attempt, cohort: Cohort) -> b
         total_weight,
         wide=wide,
         long_block=long_block,
+        scaled=_is_scaled(store, attempt, clients),
         note=cohort.note,
     )
     if not is_chosen:
@@ -81,6 +83,13 @@ def possible_creators(store: Store, attempt: Attempt) -> dict[str, int]:
     if not creators:
         creators = store.clients.with_feature(candidates.later, CREATE)
     return {name: times_asked[name] for name in creators}
+
+
+def _is_scaled(store: Store, attempt: Attempt, asked: Sequence[str]) -> bool:
+    """Return whether an attempt is masked in 16 bits. A second one never is, so that it can't outgrow its scales."""
+    is_first_training = attempt.kind == Kind.TRAIN and attempt.key.attempt == 1
+    has_scales = bool(attempt.shifts) and fits_scaled_ring(len(asked))
+    return is_first_training and has_scales and store.clients.all_have_feature(asked, SCALED)
 
 
 def _fixed_point_terms(store: Store, attempt: Attempt, asked: Sequence[str]) -> tuple[int, bool]:

@@ -2,7 +2,7 @@
 
 | A file that nothing needs | Is deleted |
 |---|---|
-| an update | at once |
+| an update, or the change between two versions | at once |
 | a version that a person or a rule has deleted, or a discarded result | a day after its last use |
 | any other | 30 days after it was first found without a record |
 
@@ -19,6 +19,7 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from murmur.protocol.errors import StorageFull
+from murmur.protocol.messages import ModelChange
 
 from ..blobs import Blobs, Mark
 from ..store import Store
@@ -54,11 +55,20 @@ class Garbage:
         for sha256 in filter(None, (outcome.sha256, outcome.optimizer)):
             self._blobs.mark(Mark.DISCARDED, sha256)
 
+    def delete_change(self, change: ModelChange) -> None:
+        """Delete the change that led to a closed round's version, unless an identical run still needs it."""
+        if change not in self._store.storage.open_changes():
+            self.delete([change.sha256])
+
     def delete_leftover_updates(self) -> None:
-        """Delete the updates that no open attempt needs: refused and late ones, and those of stops and crashes."""
+        """Delete the updates that no open attempt needs: refused and late ones, and those of stops and crashes.
+
+        The same goes for changes. One that is about to be committed may be lost, and sites then download the version.
+        """
         leftovers = set(self._blobs.marked(Mark.UPDATE))
         if leftovers:
             leftovers -= self._store.storage.open_uploads()
+            leftovers -= {change.sha256 for change in self._store.storage.open_changes()}
         if not leftovers or not self._may_delete():
             return
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from murmur.protocol.algorithms import RoundPlan
+from murmur.protocol.messages import ModelChange
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -16,9 +17,11 @@ class NewVersion:
         size: Its bytes.
         optimizer: The blob of the server's new state, if it has one.
         next_plan: What an installed algorithm asks of the next round.
+        change: What turns the previous version into this one, if that is smaller.
     """
 
     sha256: str | None = None
     size: int = 0
     optimizer: str | None = None
     next_plan: RoundPlan | None = None
+    change: ModelChange | None = None

@@ -8,6 +8,8 @@ from dataclasses import replace
 from murmur.aggregation.control_variates import with_controls
 from murmur.privacy.auxiliary import Block
 from murmur.privacy.dp.plan import event_of, view_of
+from murmur.privacy.fixed_point import SCALED_BITS
+from murmur.privacy.scaled import may_scale
 from murmur.privacy.terms import with_tensors
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.memory import worker_bytes
@@ -59,7 +61,10 @@ def estimate(
 
 
 def _upload_layout(recipe: Recipe, version: Layout) -> Layout:
-    """Return the layout of a client's upload. A masked one has an auxiliary block with metrics and integers."""
+    """Return the layout of a client's upload. A masked one has an auxiliary block with metrics and integers.
+
+    It is that of a usual round: the first masked one may have more bits.
+    """
     if not recipe.secure.on:
         return version.update(recipe.train.wire)
 
@@ -67,4 +72,6 @@ def _upload_layout(recipe: Recipe, version: Layout) -> Layout:
     block = Block(metrics=(*training_metrics, *recipe.metrics), integers=version.integer_numel, long=True)
     if not recipe.dp.of_clients:
         block = with_tensors(block, version)
+    if may_scale(recipe, version):
+        return masked_layout(version.float_numel, replace(block, has_checksum=True).size, SCALED_BITS)
     return masked_layout(version.float_numel, block.size, recipe.secure.ring_bits)

@@ -18,6 +18,7 @@ from sqlalchemy import (
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.evaluation.question import evaluation_question
+from murmur.protocol.messages import ModelChange
 from murmur.protocol.reasons import Why, read, reason_fields
 from murmur.protocol.recipe import Recipe
 
@@ -120,9 +121,19 @@ def open_round(
     *,
     clip_norm: float | None = None,
     plan: RoundPlan | None = None,
+    shifts: tuple[int, ...] = (),
+    change: ModelChange | None = None,
 ) -> None:
-    """Open round `n` with its first attempt, in the transaction that closes the previous one."""
-    settings = {"clip_norm": clip_norm, "plan": plan.model_dump(mode="json") if plan else None}
+    """Open round `n` with its first attempt, in the transaction that closes the previous one.
+
+    The keyword arguments are those of that round's `Outcome`.
+    """
+    settings = {
+        "clip_norm": clip_norm,
+        "plan": plan.model_dump(mode="json") if plan else None,
+        "shifts": list(shifts) or None,
+        "change": change.model_dump() if change else None,
+    }
     transaction.execute(
         insert(round_).values(run=run_id, n=n, kind=kind, attempt=1, opened_at=transaction.now, **settings)
     )

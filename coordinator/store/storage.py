@@ -6,12 +6,14 @@ import secrets
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from sqlalchemy import Connection, func, insert, inspect, select, update
+from sqlalchemy import Connection, and_, func, insert, inspect, select, update
+
+from murmur.protocol.messages import ModelChange
 
 from . import tables
 from .attempts import same_attempt
 from .sql.database import Database
-from .tables import assignment, attempt, storage, upload, version
+from .tables import assignment, attempt, round_, storage, upload, version
 
 BATCH_HASHES = 500  # in one query
 
@@ -109,6 +111,14 @@ class Storage:
         query = select(upload.c.sha256).join_from(upload, assignment).join(attempt, same_attempt())
         with self._db.read() as connection:
             return set(connection.scalars(query.where(attempt.c.closed_at.is_(None))))
+
+    def open_changes(self) -> dict[ModelChange, str]:
+        """Return the changes that lead to the versions of open rounds, each with that version's SHA-256."""
+        is_base = and_(version.c.run == round_.c.run, version.c.n == round_.c.n - 1)
+        query = select(round_.c.change, version.c.sha256).join_from(attempt, round_).join(version, is_base)
+        query = query.where(attempt.c.closed_at.is_(None), round_.c.change.is_not(None))
+        with self._db.read() as connection:
+            return {ModelChange.model_validate(change): sha256 for change, sha256 in connection.execute(query)}
 
 
 def read_side(connection: Connection) -> DatabaseSide:

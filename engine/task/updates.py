@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 from typing import Any, Protocol
@@ -17,7 +18,8 @@ import numpy as np
 from murmur.privacy.dp.mechanisms import Noise, check_model, clip_factor, l2_norm
 from murmur.privacy.dp.plan import round_encoding
 from murmur.privacy.dp.ring import DpQuantizer
-from murmur.privacy.fixed_point import Encoder, count_clipped
+from murmur.privacy.fixed_point import Encoder, count_clipped, tensor_views
+from murmur.privacy.scaled import ScaledQuantizer
 from murmur.privacy.terms import block_of, context_of, find_statistic_spans, float_spans
 from murmur.protocol.errors import BadUpdate, NoTrainingData
 from murmur.protocol.messages import LOCAL_STEPS, TRAIN_LOSS, Assignment, Kind, SecureTerms, Total
@@ -179,13 +181,23 @@ class Masker(Protocol):
 def write_masked(
     path: Path, session: Masker, assignment: Assignment, layout: Layout, result: Result, rounding: bytes = b""
 ) -> None:
-    """Write the trainer's result as this session's masked upload. The file alone reveals nothing.
+    """Write the trainer's result as this session's masked upload: see `masked_upload`. The file reveals nothing."""
+    assert assignment.secure is not None, "a plain round has no masks"
+    context = context_of(assignment, layout, assignment.secure)
+    upload = masked_upload(session, assignment, layout, result, rounding)
+    with path.open("wb") as file:
+        write_chunks(file, masked_layout(context.dim, context.aux, context.ring_bits), upload)
 
-    The upload has two parts, both masked: the update's floating-point values, and an auxiliary block with the weight,
-    the metrics, the counts of clipped values, and the tensors that are summed separately.
+
+def masked_upload(
+    session: Masker, assignment: Assignment, layout: Layout, result: Result, rounding: bytes
+) -> Iterator[memoryview]:
+    """Return the bytes of the trainer's result under this session's masks.
+
+    The first chunk is an auxiliary block with the weight, the metrics, the counts of clipped values, and the tensors
+    that are summed separately. The others have the update's floating-point values.
 
     Args:
-        path: The file to write.
         session: This client's session of secure aggregation, which has the masks.
         assignment: The round's assignment, which must be for secure aggregation.
         layout: The model's layout.
@@ -201,44 +213,69 @@ def write_masked(
     if result.only_measured:  # its zeros would count towards the minimum number of updates without hiding anyone
         raise NoTrainingData().without_data()
 
-    # These defaults remain if the site only evaluated, so that it has nothing but metrics to send.
     weight = weight_of(assignment, result)
-    values: Iterable[np.ndarray[Any, Any]] = ()
-    encoder = None
-    clipped = 0
-    clipped_T = None
-    statistics = None
-    integers = None
-    if result.update is not None and assignment.kind is Kind.TRAIN:
-        values = float_pieces(result.update, layout)
-        if assignment.dp.of_clients:  # the encoder clips the update's norm and adds any noise
-            encoder, clipped = make_dp_encoder(result.update, assignment, layout, terms)
-        else:
-            # With a long block, small buffers such as BatchNorm's statistics move to the block, and are not clipped.
-            statistic_spans = find_statistic_spans(layout) if terms.long_block else {}
-            spans = float_spans(layout)
-            clipped_T, statistics = _scan_update(values, spans, statistic_spans, terms.clip_value)
-            clipped = int(clipped_T.sum())
-            statistics = statistics * weight
-            values = _zero_spans(float_pieces(result.update, layout), statistic_spans)  # reads the file again
-            integers = weighted_integers(result.update, layout, weight)
+    if result.update is None or assignment.kind is not Kind.TRAIN:
+        parts = _UpdateParts()
+    elif assignment.dp.of_clients:  # the encoder clips the update's norm and adds any noise
+        encoder, clipping_bit = make_dp_encoder(result.update, assignment, layout, terms)
+        parts = _UpdateParts(values=float_pieces(result.update, layout), encoder=encoder, clipped=clipping_bit)
+    else:
+        parts = _split_update(result.update, assignment, layout, weight, rounding)
 
     metrics = {name: (total.sum, total.count) for name, total in metrics_of(assignment, result).items()}
-    context = context_of(assignment, layout, terms)
-    auxiliary_block = block_of(assignment, layout, terms)
-    aux = auxiliary_block.encode(
+    aux = block_of(assignment, layout, terms).encode(
         weight=weight,
-        clipped=clipped,
+        clipped=parts.clipped,
         metrics=metrics,
-        integers=integers,
-        clipped_T=clipped_T,
-        statistics=statistics,
+        integers=parts.integers,
+        clipped_T=parts.clipped_T,
+        statistics=parts.statistics,
         capped=assignment.weighting == "examples" and 0 < weight < result.examples,
+        checksum=parts.checksum,
     )
+    return session.mask(parts.values, weight=weight, aux=aux, rounding=rounding, encoder=parts.encoder)
 
-    masked = session.mask(values, weight=weight, aux=aux, rounding=rounding, encoder=encoder)
-    with path.open("wb") as file:
-        write_chunks(file, masked_layout(context.dim, context.aux, context.ring_bits), masked)
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _UpdateParts:
+    """What an update adds to a masked upload; the defaults are those of a site that only evaluated.
+
+    `values` and their `encoder` are for `Masker.mask`, the others for `Block.encode`.
+    """
+
+    values: Iterable[np.ndarray[Any, Any]] = ()
+    encoder: Encoder | None = None
+    clipped: int = 0
+    clipped_T: np.ndarray[Any, Any] | None = None
+    statistics: np.ndarray[Any, Any] | None = None
+    integers: np.ndarray[Any, Any] | None = None
+    checksum: int = 0
+
+
+def _split_update(update: Path, assignment: Assignment, layout: Layout, weight: int, rounding: bytes) -> _UpdateParts:
+    """Return the parts of a weighted update. Its file is read once for each, so that memory does not grow with it."""
+    terms = assignment.secure
+    assert terms is not None
+    spans = float_spans(layout)
+    # With a long block, small buffers such as BatchNorm's statistics move to the block, and are not clipped.
+    statistic_spans = find_statistic_spans(layout) if terms.long_block else {}
+    clipped_T, statistics = _scan_update(float_pieces(update, layout), spans, statistic_spans, terms.clip_value)
+
+    def ring_values() -> Iterator[np.ndarray[Any, Any]]:
+        return _zero_spans(float_pieces(update, layout), statistic_spans)
+
+    quantizer = None
+    if terms.shifts:
+        quantizer = ScaledQuantizer(context_of(assignment, layout, terms), spans, weight=weight, rounding=rounding)
+    return _UpdateParts(
+        values=ring_values(),
+        encoder=quantizer,
+        clipped=int(clipped_T.sum()),
+        clipped_T=clipped_T,
+        statistics=statistics * weight,
+        integers=weighted_integers(update, layout, weight),
+        checksum=quantizer.checksum(ring_values()) if quantizer else 0,
+    )
 
 
 def _scan_update(
@@ -267,7 +304,7 @@ def _scan_update(
     for piece in pieces:
         # If nothing in the piece is clipped, only the statistics need to be visited.
         clipped_in_piece = count_clipped(piece, clip_value, start=position)
-        for name, view in _tensor_views(piece, position, spans if clipped_in_piece else statistic_spans):
+        for name, view in tensor_views(piece, position, spans if clipped_in_piece else statistic_spans):
             if name in statistic_spans:
                 statistics.append(view.astype(np.float64))
             else:
@@ -280,19 +317,10 @@ def _zero_spans(pieces: Iterable[np.ndarray[Any, Any]], spans: Mapping[str, slic
     """Yield an update's consecutive pieces, with the values in the given spans set to zero in place."""
     position = 0
     for piece in pieces:
-        for _, view in _tensor_views(piece, position, spans):
+        for _, view in tensor_views(piece, position, spans):
             view[:] = 0
         position += len(piece)
         yield piece
-
-
-def _tensor_views(
-    piece: np.ndarray[Any, Any], position: int, spans: Mapping[str, slice]
-) -> Iterator[tuple[str, np.ndarray[Any, Any]]]:
-    """Yield the name and a view of each span that overlaps a piece, which starts at this position of the update."""
-    for name, span in spans.items():
-        if span.start < position + len(piece) and span.stop > position:
-            yield name, piece[max(span.start - position, 0) : span.stop - position]
 
 
 def make_dp_encoder(

@@ -47,6 +47,9 @@ def downgrade_to_0_3_0(transaction: Transaction) -> None:
     transaction.execute(text("DROP TABLE storage"))
     transaction.execute(text("ALTER TABLE client DROP COLUMN totals_answer"))
     transaction.execute(text("ALTER TABLE run DROP COLUMN baselines"))
+    transaction.execute(text('ALTER TABLE "round" DROP COLUMN shifts'))
+    transaction.execute(text('ALTER TABLE "round" DROP COLUMN change'))
+    transaction.execute(text("ALTER TABLE attempt DROP COLUMN scaled"))
     transaction.execute(text("UPDATE alembic_version SET version_num = '0028'"))
 
 

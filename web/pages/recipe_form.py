@@ -70,6 +70,7 @@ FIELD_TITLES = {  # labels of settings with abbreviated names
     "on": "Masked updates",
     "threshold": "Shares to unmask",
     "ring_bits": "Bits per value",
+    "auto_bits": "Fewer bits where possible",
     "degree": "Sites to mask with",
     "corrupt": "Share that may collude",
     "dropout": "Share that may drop out",
