@@ -26,6 +26,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -248,8 +249,8 @@ class Block:
         parts.statistics_low_S[:] = np.rint(scaled_S - parts.statistics_high_S * self._high_unit)
 
     def _long_parts(self, block: Array) -> _LongParts:
-        ends = np.cumsum(self._long_sizes[:-1])
-        return _LongParts(*np.split(block[self._short_size :], ends))
+        edges = accumulate(self._long_sizes, initial=self._short_size)
+        return _LongParts(*(block[start:stop] for start, stop in pairwise(edges)))
 
 
 def _check_range(value: int, limit: int, label: str) -> int:

@@ -7,15 +7,15 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from murmur.aggregation.weighted_sum import Contribution, check_finite
+from murmur.aggregation.weighted_sum import Contribution, HeldContribution, check_finite
 from murmur.engine.task.job import Result
 from murmur.engine.task.task import optional
-from murmur.engine.task.updates import clip_update, weight_of
+from murmur.engine.task.updates import clip_held_update, clip_update, weight_of
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.messages import Assignment
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.tensors import Layout
+from murmur.protocol.tensors import Layout, write_chunks
 from murmur.protocol.wire import write_bf16_update
 from murmur.rounds.algorithms import VisibleResults
 from murmur.rounds.steps import (
@@ -145,11 +145,16 @@ class CohortRunner:
         `partial_work` has the epochs or steps of each client that does fewer than the recipe says.
         """
         layout = job.assignment.sent_layout(model_layout)
+        sums_on_arrival = can_sum_incrementally(self._recipe, model_layout)
+        only_clips = sums_on_arrival and job.assignment.dp.of_clients and self._federation.algorithm is None
         for client, result in self._run_clients(job, partial_work):
             with blame_client(client, job.assignment):
-                upload = _plain_upload(client, result, job.assignment, layout, folder)
+                if only_clips and result.held_update is not None:
+                    upload = _clipped_in_memory(client, result, job.assignment, layout)
+                else:
+                    upload = _plain_upload(client, _with_file(result, layout, folder), job.assignment, layout, folder)
             yield upload
-            if upload.update and can_sum_incrementally(self._recipe, model_layout):
+            if upload.update and sums_on_arrival:
                 upload.update.path.unlink()
 
     def _run_clients(
@@ -163,10 +168,29 @@ class CohortRunner:
         parts = split_where_work_changes(job, partial_work) if partial_work else (job,)
         for part in parts:
             for client, result in self._trainer.each(part):
-                if dp.mode == "local" and result.update is not None:
+                if dp.mode == "local" and result.any_update is not None:
                     events = self.spent.setdefault(client, [])
                     events.append(training_event(part.assignment.train, dp, result.examples))
                 yield client, result
+
+
+def _clipped_in_memory(client: str, result: Result, assignment: Assignment, layout: Layout) -> ClientUpdate:
+    """Return what `_plain_upload` does under differential privacy, for an update that needs no file."""
+    assert result.held_update is not None
+    metrics = metric_totals(assignment, result)
+    tensors, norm = clip_held_update(result.held_update, layout, assignment.dp.clip_norm)
+    held = HeldContribution(client=client, tensors=tensors, weight=weight_of(assignment, result))
+    return ClientUpdate(metrics=metrics, update=None, held=held, norm=norm)
+
+
+def _with_file(result: Result, layout: Layout, folder: Path) -> Result:
+    """Return the result with its update in a file. One from memory is written to `folder`, without a sync."""
+    if result.held_update is None:
+        return result
+    path = folder / "held"
+    with path.open("wb") as file:
+        write_chunks(file, layout.update(), (values.view("u1").data for values in result.held_update.values()))
+    return replace(result, update=path, held_update=None)
 
 
 def _plain_upload(client: str, result: Result, assignment: Assignment, layout: Layout, folder: Path) -> ClientUpdate:

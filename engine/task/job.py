@@ -18,6 +18,9 @@ from .check_result import CheckResult
 if TYPE_CHECKING:  # imports numpy, which the agent avoids until it has work
     from murmur.protocol.algorithms import CustomAlgorithm
 
+HeldUpdate = Mapping[str, Any]  # an update's tensors by name, as flat numpy arrays in the order of its file
+Update = Path | HeldUpdate
+
 
 class Cancelled(MurmurError):
     """The job was cancelled by its own side; nothing was written, and the ranks wait for the next job."""
@@ -156,6 +159,7 @@ class Result:
         scores: The site's own results of an evaluation, as JSON. They stay at the site.
         code: The task's code as the trainer loaded it, as in `task_code`; empty if it has no file.
         findings: What the trainer has found out about the task so far. They stay at the site.
+        held_update: The update in memory instead of in a file. Only simulated clients that train together have it.
     """
 
     update: Path | None
@@ -168,9 +172,17 @@ class Result:
     scores: str = ""
     code: str = ""
     findings: tuple[CheckResult, ...] = ()
+    held_update: HeldUpdate | None = None
+
+    @property
+    def any_update(self) -> Update | None:
+        """The update, wherever it is; None if the job only evaluated."""
+        return self.update or self.held_update
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self) | {"update": str(self.update) if self.update else None}
+        values = asdict(self) | {"update": str(self.update) if self.update else None}
+        del values["held_update"]  # it never leaves its process
+        return values
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Result:

@@ -27,7 +27,7 @@ from murmur.protocol.metrics import VALIDATION, Totals
 from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import DTYPES, FLOATS, Layout, check_file, map_file, masked_layout, write_chunks
 
-from .job import Result
+from .job import HeldUpdate, Result, Update
 
 # Elements read at a time. The file is not memory-mapped, because mapped pages would count as the process's memory.
 _PIECE_ELEMENTS = 1 << 18
@@ -56,7 +56,7 @@ def metrics_of(assignment: Assignment, result: Result) -> dict[str, Total]:
     """
     available = dict(result.metrics)
     # FedNova's server needs the weighted mean of the effective steps, also if fp16 overflowed in every step.
-    fednova_without_steps = assignment.algorithm == "fednova" and result.update is not None and not result.steps
+    fednova_without_steps = assignment.algorithm == "fednova" and result.any_update is not None and not result.steps
     if result.effective_steps or fednova_without_steps:
         weight = weight_of(assignment, result)
         available[LOCAL_STEPS] = (weight * result.effective_steps, weight)
@@ -103,15 +103,18 @@ def _tensor_at(layout: Layout, element: int) -> str:
     raise AssertionError(f"element {element} is beyond the end of the update")
 
 
-def float_pieces(update: Path, layout: Layout) -> Iterator[np.ndarray[Any, Any]]:
+def float_pieces(update: Update, layout: Layout) -> Iterator[np.ndarray[Any, Any]]:
     """Yield the update's floating-point values in flat pieces, D elements in total, in file order.
-
-    Each piece is a new array, which the caller may change.
 
     Raises:
         BadUpdate: The file is not an update to a model with this layout.
     """
-    update_layout = layout.update()
+    if isinstance(update, Path):
+        return _read_float_pieces(update, layout.update())
+    return (values for values in update.values() if values.dtype.kind == "f" and len(values))
+
+
+def _read_float_pieces(update: Path, update_layout: Layout) -> Iterator[np.ndarray[Any, Any]]:
     check_file(update, update_layout)
     with update.open("rb", buffering=0) as file:
         file.seek(len(update_layout.header()))
@@ -129,15 +132,16 @@ def float_pieces(update: Path, layout: Layout) -> Iterator[np.ndarray[Any, Any]]
                 remaining -= len(values)
 
 
-def weighted_integers(update: Path, layout: Layout, weight: int) -> np.ndarray[Any, Any]:
+def weighted_integers(update: Update, layout: Layout, weight: int) -> np.ndarray[Any, Any]:
     """Return the update's integer tensors times the weight, as (I,) int64 in file order.
 
     Raises:
         BadUpdate: The file is not an update to a model with this layout, or a product does not fit 64 bits.
     """
     update_layout = layout.update()
-    check_file(update, update_layout)
-    arrays = map_file(update, update_layout)
+    if isinstance(update, Path):
+        check_file(update, update_layout)
+    arrays = map_file(update, update_layout) if isinstance(update, Path) else update
     flat = [arrays[spec.name].reshape(-1) for spec in update_layout.tensors if spec.dtype not in FLOATS]
     values_I = np.concatenate(flat) if flat else np.zeros(0, np.int64)
 
@@ -158,10 +162,24 @@ def clip_update(update: Path, layout: Layout, clip_norm: float, out: Path) -> No
     """
     check_model(layout)
     factor = clip_factor(l2_norm(float_pieces(update, layout)), clip_norm)
-    scaled = ((piece * np.float64(factor)).astype(piece.dtype) for piece in float_pieces(update, layout))
-    clipped = (piece.data.cast("B") for piece in scaled)
+    clipped = (_scaled(piece, factor).data.cast("B") for piece in float_pieces(update, layout))
     with out.open("wb") as file:
         write_chunks(file, layout.update(), clipped)
+
+
+def clip_held_update(update: HeldUpdate, layout: Layout, clip_norm: float) -> tuple[HeldUpdate, float]:
+    """Return an update as `clip_update` would write it, and its norm after that."""
+    check_model(layout)
+    norm = l2_norm(update.values())
+    factor = clip_factor(norm, clip_norm)
+    if factor == 1:
+        return update, norm
+    return {name: _scaled(values, factor) for name, values in update.items()}, norm * factor
+
+
+def _scaled(values: np.ndarray[Any, Any], factor: float) -> np.ndarray[Any, Any]:
+    """Return the values times a factor, computed in float64 and rounded once."""
+    return np.multiply(values, factor, dtype=np.float64, out=np.empty_like(values), casting="same_kind")
 
 
 class Masker(Protocol):
@@ -214,13 +232,14 @@ def masked_upload(
         raise NoTrainingData().without_data()
 
     weight = weight_of(assignment, result)
-    if result.update is None or assignment.kind is not Kind.TRAIN:
+    update = result.any_update
+    if update is None or assignment.kind is not Kind.TRAIN:
         parts = _UpdateParts()
     elif assignment.dp.of_clients:  # the encoder clips the update's norm and adds any noise
-        encoder, clipping_bit = make_dp_encoder(result.update, assignment, layout, terms)
-        parts = _UpdateParts(values=float_pieces(result.update, layout), encoder=encoder, clipped=clipping_bit)
+        encoder, clipping_bit = make_dp_encoder(update, assignment, layout, terms)
+        parts = _UpdateParts(values=float_pieces(update, layout), encoder=encoder, clipped=clipping_bit)
     else:
-        parts = _split_update(result.update, assignment, layout, weight, rounding)
+        parts = _split_update(update, assignment, layout, weight, rounding)
 
     metrics = {name: (total.sum, total.count) for name, total in metrics_of(assignment, result).items()}
     aux = block_of(assignment, layout, terms).encode(
@@ -252,8 +271,8 @@ class _UpdateParts:
     checksum: int = 0
 
 
-def _split_update(update: Path, assignment: Assignment, layout: Layout, weight: int, rounding: bytes) -> _UpdateParts:
-    """Return the parts of a weighted update. Its file is read once for each, so that memory does not grow with it."""
+def _split_update(update: Update, assignment: Assignment, layout: Layout, weight: int, rounding: bytes) -> _UpdateParts:
+    """Return the parts of a weighted update. It is read once for each, so that memory does not grow with it."""
     terms = assignment.secure
     assert terms is not None
     spans = float_spans(layout)
@@ -314,17 +333,19 @@ def _scan_update(
 
 
 def _zero_spans(pieces: Iterable[np.ndarray[Any, Any]], spans: Mapping[str, slice]) -> Iterator[np.ndarray[Any, Any]]:
-    """Yield an update's consecutive pieces, with the values in the given spans set to zero in place."""
+    """Yield an update's consecutive pieces, with zeros in the given spans. A piece that needs some is copied."""
     position = 0
     for piece in pieces:
-        for _, view in tensor_views(piece, position, spans):
-            view[:] = 0
+        if any(tensor_views(piece, position, spans)):
+            piece = piece.copy()
+            for _, view in tensor_views(piece, position, spans):
+                view[:] = 0
         position += len(piece)
         yield piece
 
 
 def make_dp_encoder(
-    update: Path, assignment: Assignment, layout: Layout, terms: SecureTerms
+    update: Update, assignment: Assignment, layout: Layout, terms: SecureTerms
 ) -> tuple[DpQuantizer, int]:
     """Return the encoder for an update under client-level differential privacy, and the bit for adaptive clipping.
 
