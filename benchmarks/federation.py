@@ -31,14 +31,16 @@ _PIECE = 1 << 20  # elements
 
 
 @contextmanager
-def federation(folder: Path, clients: int, *, task: str = "") -> Generator[Coordinator]:
+def federation(folder: Path, clients: int, *, task: str = "", mbit_s: float = 0.0) -> Generator[Coordinator]:
     """A coordinator whose clients site0, site1, … are online with the task `bench`.
 
     task: the reference of a real task, which gets the option `site`; by default, the agents do not train.
+    mbit_s: the speed of each site's line in both directions; by default, there is no limit.
     """
     from murmur.clients.settings import SitePolicy, TaskEntry
     from murmur.commands.local.federation import admit
 
+    from .line import Line
     from .process import Coordinator
 
     agents: list[subprocess.Popen[bytes]] = []
@@ -48,6 +50,10 @@ def federation(folder: Path, clients: int, *, task: str = "") -> Generator[Coord
             name, policy = f"site{site}", SitePolicy(require_secure=False)
             entry = TaskEntry(reference=task or "benchmarks.federation:NoTraining", options={"site": site})
             admit(admin, folder / name, name=name, tasks={"bench": entry}, policy=policy, processes=1)
+            if mbit_s:
+                settings = folder / name / "client.toml"
+                line = Line(coordinator.port, mbit_s)
+                settings.write_text(settings.read_text().replace(f":{coordinator.port}", f":{line.port}"))
             command = [sys.executable, "-m", "murmur.clients.agent.agent" if task else __name__, "--dir", folder / name]
             with (folder / f"{name}.log").open("wb") as log:
                 one_thread = os.environ | {"OMP_NUM_THREADS": "1"}

@@ -1,4 +1,4 @@
-"""A site's line to a server on loopback: a relay that counts bytes, and can limit the speed of each direction."""
+"""A site's line to a server on loopback: a relay that limits the speed of each direction."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ _CREDIT_S = 0.05  # of sending time that an idle line may save up; it makes up f
 
 
 class Direction:
-    """One direction of a line, which all its connections share. `mbit_s` is 0 for no limit."""
+    """One direction of a line, which all its connections share."""
 
     def __init__(self, mbit_s: float) -> None:
-        self.bytes = 0
         self._bytes_per_s = mbit_s * 1e6 / 8
         self._free_at = 0.0
         self._lock = threading.Lock()
@@ -32,9 +31,6 @@ class Direction:
 
     def _wait_for_turn(self, count: int) -> None:
         with self._lock:
-            self.bytes += count
-            if not self._bytes_per_s:
-                return
             self._free_at = max(self._free_at, time.monotonic() - _CREDIT_S) + count / self._bytes_per_s
             wait_s = self._free_at - time.monotonic()
         time.sleep(max(wait_s, 0.0))
@@ -44,8 +40,8 @@ class Line:
     """Relays connections from its own `port` to a server's, until the process ends."""
 
     def __init__(self, server_port: int, mbit_s: float) -> None:
-        self.up = Direction(mbit_s)
-        self.down = Direction(mbit_s)
+        self._up = Direction(mbit_s)
+        self._down = Direction(mbit_s)
         self._server_port = server_port
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
@@ -62,5 +58,5 @@ class Line:
 
             for end in (site, server):
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            threading.Thread(target=self.up.relay, args=(site, server), daemon=True).start()
-            threading.Thread(target=self.down.relay, args=(server, site), daemon=True).start()
+            threading.Thread(target=self._up.relay, args=(site, server), daemon=True).start()
+            threading.Thread(target=self._down.relay, args=(server, site), daemon=True).start()

@@ -3,7 +3,7 @@
 Four clients train the same network from the same weights: two steps of SGD on 64 rows each, then FedAvg. The first
 round is left out, and the last weights must match the same computation in plain PyTorch. FLARE is measured if
 MURMUR_PEER_NVFLARE names a Python that has nvflare and torch; it has no masks. CPU time is that of all of a system's
-processes.
+processes. With `--mbit`, each site has a line of that speed. `murmur32` is Murmur with `secure.auto_bits = false`.
 """
 
 from __future__ import annotations
@@ -29,11 +29,12 @@ from murmur.protocol.recipe import parse_recipe
 
 from . import report
 from .federation import cpu_s_of, descendants, end, federation, round_times, wait_for_round
+from .line import Line
 from .process import Coordinator, free_port
 from .versus import work
 
 CLIENTS = 4
-WIDTHS = {"tiny": "48", "25m": "5000 5000"}  # 770 and 25 million parameters
+WIDTHS = {"tiny": "48", "12m": "3450 3450", "25m": "5000 5000"}  # 770, 12 million and 25 million parameters
 PATIENCE_S = 900.0
 TOLERANCE = 1e-4  # of a weight; Flower's masks round to 4e-6 in each round
 APPS = Path(work.__file__).parent
@@ -44,18 +45,21 @@ Measured = tuple[list[float], float, list[np.ndarray]]  # seconds of the timed r
 
 def main() -> None:
     parser = report.options("versus_flower", __doc__, WIDTHS)
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=("murmur", "flower", "flare"))
     parser.add_argument("--modes", nargs="+", choices=("plain", "masked"), default=("plain", "masked"))
+    parser.add_argument("--mbit", nargs="+", type=int, default=(0,), metavar="SPEED", help="of each site's line")
     options, figures = parser.parse_args(), list[report.Figure]()
     os.environ |= {"OMP_NUM_THREADS": "1", "NO_PROXY": "127.0.0.1,localhost", "no_proxy": "127.0.0.1,localhost"}
-    for size, mode in itertools.product(options.only or WIDTHS, options.modes):
+    for size, mode, mbit in itertools.product(options.only or ("tiny", "25m"), options.modes, options.mbit):
         os.environ |= {"BENCH_WIDTHS": WIDTHS[size], "BENCH_MASKED": str(int(mode == "masked"))}
+        os.environ["BENCH_MBIT"] = str(mbit)
         seconds: dict[str, float] = {}
         for system in options.systems:
-            if system == "flare" and (mode == "masked" or "MURMUR_PEER_NVFLARE" not in os.environ):
+            if system == "flare" and (mode == "masked" or mbit or "MURMUR_PEER_NVFLARE" not in os.environ):
                 continue
-            report.note(name := f"{size}_{mode}_{system}")
-            rounds = 2 if options.quick else 21 if (system, size) == ("murmur", "tiny") else 3
+            name = f"{size}_{mode}_{system}" + (f"_{mbit}" if mbit else "")
+            report.note(name)
+            rounds = 2 if options.quick else _rounds(system, size)
             seconds[system], cpu_s = _seconds(SYSTEMS[system], rounds, options.dir)
             report.note(f"{seconds[system]:.3g} s per round, {cpu_s:.3g} s of CPU, load {os.getloadavg()[0]:.1f}")
             figures.append(report.Figure(name=f"{name}_cpu", value=cpu_s, unit="s"))
@@ -65,6 +69,17 @@ def main() -> None:
     packages = (*report.PACKAGES, "flwr")
     result = report.document(figures, folder=Path(options.dir), quick=options.quick, packages=packages)
     report.print_report(result, options.form)
+
+
+def _rounds(system: str, size: str) -> int:
+    """Murmur's rounds are short enough for more, and it downloads changes only from the third on."""
+    if not system.startswith("murmur"):
+        return 3
+    return 21 if size == "tiny" else 6
+
+
+def _mbit_s() -> float:
+    return float(os.environ.get("BENCH_MBIT", "0"))
 
 
 def first_weights() -> Weights:
@@ -87,22 +102,25 @@ def _seconds(system: Callable[[Path, Weights, int], Measured], rounds: int, with
 
 
 @contextmanager
-def murmur_run(folder: Path, first: Weights, rounds: int) -> Generator[tuple[Coordinator, str]]:
+def murmur_run(
+    folder: Path, first: Weights, rounds: int, *, auto_bits: bool = True
+) -> Generator[tuple[Coordinator, str]]:
     """Start a federation and a run of the workload, and yield the coordinator and the run's id."""
     save_file(first, folder / "first.safetensors")
     recipe = {"name": "bench", "task": "bench", "rounds": rounds, "metrics": []}
     recipe |= {
-        "secure": {"on": os.environ["BENCH_MASKED"] == "1"},
+        "secure": {"on": os.environ["BENCH_MASKED"] == "1", "auto_bits": auto_bits},
         "cohort": {"min": CLIENTS, "patience_s": PATIENCE_S},
     }
     recipe |= {"train": {"epochs": work.STEPS, "batch_size": work.ROWS, "lr": work.LR}}
-    with federation(folder, CLIENTS, task=f"{work.__file__}:Task") as coordinator, coordinator.admin() as admin:
+    task = f"{work.__file__}:Task"
+    with federation(folder, CLIENTS, task=task, mbit_s=_mbit_s()) as coordinator, coordinator.admin() as admin:
         run = admin.start_run(parse_recipe(recipe), folder / "first.safetensors")
         yield coordinator, run
 
 
-def murmur(folder: Path, first: Weights, rounds: int) -> Measured:
-    with murmur_run(folder, first, rounds) as (coordinator, run), coordinator.admin() as admin:
+def murmur(folder: Path, first: Weights, rounds: int, *, auto_bits: bool = True) -> Measured:
+    with murmur_run(folder, first, rounds, auto_bits=auto_bits) as (coordinator, run), coordinator.admin() as admin:
         cpu_s = _cpu_after_first(partial(wait_for_round, coordinator, run), rounds)
         admin.pull(admin.versions(run, n=rounds)[0].sha256, folder / "last.safetensors")
         last = load_file(folder / "last.safetensors")
@@ -127,7 +145,8 @@ def flower(folder: Path, first: Weights, rounds: int) -> Measured:
         start_flower("link", "flower-superlink", *local, port)
         _until(lambda: _listens(port), folder)
         for site in range(CLIENTS):
-            about = ("--superlink", f"127.0.0.1:{port}", "--node-config", f"site={site}")
+            site_port = Line(port, _mbit_s()).port if _mbit_s() else port
+            about = ("--superlink", f"127.0.0.1:{site_port}", "--node-config", f"site={site}")
             start_flower(f"node{site}", "flower-supernode", *local, free_port(), *about)
         if start_flower("run", "flwr", "run", folder / "app", "here").wait():
             raise RuntimeError((folder / "run.log").read_text())
@@ -190,7 +209,7 @@ def _listens(port: int) -> bool:
     return False
 
 
-SYSTEMS = {"murmur": murmur, "flower": flower, "flare": flare}
+SYSTEMS = {"murmur": murmur, "murmur32": partial(murmur, auto_bits=False), "flower": flower, "flare": flare}
 
 if __name__ == "__main__":
     main()
