@@ -40,7 +40,7 @@ def test_the_smallest_rounds_have_thresholds_above_half(context):
 
 
 def test_every_field_of_the_terms_changes_the_digest(context):
-    terms = context(4)
+    terms = context(4, ring_bits=16)
     others = {
         "run": "r2",
         "round": 2,
@@ -59,6 +59,7 @@ def test_every_field_of_the_terms_changes_the_digest(context):
         "ring_bits": 24,
         "degree": 2,
         "total_weight": 7000,
+        "shifts": (3, 4),
     }
     assert others.keys() == {f.name for f in fields(Context)}
     digests = {replace(terms, **{name: value}).digest() for name, value in others.items()}

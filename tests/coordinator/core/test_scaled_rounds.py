@@ -1,0 +1,226 @@
+"""Masked rounds of a large model: uploads of 16 bits, and changes that sites download instead of versions."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from murmur.coordinator.blobs import Mark
+from murmur.coordinator.core.garbage import Garbage
+from murmur.engine.task.job import Result
+from murmur.engine.task.updates import write_masked
+from murmur.privacy.scaled import LEAST_VALUES
+from murmur.privacy.terms import context_of, rounding_key
+from murmur.privacy.verification import verify
+from murmur.protocol.changes import apply_change
+from murmur.protocol.errors import NotAllowed, PrivacyRefusal
+from murmur.protocol.messages import FEATURES, SCALED
+from murmur.protocol.reasons import Why
+from murmur.protocol.tensors import Layout, TensorSpec, write_file
+
+from ..harness import SLOW_ON_POSTGRES, Agent, World, masked_up_to, service, start
+
+pytestmark = SLOW_ON_POSTGRES
+
+LARGE = Layout(
+    (
+        TensorSpec("w", "F32", (LEAST_VALUES,)),
+        TensorSpec("slow", "F32", (2000,)),
+        TensorSpec("running_mean", "F32", (9,)),
+    ),
+    buffers=frozenset({"running_mean"}),
+)
+SIZES = {"w": 1e-3, "slow": 1e-6, "running_mean": 30.0}
+WEIGHTS = {"a": 10, "b": 20, "c": 70, "d": 5}
+Tensors = dict[str, np.ndarray[Any, Any]]
+
+
+@pytest.fixture
+def sites(world: World) -> list[Agent]:
+    return [new_site(world, name) for name in "abc"]
+
+
+def new_site(world: World, name: str) -> Agent:
+    agent = world.agent(name)
+    agent.knows = tuple(FEATURES.split(","))
+    agent.poll()
+    return agent
+
+
+def begin(world: World, **settings: Any) -> str:
+    return start(world, LARGE, **{"rounds": 9, "cohort": {"min": 3, "attempts": 1}} | settings)
+
+
+def train(world: World, sites: Sequence[Agent], growth: float = 1.0) -> Tensors:
+    """Run one attempt with random updates, and return their exact mean."""
+    masked_up_to(world, [*sites], "advert", "share")
+    updates = [upload(site, growth) for site in sites]
+    for stage in ("agree", "reveal"):
+        world.tick()
+        for site in sites:
+            getattr(site, stage)()
+    world.tick()
+
+    weights = [WEIGHTS[site.name] for site in sites]
+    return {name: np.average([update[name] for update in updates], 0, weights) for name in SIZES}
+
+
+def upload(site: Agent, growth: float) -> Tensors:
+    assignment = site.assignment
+    rng = np.random.default_rng([assignment.round, WEIGHTS[site.name]])
+    update = {t.name: rng.standard_normal(t.shape, np.float32) * SIZES[t.name] * growth for t in LARGE.tensors}
+    update_path, masked_path = site.world.folder / "update", site.world.folder / "masked"
+    write_file(update_path, update, LARGE.update())
+
+    inbox = site.step()
+    assert inbox and site.session
+    site.session.open(inbox.body)
+    result = Result(update=update_path, examples=WEIGHTS[site.name], steps=1, metrics={}, seconds=0.0)
+    write_masked(masked_path, site.session, assignment, LARGE, result, rounding_key(assignment, site.name))
+    site.send(masked_path.read_bytes())
+    return update
+
+
+def bits(site: Agent) -> int:
+    assert site.assignment.secure
+    return site.assignment.secure.ring_bits
+
+
+def errors_of_round(world: World, run: str, sites: Sequence[Agent], growth: float = 1.0) -> dict[str, float]:
+    """Run one attempt, and return the relative error of each tensor's step."""
+    before = {name: values.astype(float) for name, values in world.model(run).items()}
+    exact = train(world, sites, growth)
+    steps = {name: values - before[name] for name, values in world.model(run).items()}
+    return {name: float(np.linalg.norm(steps[name] - exact[name]) / np.linalg.norm(exact[name])) for name in exact}
+
+
+def test_rounds_after_the_first_send_16_bits_and_can_be_audited(world: World, sites: list[Agent], caplog: Any) -> None:
+    run = begin(world)
+    train(world, sites)
+    assert bits(sites[0]) == 48
+
+    world.restart()
+    errors = errors_of_round(world, run, sites)
+    assert bits(sites[0]) == 16
+    assert max(errors["w"], errors["slow"]) < 0.003 and errors["running_mean"] < 1e-6
+    assert not caplog.records
+
+    manifests = {f"{n}": world.store.manifests.text(run, n) for n in (1, 2)}
+    assert verify(manifests).ok
+    other_scales = re.sub(r'"shifts":\[\d+', '"shifts":[0', manifests["2"])
+    assert other_scales != manifests["2"] and not verify(manifests | {"2": other_scales}).ok
+
+
+def test_a_round_that_outgrows_its_scales_is_repeated_without_using_an_attempt(
+    world: World, sites: list[Agent]
+) -> None:
+    run = begin(world)
+    train(world, sites)
+    blobs = world.blobs.stored()
+
+    train(world, sites, growth=100)
+    assert world.blobs.stored() == blobs
+    assert Why.SCALE_OUTGROWN() in [event.data.get("reason") for event in service(world).events(0, run)]
+
+    assert max(errors_of_round(world, run, sites, growth=100).values()) < 1e-4
+    assert (sites[0].assignment.attempt, bits(sites[0])) == (2, 48)
+    assert max(errors_of_round(world, run, sites, growth=100).values()) < 0.003
+    assert bits(sites[0]) == 16
+
+
+def test_after_a_sudden_fall_one_round_keeps_all_bits(world: World, sites: list[Agent]) -> None:
+    begin(world)
+    bits_by_round = []
+    for growth in (100, 0.1, 0.1, 0.1):
+        train(world, sites, growth)
+        bits_by_round.append(bits(sites[0]))
+    assert bits_by_round == [48, 16, 32, 16]
+
+
+@pytest.mark.parametrize("cause", ["the setting", "an older agent"])
+def test_32_bits_are_kept_for(cause: str, world: World, sites: list[Agent]) -> None:
+    if cause == "an older agent":
+        sites[2].knows = tuple(feature for feature in sites[2].knows if feature != SCALED)
+        sites[2].poll()
+    begin(world, secure={"auto_bits": cause != "the setting"})
+    train(world, sites)
+    train(world, sites)
+    masked_up_to(world, sites)
+
+    assert bits(sites[0]) == 32
+    message = sites[2].assignment.model_dump_json()
+    assert "shifts" not in message and "model_change" not in message
+
+
+def test_a_site_refuses_scales_for_other_tensors(world: World, sites: list[Agent]) -> None:
+    begin(world)
+    train(world, sites)
+    masked_up_to(world, sites)
+    assignment = sites[0].assignment
+    assert assignment.secure
+    with pytest.raises(PrivacyRefusal, match="the round has 2 scales, and 3 tensors to scale"):
+        context_of(assignment, LARGE, assignment.secure.model_copy(update={"shifts": (1, 2)}))
+
+
+def test_a_change_gives_the_version_to_those_who_had_the_previous_one(world: World, sites: list[Agent]) -> None:
+    begin(world)
+    train(world, sites)
+    train(world, sites)
+    newcomer = new_site(world, "d")
+    masked_up_to(world, sites)
+    assignment = sites[0].assignment
+    change = assignment.model_change
+    assert change and change.size < 0.4 * assignment.model_bytes
+
+    def download(site: Agent, sha256: str) -> Path:
+        return world.conversation.model_file(site.name, sha256)
+
+    assert (
+        apply_change(download(sites[0], change.base), download(sites[0], change.sha256), io.BytesIO())
+        == assignment.model
+    )
+    with pytest.raises(NotAllowed):
+        download(newcomer, change.sha256)
+
+
+def test_a_site_that_joins_cannot_derive_the_previous_version(world: World, sites: list[Agent]) -> None:
+    begin(world)
+    train(world, sites)
+    masked_up_to(world, sites, "advert", "share")
+    newcomer = new_site(world, "d")
+    for site in sites:
+        upload(site, 1.0)
+    for stage in ("agree", "reveal"):
+        world.tick()
+        for site in sites:
+            getattr(site, stage)()
+    masked_up_to(world, [newcomer])
+
+    change = newcomer.assignment.model_change
+    assert change and world.conversation.model_file("d", newcomer.assignment.model).is_file()
+    with pytest.raises(NotAllowed):
+        world.conversation.model_file("d", change.sha256)
+
+
+def test_a_change_is_kept_only_while_its_round_is_open(world: World, sites: list[Agent]) -> None:
+    run = begin(world)
+    train(world, sites)
+    train(world, sites)
+    (first,) = world.store.storage.open_changes()
+    Garbage(world.store, world.blobs).collect()
+    assert world.blobs.has(first.sha256)
+
+    train(world, sites)
+    (second,) = world.store.storage.open_changes()
+    assert not world.blobs.has(first.sha256) and world.blobs.has(second.sha256)
+
+    service(world).stop_run(run, by="admin")
+    world.tick()
+    assert world.blobs.stored() == {version.sha256 for version in world.store.runs.versions(run)}
+    assert not world.blobs.marked(Mark.UPDATE)

@@ -1,0 +1,92 @@
+"""Masked simulations of a large model compute what real sites do in 16 bits."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from stored_runs import cut_in
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from murmur import simulate
+from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.simulation import History
+
+
+class Site:
+    criterion = nn.CrossEntropyLoss()
+
+    def __init__(self, number: int) -> None:
+        self.x = torch.randn(8 + 4 * number, 600, generator=torch.Generator().manual_seed(number))
+
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(600, 440), nn.LayerNorm(440), nn.Tanh(), nn.Linear(440, 3))
+
+    def data(self, split: str) -> TensorDataset:
+        return TensorDataset(self.x, self.x[:, :3].argmax(1))
+
+
+class Gate(nn.Module):
+    """It multiplies all gradients by 0.001 until its offset has moved."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.offset = nn.Parameter(torch.zeros(3))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return (x + self.offset) * (1.0 if self.offset.any() else 0.001)
+
+
+class Jumps(Site):
+    def model(self) -> nn.Module:
+        return nn.Sequential(super().model(), Gate())
+
+
+def recipe(**settings: Any) -> Recipe:
+    return parse_recipe({"name": "t", "task": "t", "rounds": 3, "train": {"lr": 0.002, "batch_size": 32}} | settings)
+
+
+def sites(kind: type[Site] = Site, count: int = 3) -> list[Site]:
+    return [kind(number) for number in range(count)]
+
+
+def bits(history: History) -> list[int]:
+    values = sum(tensor.numel() for tensor in history.state_dict().values())
+    return [round(8 * each.sent_bytes / len(each.cohort) / values) for each in history.rounds]
+
+
+def largest_difference(first: History, second: History) -> float:
+    other = second.state_dict()
+    return max(float((tensor - other[name]).abs().max()) for name, tensor in first.state_dict().items())
+
+
+@pytest.mark.parametrize(
+    ("strategy", "expected_bits"),
+    [({}, [48, 16, 16]), ({"weighting": "uniform"}, [32, 16, 16]), ({"name": "fednova"}, [48, 16, 16])],
+    ids=["by examples", "uniform", "fednova"],
+)
+def test_the_model_is_that_of_plain_rounds(strategy: dict[str, Any], expected_bits: list[int], caplog: Any) -> None:
+    masked = simulate(sites(), recipe(strategy=strategy), secure="ideal")
+    assert bits(masked) == expected_bits
+    assert largest_difference(masked, simulate(sites(), recipe(strategy=strategy), secure=False)) < 1e-5
+    assert not caplog.records
+
+
+def test_an_outgrown_round_is_repeated_with_the_same_clients() -> None:
+    settings = recipe(cohort={"size": 3})
+    masked = simulate(sites(Jumps, 6), settings, secure="ideal")
+    plain = simulate(sites(Jumps, 6), settings, secure=False)
+    assert bits(masked) == [48, 48, 16]
+    assert [each.cohort for each in masked.rounds] == [each.cohort for each in plain.rounds]
+    assert largest_difference(masked, plain) < 1e-5
+
+
+def test_real_masks_and_a_resumed_run_give_the_same_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = simulate(sites(), recipe(), secure="ideal")
+    run = cut_in(3, tmp_path, monkeypatch, sites(), recipe(), secure="real")
+    resumed = simulate(sites(), store=tmp_path, resume=run)
+    assert bits(resumed) == [48, 16, 16]
+    assert resumed.model.read_bytes() == whole.model.read_bytes()
