@@ -24,6 +24,7 @@ from sqlalchemy import Engine
 
 from .bubblewrap import needs_bubblewrap
 from .ordinary_user import can_leave_root, run_as_nobody
+from .time_limit import pytest_runtest_setup  # noqa: F401
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:

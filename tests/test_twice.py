@@ -53,6 +53,14 @@ def test_the_last_line_names_a_package_that_skipped_tests_need(tmp_path: Path):
     )
 
 
+def test_after_the_time_limit_tests_are_listed_instead_of_run_but_a_failure_stays(tmp_path: Path):
+    (tmp_path / "conftest.py").write_text(Path(__file__).with_name("time_limit.py").read_text())
+    source = "import os\ndef test_long(): os.environ['TESTS_UNTIL'] = '1'; assert False\ndef test_late(): pass"
+    code, said = twice(tmp_path, source)
+    assert code == 1 and "AND ALONE (see above):\n   test_toy.py::test_long\n" in said
+    assert said.endswith("== 1 DID NOT RUN, because the time was up:\n   test_toy.py::test_late\n")
+
+
 def test_what_fails_twice_fails(tmp_path: Path):
     code, said = twice(tmp_path, ALWAYS)
     assert code == 1

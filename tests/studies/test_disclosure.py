@@ -476,7 +476,7 @@ OTHER_GUARDS: Guards = {
 }
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("guard", GUARDS_OF_ONE_RESULT)
 def test_the_combinations_show_a_missing_guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guard: str):
     seed, *replacement = GUARDS_OF_ONE_RESULT[guard]
@@ -484,7 +484,7 @@ def test_the_combinations_show_a_missing_guard(tmp_path: Path, monkeypatch: pyte
     assert "isolate" in next(faults_in_one_result(tmp_path, seed), "")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("guard", OTHER_GUARDS)
 def test_the_other_checks_notice_a_missing_guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guard: str):
     seed, *replacement = OTHER_GUARDS[guard]
