@@ -9,7 +9,7 @@ from murmur.engine.task.job import Result
 from murmur.engine.task.updates import write_masked
 from murmur.privacy import bodies
 from murmur.privacy.client import ClientSession
-from murmur.privacy.terms import context_of, rounding_key
+from murmur.privacy.terms import context_of
 from murmur.protocol.errors import PeerError
 from murmur.protocol.messages import AnswerKind, Assignment, SecureTerms, Step, StepKind
 from murmur.protocol.tensors import Layout
@@ -56,7 +56,7 @@ class MaskedPart:
         """
         self._assignment = assignment
         self._layout = layout
-        self._rounding = rounding_key(assignment, me)
+        self._rounding = rounding_key(identity, assignment)
         self._terms = terms
         self._policy = policy
         self._journal = memory
@@ -115,6 +115,15 @@ class MaskedPart:
             BadUpdate: The update is not finite, or has another layout than the model.
         """
         write_masked(path, self._session, self._assignment, self._layout, result, self._rounding)
+
+
+def rounding_key(identity: Identity, assignment: Assignment) -> bytes:
+    """Return the key that decides which values a site rounds up. The same sites can repeat a run with it, bit for bit.
+
+    It must be secret: whoever knows how each site rounds can tell from a sum which site a value came from.
+    """
+    purpose = f"rounding {assignment.model} {assignment.seed} {assignment.round}"
+    return bytes.fromhex(identity.secret_for(purpose))
 
 
 class _JoinedAttempts:

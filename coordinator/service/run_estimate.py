@@ -9,7 +9,7 @@ from murmur.aggregation.control_variates import with_controls
 from murmur.privacy.auxiliary import Block
 from murmur.privacy.dp.plan import event_of, view_of
 from murmur.privacy.fixed_point import SCALED_BITS
-from murmur.privacy.scaled import may_scale
+from murmur.privacy.scaled import fits_scaled_ring, may_scale
 from murmur.privacy.terms import with_tensors
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.memory import worker_bytes
@@ -51,7 +51,7 @@ def estimate(
         worker_bytes=worker_bytes(recipe, version),
         rounds=recipe.rounds,
         download_bytes=version.file_bytes,
-        upload_bytes=_upload_layout(recipe, custom.upload(version) if custom else version).file_bytes,
+        upload_bytes=_upload_layout(recipe, custom.upload(version) if custom else version, cohort_size).file_bytes,
         needed=min_clients,
         # Without a cohort size, report 0 (all online), although a masked run is then limited by its ring.
         asked=recipe.asked if recipe.cohort.asked else 0,
@@ -60,7 +60,7 @@ def estimate(
     )
 
 
-def _upload_layout(recipe: Recipe, version: Layout) -> Layout:
+def _upload_layout(recipe: Recipe, version: Layout, cohort_size: int) -> Layout:
     """Return the layout of a client's upload. A masked one has an auxiliary block with metrics and integers.
 
     It is that of a usual round: the first masked one may have more bits.
@@ -72,6 +72,6 @@ def _upload_layout(recipe: Recipe, version: Layout) -> Layout:
     block = Block(metrics=(*training_metrics, *recipe.metrics), integers=version.integer_numel, long=True)
     if not recipe.dp.of_clients:
         block = with_tensors(block, version)
-    if may_scale(recipe, version):
+    if may_scale(recipe, version) and fits_scaled_ring(cohort_size):
         return masked_layout(version.float_numel, replace(block, has_checksum=True).size, SCALED_BITS)
     return masked_layout(version.float_numel, block.size, recipe.secure.ring_bits)

@@ -61,6 +61,7 @@ def test_the_model_is_right_in_any_case(case: str, downloads: list[str], tmp_pat
     coordinator = Coordinator(tmp_path)
     cache = ModelCache(tmp_path / "cache")
     previous = cache.fetch(coordinator.first, coordinator)
+    previous.with_name(f".{previous.name}.77.tmp").touch()  # of an agent that was killed
     if "gone" in case:
         previous.unlink()
     elif "damaged" in case:

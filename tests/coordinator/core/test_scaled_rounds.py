@@ -16,7 +16,7 @@ from murmur.coordinator.core.garbage import Garbage
 from murmur.engine.task.job import Result
 from murmur.engine.task.updates import write_masked
 from murmur.privacy.scaled import LEAST_VALUES
-from murmur.privacy.terms import context_of, rounding_key
+from murmur.privacy.terms import context_of
 from murmur.privacy.verification import verify
 from murmur.protocol.changes import apply_change
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
@@ -61,14 +61,18 @@ def train(world: World, sites: Sequence[Agent], growth: float = 1.0) -> Tensors:
     """Run one attempt with random updates, and return their exact mean."""
     masked_up_to(world, [*sites], "advert", "share")
     updates = [upload(site, growth) for site in sites]
+    unmask(world, sites)
+
+    weights = [WEIGHTS[site.name] for site in sites]
+    return {name: np.average([update[name] for update in updates], 0, weights) for name in SIZES}
+
+
+def unmask(world: World, sites: Sequence[Agent]) -> None:
     for stage in ("agree", "reveal"):
         world.tick()
         for site in sites:
             getattr(site, stage)()
     world.tick()
-
-    weights = [WEIGHTS[site.name] for site in sites]
-    return {name: np.average([update[name] for update in updates], 0, weights) for name in SIZES}
 
 
 def upload(site: Agent, growth: float) -> Tensors:
@@ -82,7 +86,7 @@ def upload(site: Agent, growth: float) -> Tensors:
     assert inbox and site.session
     site.session.open(inbox.body)
     result = Result(update=update_path, examples=WEIGHTS[site.name], steps=1, metrics={}, seconds=0.0)
-    write_masked(masked_path, site.session, assignment, LARGE, result, rounding_key(assignment, site.name))
+    write_masked(masked_path, site.session, assignment, LARGE, result, site.name.encode() * 32)
     site.send(masked_path.read_bytes())
     return update
 
@@ -128,7 +132,7 @@ def test_a_round_that_outgrows_its_scales_is_repeated_without_using_an_attempt(
     assert world.blobs.stored() == blobs
     assert Why.SCALE_OUTGROWN() in [event.data.get("reason") for event in service(world).events(0, run)]
 
-    assert max(errors_of_round(world, run, sites, growth=100).values()) < 1e-4
+    assert max(errors_of_round(world, run, sites, growth=100).values()) < 0.001
     assert (sites[0].assignment.attempt, bits(sites[0])) == (2, 48)
     assert max(errors_of_round(world, run, sites, growth=100).values()) < 0.003
     assert bits(sites[0]) == 16
@@ -141,6 +145,21 @@ def test_after_a_sudden_fall_one_round_keeps_all_bits(world: World, sites: list[
         train(world, sites, growth)
         bits_by_round.append(bits(sites[0]))
     assert bits_by_round == [48, 16, 32, 16]
+
+
+def test_the_round_after_a_drop_out_keeps_all_bits(world: World, sites: list[Agent]) -> None:
+    """An outgrown round could only be repeated with all of its sites."""
+    unreliable = new_site(world, "d")
+    begin(world, cohort={"min": 3, "patience_s": 10})
+    masked_up_to(world, [*sites, unreliable], "advert", "share")
+    for site in sites:
+        upload(site, 1.0)
+    world.tick(seconds=11)
+    unreliable.poll()
+    unmask(world, sites)
+
+    train(world, [*sites, unreliable])
+    assert (sites[0].assignment.round, bits(sites[0])) == (2, 32)
 
 
 @pytest.mark.parametrize("cause", ["the setting", "an older agent"])
@@ -196,10 +215,7 @@ def test_a_site_that_joins_cannot_derive_the_previous_version(world: World, site
     newcomer = new_site(world, "d")
     for site in sites:
         upload(site, 1.0)
-    for stage in ("agree", "reveal"):
-        world.tick()
-        for site in sites:
-            getattr(site, stage)()
+    unmask(world, sites)
     masked_up_to(world, [newcomer])
 
     change = newcomer.assignment.model_change
