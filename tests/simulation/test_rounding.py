@@ -14,7 +14,7 @@ from murmur import simulate
 from murmur.protocol.recipe import parse_recipe
 from murmur.simulation import History
 
-SLOW_LAYER = {"lr_factors": {"0.*": 1e-4}}  # a rate of 1e-5
+SLOW_LAYER = {"lr_factors": {"0.*": 1e-5}}  # a rate of 1e-6
 
 
 class Site:
