@@ -361,7 +361,7 @@ def _make_table(path: Path, grid: Grid, header_index: int | None, names: Sequenc
     elif _has_row_names(rows, len(header)):
         notes.append("the first column has no name: it was left out")
         rows = [(number, row[1:]) for number, row in rows]
-    rows = _align_rows(path, header, rows)
+    rows = _align_rows(path, header, rows, has_header=header_index is not None)
 
     if grid.header is None:  # formats with a fixed header, such as Parquet, have no totals
         summary_count = _count_summary_rows(rows, grid.summaries)
@@ -470,7 +470,7 @@ def _drop_stray_cells(
     return [(number, row[:width]) for number, row in rows]
 
 
-def _align_rows(path: Path, header: Row, rows: list[NumberedRow]) -> list[NumberedRow]:
+def _align_rows(path: Path, header: Row, rows: list[NumberedRow], *, has_header: bool = True) -> list[NumberedRow]:
     """Return the rows with exactly as many cells as the header. Empty cells beyond the header are dropped.
 
     Short rows are padded only if at least half of the rows are short, as when a program omits empty cells at the end.
@@ -482,19 +482,18 @@ def _align_rows(path: Path, header: Row, rows: list[NumberedRow]) -> list[Number
     if all(len(row) == width for _, row in rows):
         return rows
 
+    expected = f"the header {width}" if has_header else f"most rows {width}"
     for number, row in rows:
         if not is_empty(row[width:]):
             raise OperatorError(
-                f"{path.name}, row {number} has {len(row)} cells, the header {width}: is there a separator or a "
+                f"{path.name}, row {number} has {len(row)} cells, {expected}: is there a separator or a "
                 "decimal comma in a value without quotation marks?"
             )
 
     short_rows = [(number, row) for number, row in rows if len(row) < width]
     if short_rows and len(short_rows) < len(rows) / 2:
         number, row = short_rows[0]
-        raise OperatorError(
-            f"{path.name}, row {number} has {len(row)} cells, the header {width}: complete or delete it"
-        )
+        raise OperatorError(f"{path.name}, row {number} has {len(row)} cells, {expected}: complete or delete it")
     return [(number, row[:width] + [""] * (width - len(row))) for number, row in rows]
 
 

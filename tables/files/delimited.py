@@ -11,10 +11,11 @@ from dataclasses import dataclass, replace
 from itertools import islice, product
 
 from ..grid import TOP, Grid, Row, is_empty, usual_width
-from .stray_quotes import REMEDY, JoinedRows, find_joined_rows
+from .stray_quotes import JoinedRows, find_joined_rows
 
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars", " ": "spaces"}
 _SAMPLE_CHARACTERS = 1 << 20  # characters in which quotes and escapes are looked for
+_MOST_QUOTED = 0.05  # the share of rows with a cell in quotation marks; with more, a program has quoted them
 csv.field_size_limit(1 << 30)
 
 
@@ -66,7 +67,7 @@ def read_grid(text: str, dialect: Dialect) -> Grid | None:
         rows = list(_parse_rows(text, dialect, strict=True))
     except csv.Error as error:
         if "end of data" in str(error):
-            return None
+            return _unquoted_grid(text, dialect)
         is_valid = False  # there is text after a closing quote, as in "5" tall"
         try:
             rows = list(_parse_rows(text, dialect))
@@ -75,12 +76,30 @@ def read_grid(text: str, dialect: Dialect) -> Grid | None:
 
     has_multiline_cells = len(rows) <= text.removesuffix("\n").count("\n")
     doubt, notes = find_joined_rows(rows, dialect.separator, is_valid=is_valid) if has_multiline_cells else JoinedRows()
+    if doubt and not is_valid and (unquoted := _unquoted_grid(text, dialect)):
+        return unquoted
+
     notes = [*notes]
     if dialect.escape:
         notes.append(_escape_note(text, dialect, rows))
     if not is_valid:
         notes += _lost_quote_notes(text, dialect)
     return Grid(rows=rows, described=dialect.described, doubt=doubt, notes=notes, separator=dialect.separator)
+
+
+def _unquoted_grid(text: str, dialect: Dialect) -> Grid | None:
+    """Return the lines as rows if all have the same number of tabs. Many programs write such files without quoting."""
+    if dialect != Dialect("\t"):
+        return None
+    rows = [line.split("\t") for line in text.removesuffix("\n").split("\n")]
+    filled_rows = [row for row in rows if not is_empty(row)]
+    widths = {len(row) for row in filled_rows}
+    quoted_count = sum(any(re.fullmatch(r'".*"', cell) for cell in row) for row in filled_rows)
+    if len(widths) != 1 or widths == {1} or quoted_count > _MOST_QUOTED * len(filled_rows):
+        return None
+
+    note = "its quotation marks are not in pairs, so each line is a row, and they are part of the text"
+    return Grid(rows=rows, described=dialect.described, notes=[note], separator=dialect.separator)
 
 
 def _parse_rows(text: str, dialect: Dialect, *, strict: bool = False) -> Iterator[Row]:
@@ -159,5 +178,6 @@ def _lost_quote_notes(text: str, dialect: Dialect) -> list[str]:
     """Return a note on the first row with a cell such as `"Severe" pain`, which loses its quotation marks."""
     for number, row in enumerate(_strict_rows(text, dialect), 1):
         if row is None:
-            return [f"row {number} has text after a closing quotation mark: such cells lose two marks. {REMEDY}"]
+            problem = f'row {number} has a cell like "a" b, which is read without its quotation marks'
+            return [f"{problem}. To keep them, save the table as .xlsx"]
     return []

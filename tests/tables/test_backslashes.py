@@ -53,7 +53,7 @@ def test_only_backslashes_that_escape_are_removed_also_in_blocks(
 
 def test_lost_quotation_marks_get_a_note_but_padding_does_not(tmp_path: Path):
     table = read(tmp_path, 'text,label\n"ok" ,a\n"Severe" pain,b\n')
-    assert table.notes[0].startswith("row 3 has text after a closing quotation mark")
+    assert table.notes[0].startswith('row 3 has a cell like "a" b, which is read without')
     assert not read(tmp_path, 'text,label\n"ok" ,a\npain,"b" \n').notes
 
 
