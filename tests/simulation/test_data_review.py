@@ -128,3 +128,8 @@ def test_omitted_examples_are_counted_at_all_clients(caplog):
 
     review_clients(Federation({"a": Omitting(), "b": Omitting(classes=3), "c": Omitting(classes=4)}))
     assert "b, c: the task left out 3 examples" in caplog.text and "task cut" not in caplog.text
+
+    divided = Federation({"a": Omitting(classes=5), "b": Omitting()})
+    divided.is_divided = True
+    review_clients(divided)
+    assert "all clients together: the task left out 3 examples" in caplog.text
