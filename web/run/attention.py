@@ -179,8 +179,9 @@ def majority_warning(final_metrics: Mapping[str, float]) -> str:
     if not is_no_better_than_majority(final_metrics):
         return ""
     return _(
-        "The model is no more accurate than always predicting each site's most common class. Train for more rounds, "
-        "or check the labels. If a class is rare, judge the model by the AUC of murmur model evaluate."
+        "The model is no more accurate than always predicting each site's most common class. Check the labels. "
+        "More rounds help only if the test loss still falls. If a class is rare, judge the model by the AUC of "
+        "murmur model evaluate."
     )
 
 
