@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -29,7 +29,7 @@ from .preparation import Preparation, Source
 from .problems import Problems, Unusable
 from .repeats import Repeats
 from .rows import Row, Rows, cell, filled_cell, names_nobody, read_rows
-from .splits import SPLITS, named_split, position_of
+from .splits import SPLITS, named_split, position_of, split_in
 from .stored_arrays import ArrayFile, StoredArrays
 
 UNREADABLE_TABLE = "the table can't be read", "check its path, its content, and the option columns"
@@ -49,6 +49,7 @@ class Cases(Caching):
         table: A table or JSON file with a row for each case. `file` is another name for this option.
         sheet: The sheet of a workbook, if several could be the table.
         test_file: Another such file, with the test data.
+        test_folder: The folder of the test's files, for tasks whose cases have files.
         test_share: The share of the people that is held out for the test, unless the site chooses its test data.
         validation_share: The share of the people that is held out for validation.
         columns: The table's own names for the columns that the task uses; their positions if it has no header.
@@ -65,6 +66,7 @@ class Cases(Caching):
     file: str = ""
     sheet: str = ""
     test_file: str = ""
+    test_folder: str = ""
     test_share: float = Field(default=0.2, ge=0, lt=1)
     validation_share: float = Field(default=0.0, ge=0, lt=1)
     columns: dict[str, str | int] = Field(default_factory=dict[str, str | int])
@@ -76,6 +78,10 @@ class Cases(Caching):
     def _check_sources(self) -> Self:
         if self.table and self.file:
             raise ValueError("table and file mean the same: remove one")
+        if self.test_folder and not self.has_files:
+            raise ValueError("test_folder is for images and scans: use test_file")
+        if self.test_folder and (self.table or self.file) and not self.test_file:
+            raise ValueError("with a table, test_folder needs test_file")
         if self.test_share + self.validation_share >= 1:
             raise ValueError("test_share and validation_share leave no training data")
         return self
@@ -122,13 +128,26 @@ class Cases(Caching):
         """Return the cases that can be learned from, each with its target. The others are added to `problems`."""
         return [(case, None) for case in cases]
 
-    def folder_cases(self, problems: Problems) -> list[Case]:
+    def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
         """Return the cases of a site that has no table."""
         raise OperatorError("name the site's data with the task's option table").without_data()
 
-    def with_files(self, case: Case, table: Path) -> Case:
+    def files_folder(self) -> str:
+        """Return the folder at which a table's paths start, or "" if they start at the table."""
+        return ""
+
+    def with_files(self, case: Case, find_file: Callable[[str], Path]) -> Case:
         """Return the case of a table's row, with the files that it names. May raise Unusable."""
         return case
+
+    def read_rows(self, table: Path, problems: Problems) -> Rows:
+        """Return the content of a table that has the `input_columns`."""
+        site_names = [self._column_names.get(name, name) for name in self.input_columns()]
+        return read_rows(table, site_names, self.sheet, has_header=self.has_header)
+
+    def notable_columns(self) -> tuple[str, ...]:
+        """Return the names of columns that deserve a warning if they are not used."""
+        return ()
 
     def review(self, examples: list[Example], problems: Problems) -> None:
         """Add the problems that only show in all examples together."""
@@ -186,7 +205,7 @@ class Cases(Caching):
 
     def new_cases(self, table: Path, problems: Problems) -> list[Case]:
         """Return the cases of a table for a prediction, which needs only their inputs."""
-        rows = self._read_rows(table, self.input_columns(), problems)
+        rows = self._read_rows(table, problems)
         wanted = (*self.input_columns(), *self.optional_columns())
         return self._make_cases(table, rows, find_columns(rows, wanted, self._column_names, self.ignore), problems)
 
@@ -196,18 +215,11 @@ class Cases(Caching):
         problems.raise_if_any(with_names=True)
         return examples
 
-    def named_file(self, name: str, folder: str, table: Path) -> Path:
-        """Return the file that a table names, below `folder` if that is set, or else below the table's folder."""
-        start = Path(folder or table.parent).expanduser()
-        if start not in self._file_names:
-            self._file_names[start] = FileNames(start)
-        return self._file_names[start].find(name)
+    @property
+    def has_header(self) -> bool:
+        return not any(isinstance(column, int) for column in self.renamed_columns().values())
 
     # Listing
-
-    @cached_property
-    def _file_names(self) -> dict[Path, FileNames]:
-        return {}
 
     @property
     def _column_names(self) -> dict[str, str]:
@@ -216,14 +228,16 @@ class Cases(Caching):
     def _listed_cases(self, problems: Problems) -> list[Case]:
         table = self.table or self.file
         try:
-            cases = self._table_cases(Path(table).expanduser(), problems) if table else []
-            test_cases = self._table_cases(Path(self.test_file).expanduser(), problems) if self.test_file else []
+            cases = self._table_cases(table, problems, "train" if self.test_file else "") if table else []
+            test_cases = self._table_cases(self.test_file, problems, "test") if self.test_file else []
         except (OperatorError, OSError) as error:  # it may quote the table, so it stays at the site like a name
             problems.errors[UNREADABLE_TABLE].append(str(error))
             return []
 
         if not table:
-            cases = self.folder_cases(problems)
+            cases = self.folder_cases(self.files_folder(), problems)
+        if self.test_folder and not self.test_file:
+            cases += [_in_test_folder(case) for case in self.folder_cases(self.test_folder, problems)]
         for case in test_cases:
             name = f"{case.name} of {Path(self.test_file).name}"
             with problems.catching(name):
@@ -232,8 +246,9 @@ class Cases(Caching):
                 cases.append(replace(case, name=name, cells={**case.cells, "split": "test"}))
         return cases
 
-    def _table_cases(self, table: Path, problems: Problems) -> list[Case]:
-        rows = self._read_rows(table, self.input_columns(), problems)
+    def _table_cases(self, path: str, problems: Problems, split: str) -> list[Case]:
+        table = Path(path).expanduser()
+        rows = self._read_rows(table, problems)
         wanted = (*self.input_columns(), *self.optional_columns(), *self.label_columns(), "person", "split")
 
         renamed = self._column_names
@@ -246,23 +261,29 @@ class Cases(Caching):
         if self.label_columns() and columns.keys().isdisjoint(self.label_columns()):
             needed = " or ".join(self.label_columns())
             raise OperatorError(f"{table.name} has no column {needed}, only {', '.join(rows.columns)}")
-        report_columns(table.name, rows, columns, self.ignore, problems)
-        return self._make_cases(table, rows, columns, problems)
+        report_columns(table.name, rows, columns, self.ignore, self.notable_columns(), problems)
+        return self._make_cases(table, rows, columns, problems, split)
 
-    def _read_rows(self, table: Path, required: Sequence[str], problems: Problems) -> Rows:
-        site_names = [self._column_names.get(name, name) for name in required]
-        has_header = not any(isinstance(column, int) for column in self.renamed_columns().values())
-        rows = read_rows(table, site_names, self.sheet, has_header=has_header)
-        problems.notes += [(f"{table.name}: {note}", "correct the file if that is wrong") for note in rows.notes]
+    def _read_rows(self, table: Path, problems: Problems) -> Rows:
+        rows = self.read_rows(table, problems)
+        problems.notes += [(f"{table.name}: {note}", "") for note in rows.notes]
         return rows
 
-    def _make_cases(self, table: Path, rows: Rows, columns: dict[str, str], problems: Problems) -> list[Case]:
+    def _make_cases(
+        self, table: Path, rows: Rows, columns: dict[str, str], problems: Problems, split: str = ""
+    ) -> list[Case]:
+        """Return a case for each row. `split` is that of the whole table, if the options say so."""
+        folder = (self.test_folder if split == "test" else "") or self.files_folder()
+        file_names = FileNames(Path(folder or table.parent).expanduser())
+        table_split = split or split_in([table.name])
+
         cases = list[Case]()
         for number, row in rows.by_number.items():
             cells = {name: row.get(column) for name, column in columns.items()}
             case = Case(name=f"row {number}", cells=cells, number=number, row=row)
+            row_split = split_in([str(cells["split"])]) if "split" in cells else table_split
             with problems.catching(case.name):
-                cases.append(self.with_files(case, table))
+                cases.append(self.with_files(case, partial(file_names.find, split=row_split, problems=problems)))
         return cases
 
     # Reading
@@ -341,10 +362,14 @@ class Cases(Caching):
         if "split" in case.cells:
             split = named_split(cell(case.cells, "split"))
         else:
-            split = "test" if position < self.test_share and not self.test_file else "train"
+            split = "test" if position < self.test_share and not (self.test_file or self.test_folder) else "train"
 
         is_held_out = split == "train" and position >= 1 - self.validation_share
         return "validation" if is_held_out and self.validation_share else split
+
+
+def _in_test_folder(case: Case) -> Case:
+    return replace(case, name=f"{case.name} of test_folder", cells={**case.cells, "split": "test"})
 
 
 def _read_to_disk(

@@ -21,7 +21,7 @@ from murmur.protocol.export import write_rows
 from .cases import Cases
 from .chat_replies import Replies
 from .chat_template import ChatTemplate
-from .conversations import MESSAGE_COLUMNS, PROMPT_COLUMNS, Turn, conversation, prompt, unused_columns
+from .conversations import MESSAGE_COLUMNS, PROMPT_COLUMNS, REASONING_KEYS, Turn, conversation, prompt, unused_columns
 from .damaged_text import report_damage
 from .devices import on_best_device
 from .examples import Array, Case, Example, Input
@@ -121,6 +121,9 @@ class Chat(Pretrained, Cases):
 
     def optional_columns(self) -> tuple[str, ...]:
         return "system", *MESSAGE_COLUMNS, *PROMPT_COLUMNS
+
+    def notable_columns(self) -> tuple[str, ...]:
+        return REASONING_KEYS
 
     def label_columns(self) -> tuple[str, ...]:
         return self.answer_column, *MESSAGE_COLUMNS

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal, Self
 
 import torch
-from pydantic import PositiveFloat, field_validator, model_validator
+from pydantic import Field, PositiveFloat, field_validator, model_validator
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset, default_collate
 
@@ -22,11 +22,12 @@ from murmur.protocol.metrics import MAJORITY
 from .cases import Cases
 from .examples import Array, Case, Example
 from .features import cached_features
-from .options import check_class_weights
+from .options import check_class_weights, check_label_map
 from .outcomes import Class, Criterion, Findings, Meaning, Metrics, Number, Outcome
 from .parts import Parts, PooledLogits, join_parts, pooled_outputs
 from .pretrained import Pretrained
 from .problems import Problems
+from .site_labels import SiteLabels
 
 
 class Classifier(Pretrained, Cases):
@@ -37,6 +38,7 @@ class Classifier(Pretrained, Cases):
         classes: The names of the classes or findings, or the name of the number.
         range: The lowest and the highest number that a label may be.
         class_weights: The weight in the loss of each class, or of the cases that have each finding.
+        label_map: The class for each of the site's labels that the recipe calls otherwise. `*` stands for all others.
         empty_cell: What an empty cell means in the site's column of a finding.
         minus_one: What -1 means there.
     """
@@ -56,6 +58,7 @@ class Classifier(Pretrained, Cases):
     classes: tuple[str, ...] = ()
     range: tuple[float, float] | None = None
     class_weights: tuple[PositiveFloat, ...] = ()
+    label_map: dict[str, str | int] = Field(default_factory=dict[str, str | int])
     empty_cell: Meaning | None = None
     minus_one: Meaning | None = None
 
@@ -77,6 +80,9 @@ class Classifier(Pretrained, Cases):
             raise ValueError('outcome = "number" needs range = [lowest, highest], and other outcomes have none')
         if self.range and (self.range[0] >= self.range[1] or len(self.classes) > 1 or self.class_weights):
             raise ValueError("a number needs a rising range, at most one name in classes, and no class_weights")
+        if self.label_map and self.outcome != "class":
+            raise ValueError('label_map needs outcome = "class"')
+        check_label_map(self.label_map.values(), self.classes)
         check_class_weights(self.class_weights, self.classes)
         return self
 
@@ -96,12 +102,16 @@ class Classifier(Pretrained, Cases):
 
     # Data
 
+    @cached_property
+    def site_labels(self) -> SiteLabels:
+        return SiteLabels(self.classes, self.label_map, self.ignore, has_one_class=self.outcome == "class")
+
     def label_columns(self) -> tuple[str, ...]:
         return self._outcome.columns
 
     def read_targets(self, cases: list[Case], problems: Problems) -> Iterable[tuple[Case, Any]]:
         self._require_classes()
-        return self._outcome.read(self._without_ignored_labels(cases, problems), problems)
+        return self._outcome.read(self.site_labels.translated(cases, problems), problems)
 
     def examples(self, split: str) -> tuple[list[Parts], list[Any]]:
         """Return what the model gets of each example of a split, and the targets."""
@@ -178,6 +188,9 @@ class Classifier(Pretrained, Cases):
         metrics = self._outcome.metrics(output, target)
         if self.outcome == "class":
             metrics[MAJORITY] = ((target == self._majority_class).sum(), len(target))
+        if self.outcome == "findings" and (self.table or self.file):
+            is_right = target == self._majority_answers.to(target.device)  # never for a cell without a label
+            metrics[MAJORITY] = (is_right.sum(), metrics["accuracy"][1])
         return metrics
 
     def predictions(self, output: Tensor, target: Tensor) -> tuple[str, Tensor, Tensor]:
@@ -244,11 +257,11 @@ class Classifier(Pretrained, Cases):
         counts = Counter(example.target for example in self.site.examples)
         return max(counts, key=counts.__getitem__)
 
-    def _without_ignored_labels(self, cases: list[Case], problems: Problems) -> list[Case]:
-        ignored = {name.casefold() for name in self.ignore} - {name.casefold() for name in self.classes}
-        kept = [case for case in cases if str(case.cells.get("label", "")).strip().casefold() not in ignored]
-        problems.left_out += len(cases) - len(kept)
-        return kept
+    @cached_property
+    def _majority_answers(self) -> Tensor:
+        """For each finding, 1 if most of the site's labelled cases have it, and otherwise 0."""
+        targets = torch.tensor([example.target for example in self.site.examples])
+        return ((targets == 1).sum(0) > (targets == 0).sum(0)).float()
 
     def _require_classes(self) -> None:
         if not self._outcome.names:

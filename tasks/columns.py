@@ -6,10 +6,13 @@ from collections.abc import Collection, Mapping, Sequence
 
 from murmur.protocol.errors import OperatorError
 from murmur.tables.grid import find
-from murmur.tables.infer import names_person
+from murmur.tables.infer import names_identifier, names_person
 
 from .problems import Problems
 from .rows import Rows
+from .splits import SPELLINGS
+
+MOST_ROWS_PER_PERSON = 10  # on average; an identifier with more rows rather stands for a class, a device or a ward
 
 
 def find_columns(
@@ -46,23 +49,56 @@ def find_columns(
 
 
 def report_columns(
-    file_name: str, rows: Rows, columns: Mapping[str, str], ignored: Sequence[str], problems: Problems
+    file_name: str,
+    rows: Rows,
+    columns: Mapping[str, str],
+    ignored: Sequence[str],
+    notable: Sequence[str],
+    problems: Problems,
 ) -> None:
-    """Add a note for the columns that are neither used nor ignored, and for labels of codes, which are not used."""
-    unused = [name for name in _without(rows.columns, ignored) if name not in columns.values()]
-    unused = [name for name in unused if any(row.get(name) not in ("", None) for row in rows.by_number.values())]
-    if unused:
-        remedy = "name them in the option columns if the task should use them, or else in the option ignore"
-        people = [name for name in unused if names_person(name)]
-        if people and "person" not in columns:
-            remedy = f'if {people[0]} is the person, set columns = {{person = "{people[0]}"}}; list others in ignore'
-        problems.notes.append((f"{file_name}: these columns are not used: {', '.join(unused)}", remedy))
+    """List the columns that are neither used nor ignored, and add a note for labels of codes, which are not used.
+
+    Most tables have further columns. So only those get a warning that may name people or splits, or are `notable`.
+    """
+    unused = dict[str, list[str]]()  # the filled cells of each column
+    for name in _without(rows.columns, ignored):
+        cells = [str(row[name]) for row in rows.by_number.values() if row.get(name) not in ("", None)]
+        if cells and name not in columns.values():
+            unused[name] = cells
+
+    others = list[str]()
+    for name, cells in unused.items():
+        if "person" not in columns and _may_name_people(name, cells):
+            remedy = f'if it is the person, set columns = {{person = "{name}"}}; otherwise list it in ignore'
+        elif "split" not in columns and _names_splits(cells):
+            remedy = f'to keep its splits, set columns = {{split = "{name}"}}; otherwise list it in ignore'
+        elif find(notable, name):
+            remedy = "move it into a column that the task uses, or list it in the option ignore"
+        else:
+            others.append(name)
+            continue
+        problems.notes.append((f"{file_name}: the column {name} is not used", remedy))
+    if others:
+        problems.remarks.append(f"these columns are not used: {', '.join(others)}")
 
     for name in columns.values():
         if labels := rows.value_labels.get(name):
             meanings = ", ".join(f"{code} = {label}" for code, label in labels.items())
             note = f"{file_name}: the codes of {name} are used, not their labels ({meanings})"
             problems.notes.append((note, "check that the codes mean the same as in the recipe"))
+
+
+def _may_name_people(name: str, cells: Sequence[str]) -> bool:
+    """Return whether a column is an identifier that several rows share, so that a split could separate them."""
+    distinct_count = len({*cells})
+    if distinct_count == len(cells):
+        return False
+    return names_person(name) or (names_identifier(name) and len(cells) <= MOST_ROWS_PER_PERSON * distinct_count)
+
+
+def _names_splits(cells: Sequence[str]) -> bool:
+    splits = {SPELLINGS.get(cell.strip().casefold()) for cell in cells}
+    return len(splits - {None}) > 1
 
 
 def _without(columns: Sequence[str], names: Collection[str]) -> list[str]:

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import filecmp
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
 
-from .problems import Unusable
+from .problems import Problems, Unusable
+from .splits import closest_split
 
 # Formats that can't be read count too. Otherwise the mask 7.png would be taken for the image 7.tif.
 IMAGE_SUFFIX = re.compile(
     r"\.(png|jpe?g|bmp|dcm|dicom|nii|nii\.gz|tiff?|gif|webp|p[bgp]m|jp2|avif|heic|svs|mh[ad]|nrrd)$", re.IGNORECASE
 )
 NUMBERED = re.compile(r"\D*0*(\d+)")  # a file's name without its suffix, such as 007 or image_007
+SEVERAL_FILES = (
+    "several files have a row's name",
+    "add its folder and suffix, or set the option folder, and test_folder for the files of test_file",
+)
 
 
 class FileNames:
@@ -24,11 +31,16 @@ class FileNames:
         self._folder = folder
         self._companions: dict[tuple[Path, Path], bool] = {}
 
-    def find(self, name: str) -> Path:
+    def find(self, name: str, split: str, problems: Problems) -> Path:
         """Return the file with this path from the folder, or else the only one whose path ends like it.
 
         The name may have been written on Windows, and may begin above the folder. A number also stands for a name with
         zeros or a word before it. If no file has the name, the path from the folder is returned, and reading will fail.
+
+        Args:
+            name: The table's cell.
+            split: The row's split, if it is known. Of several files, the one in a folder of that split is chosen.
+            problems: Gets what was assumed.
 
         Raises:
             Unusable: Several files have the name.
@@ -41,10 +53,25 @@ class FileNames:
         ending = next((ending for ending in self._endings_to_try(path.casefold()) if ending in self._by_ending), None)
         if ending is None:
             return file
-        matching_file = self._by_ending[ending]
-        if matching_file is None:
-            raise Unusable("several files have a row's name", "add its folder and suffix, or set the option folder")
-        return file if self._is_companion(matching_file.parent, file.parent) else matching_file
+        matching_file = self._choose(self._by_ending[ending], split, problems)
+        if self._is_companion(matching_file.parent, file.parent):
+            return file
+
+        if path.isdecimal() and IMAGE_SUFFIX.sub("", matching_file.name) != path:
+            problems.assume("a number in the table stands for the file with that number, as 7 does for scan_007.png")
+        return matching_file
+
+    def _choose(self, files: list[Path], split: str, problems: Problems) -> Path:
+        if len(files) > 1 and split:
+            in_split = [file for file in files if closest_split(file.relative_to(self._folder).parent.parts) == split]
+            if in_split and len(in_split) < len(files):
+                problems.assume("where files have the same name, a row gets the one in the folder of its split")
+                files = in_split
+
+        first, *others = files
+        if not all(have_same_content(first, other) for other in others):  # archives often hold a folder twice
+            raise Unusable(*SEVERAL_FILES)
+        return first
 
     def _is_companion(self, folder: Path, named_folder: Path) -> bool:
         """Return whether a folder repeats names of the one that the table names, as masks and thumbnails do."""
@@ -66,14 +93,21 @@ class FileNames:
         return self._folder.absolute().name.casefold()
 
     @cached_property
-    def _by_ending(self) -> dict[str, Path | None]:
-        """Each file by the ends of its path, with and without its suffix. An ending of several files has None."""
-        files: dict[str, Path | None] = {}
+    def _by_ending(self) -> dict[str, list[Path]]:
+        """The files by the ends of their paths, with and without their suffix."""
+        files = defaultdict[str, list[Path]](list)
         for file in _all_files(self._folder):
             parts = file.relative_to(self._folder).as_posix().casefold().split("/")
             for spelling in _spellings(parts):
-                files[spelling] = None if spelling in files else file
-        return files
+                files[spelling].append(file)
+        return dict(files)
+
+
+def have_same_content(first: Path, second: Path) -> bool:
+    try:
+        return filecmp.cmp(first, second, shallow=False)
+    except OSError:  # reading it will say what is wrong
+        return False
 
 
 def _spellings(parts: list[str]) -> set[str]:

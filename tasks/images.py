@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import json
 import math
-import re
 import shutil
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -28,25 +27,22 @@ from murmur.protocol.errors import OperatorError
 from . import pictures as pictures_module
 from .classifier import Classifier
 from .examples import Array, Case, Example, Input, fingerprint
-from .file_names import IMAGE_SUFFIX
 from .image_files import OTHER_WINDOW, is_faint, person_in, read_image_file, refuse_blank, study_in
+from .image_folders import SEVERAL_FOLDERS, cases_in, labelled_images
 from .normalization import Normalization, measure_normalization, stated_normalization
 from .options import check_flips, library
 from .parts import Parts
 from .pictures import PLANES, Pictures, UnusableFile, is_scan, slices_of
-from .problems import LeftOut, Problems, Unusable
+from .problems import Problems, Unusable
 from .rows import filled_cell
-from .scan_files import TILE, contact_sheet, files_in
-from .splits import SPELLINGS
+from .scan_files import TILE, contact_sheet
 from .stored_arrays import FlippedArrays
 
 RESAMPLE = Image.Resampling.BICUBIC
 FLIPPED_AXES = {"vertical": 0, "horizontal": 1}
-MASK_ENDING = re.compile(r"[-_. ](mask|seg|segmentation|gt|label|annotation)s?([-_]?\d+)?$", re.IGNORECASE)
 THICK_SLICES = 2.5  # a scan's slices are thick if they are this many times farther apart than its pixels
 PREVIEW_PER_LABEL = 6  # images of each label in the picture of a check
 MAX_PREVIEW = 60  # images in that picture
-MAX_CAPTION = 28  # characters below each
 
 PREDICTION_CODE = """\
 processor = transformers.AutoImageProcessor.from_pretrained(folder)
@@ -115,31 +111,25 @@ class Images(Classifier):
     def input_columns(self) -> tuple[str, ...]:
         return ("file",)
 
-    def with_files(self, case: Case, table: Path) -> Case:
+    def files_folder(self) -> str:
+        return self.folder
+
+    def with_files(self, case: Case, find_file: Callable[[str], Path]) -> Case:
         name = filled_cell(case.cells, "file")
-        return replace(case, name=name, files=(self.named_file(name, self.folder, table),))
+        return replace(case, name=name, files=(find_file(name),))
 
-    def folder_cases(self, problems: Problems) -> list[Case]:
-        """Return a case for each file, with what its folders say, as in LABEL/file or SPLIT/LABEL/file."""
-        folder = Path(self.folder).expanduser()
-        if not self.folder or not folder.is_dir():
+    def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
+        """Return a case for each image, with the label and the split that its path names."""
+        path = Path(folder).expanduser()
+        if not folder or not path.is_dir():
             raise OperatorError("set the task's option folder to a folder that exists, or set table").without_data()
-        if self.outcome != "class":
+
+        pattern = "" if self.label == "label" else str(self.label)
+        if self.outcome != "class" and not pattern:
             raise OperatorError("findings and numbers need a table: set the task's option table").without_data()
-
-        classes = {name.casefold() for name in self.classes}
-        ignored = {name.casefold() for name in self.ignore}
-        cases = list[Case]()
-        for case in _without_masks(_cases_in(folder), problems):
-            *folders, _ = case.name.split("/")
-            starts_with_split = folders and folders[0].casefold() in SPELLINGS.keys() - classes
-            keys = ("split", "label") if starts_with_split else ("label",)
-            cases.append(replace(case, cells={**case.cells, **dict(zip(keys, folders, strict=False))}))
-
-            is_ignored = not ignored.isdisjoint(name.casefold() for name in folders[: len(keys)])
-            if {name.casefold() for name in folders[len(keys) :]} & {*SPELLINGS, *classes} and not is_ignored:
-                rule = "a folder below a class has the name of a split or class", "use SPLIT/CLASS/file, or a table"
-                problems.warnings[rule].append(case.name)
+        cases = labelled_images(path, self.site_labels, pattern, problems)
+        if self.person and SEVERAL_FOLDERS in problems.notes:
+            problems.notes.remove(SEVERAL_FOLDERS)
         return cases
 
     def input_settings(self) -> dict[str, Any]:
@@ -186,8 +176,8 @@ class Images(Classifier):
         """
         problems = Problems()
         if source.is_dir():
-            cases = _cases_in(source)
-        elif is_scan(source) or source.suffix.lower() in (".png", ".jpg", ".jpeg", ".bmp", ".dcm", ""):
+            cases = cases_in(source)
+        elif is_scan(source) or source.suffix.lower() in (".png", ".jpg", ".jpeg", ".bmp", ".tif", ".tiff", ".dcm", ""):
             cases = [Case(name=source.name, cells={}, files=(source,))]
         else:
             cases = self.new_cases(source, problems)
@@ -286,24 +276,5 @@ class Images(Classifier):
         for example in chosen[:MAX_PREVIEW]:
             middle_slice = Image.fromarray(example.arrays[len(example.arrays) // 2])
             caption = f"{self.caption(example)}: {example.case.files[0].name}"
-            if len(caption) > MAX_CAPTION:  # the label matters most
-                caption = caption[: MAX_CAPTION - 1] + "…"
             tiles.append((caption, middle_slice.resize((TILE, TILE), Image.Resampling.NEAREST)))
         return contact_sheet(tiles, PREVIEW_PER_LABEL)
-
-
-def _without_masks(cases: list[Case], problems: Problems) -> Iterator[Case]:
-    """Yield the cases apart from masks that are named after an image beside them, as a_mask.png is after a.jpg."""
-    stems = {IMAGE_SUFFIX.sub("", case.name) for case in cases}
-    for case in cases:
-        image_stem, is_named_as_mask = MASK_ENDING.subn("", IMAGE_SUFFIX.sub("", case.name))
-        with problems.catching(case.name):
-            if is_named_as_mask and image_stem in stems:
-                raise LeftOut("a file is named as the mask of an image, and is left out", "to use it, rename it")
-            yield case
-
-
-def _cases_in(folder: Path) -> list[Case]:
-    """Return a case for each file below a folder, named by its path from there."""
-    names = {file: file.relative_to(folder).as_posix() for file in files_in(folder)}
-    return [Case(name=name, cells={"file": name}, files=(file,)) for file, name in names.items()]

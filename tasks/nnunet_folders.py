@@ -6,7 +6,7 @@ import json
 import os
 import re
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,10 +20,6 @@ from .segmentation import IGNORED
 
 NIFTI_SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
 SPLIT_BY_SUFFIX = {"Tr": "train", "Va": "validation", "Ts": "test"}
-NO_CASES = (
-    "the task's option folder must name a folder with imagesTr and labelsTr, or with images and labels. For another "
-    "layout, set the option table to a table with each case's scan and mask in the columns file and label"
-)
 IGNORE_LABEL = "ignore"  # nnU-Net's name for voxels that nobody has drawn
 USED_KEYS = {"labels", "channel_names", "modality"}
 # Keys of dataset.json that describe the data, or repeat what its folders show.
@@ -50,14 +46,26 @@ class DatasetFile(NamedTuple):
     is_assumed: bool = False
 
 
+def dataset_folder(folder: Path) -> Path:
+    """Return the folder itself, or its only subfolder with imagesTr, which unpacking an archive has made."""
+    inner = [images.parent for images in folder.glob("*/imagesTr")]
+    return inner[0] if len(inner) == 1 and not has_nnunet_layout(folder) else folder
+
+
+def has_nnunet_layout(folder: Path) -> bool:
+    """Return whether a folder has imagesTr, or folders of images and masks with the same names."""
+    image_folder, mask_folder = _training_folders(folder)
+    if image_folder.name == "imagesTr":
+        return True
+    image_names = {case_name(file.name) for file in files_in(image_folder)}
+    return any(case_name(file.name) in image_names for file in files_in(mask_folder))
+
+
 def labelled_cases(folder: Path, problems: Problems) -> list[Case]:
     """Return the cases of an nnU-Net folder, each with the path of its mask as its label.
 
     If there is no labelsTs, the cases of imagesTr have no split yet. Unusable files, such as an image without a mask,
     are added to `problems`.
-
-    Raises:
-        OperatorError: The folder has no subfolder of images.
     """
     training_folders = _training_folders(folder)
     has_test_data = (folder / "labelsTs").is_dir()
@@ -114,7 +122,7 @@ def channel_files(file: Path, channels: Sequence[str]) -> tuple[Path, ...]:
     if len(channels) < 2:
         return (file,)
 
-    around_name = re.split(rf"(?<![a-z\d]){re.escape(channels[0])}(?![a-z\d])", file.name, flags=re.IGNORECASE)
+    around_name = _name_pattern(channels[0]).split(file.name)
     if len(around_name) != 2:
         return (file,)
 
@@ -126,19 +134,28 @@ def channel_files(file: Path, channels: Sequence[str]) -> tuple[Path, ...]:
     return tuple(files) if len(files) == len(channels) else (file,)
 
 
+def are_named_after(files: Sequence[Path], channels: Sequence[str]) -> bool:
+    """Return whether each channel has a file with its name, so that their order is certain."""
+    pairs = zip(files, channels, strict=False)
+    return len(files) == len(channels) and all(_name_pattern(channel).search(file.name) for file, channel in pairs)
+
+
 def case_name(path: str) -> str:
     """Return the name of a scan's file without its folders, its suffix and the number of a first channel."""
     file_name = re.split(r"[/\\]", path)[-1]
     return NIFTI_SUFFIX.sub("", file_name).removesuffix("_0000")
 
 
-def read_dataset_file(folder: Path, classes: Sequence[str], channels: Sequence[str]) -> DatasetFile:
+def read_dataset_file(
+    folder: Path, classes: Sequence[str], channels: Sequence[str], label_map: Mapping[int, str]
+) -> DatasetFile:
     """Read a site's dataset.json, and match its labels with the recipe's classes by their names.
 
     Args:
         folder: The site's nnU-Net folder.
         classes: The recipe's classes, without the background, which is class 0.
         channels: The recipe's channels.
+        label_map: The class of each label, if the site states it as an option. It replaces the file's labels.
 
     Raises:
         OperatorError: dataset.json is malformed, lacks a class, or has other channels than the recipe.
@@ -148,14 +165,20 @@ def read_dataset_file(folder: Path, classes: Sequence[str], channels: Sequence[s
     if IGNORE_LABEL in recipe_classes:
         raise OperatorError("ignore marks voxels that nobody drew: remove it from the recipe's classes").without_data()
 
+    numbers = {name: number for number, name in enumerate(recipe_classes)} | {IGNORE_LABEL: IGNORED}
+    mapped_classes = {label: name.casefold() for label, name in {0: "background", **label_map}.items()}
+    if label_map and not {*recipe_classes} <= {*mapped_classes.values()}:
+        raise OperatorError(f"label_map needs a label for each class: {', '.join(classes)}").without_data()
+
     if not os.path.lexists(folder / "dataset.json"):
-        in_order = {number: number for number in range(len(recipe_classes))}
-        return DatasetFile(class_by_label=in_order, unused_keys=[], other_structures=[], is_assumed=True)
+        names = mapped_classes if label_map else dict(enumerate(recipe_classes))
+        class_by_label = {label: numbers[name] for label, name in names.items()}
+        return DatasetFile(class_by_label=class_by_label, unused_keys=[], other_structures=[], is_assumed=True)
 
     try:
         dataset = json.loads((folder / "dataset.json").read_text("utf-8-sig"))
-        site_labels = dataset["labels"]
-        site_classes = _class_names_by_label(site_labels)
+        site_labels = mapped_classes if label_map else dataset["labels"]
+        site_classes = mapped_classes if label_map else _class_names_by_label(dataset["labels"])
         channel_names = dataset.get("channel_names") or dataset["modality"]
         site_channels = [channel_names[str(number)].casefold() for number in range(len(channel_names))]
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
@@ -170,7 +193,6 @@ def read_dataset_file(folder: Path, classes: Sequence[str], channels: Sequence[s
     if site_channels != [name.casefold() for name in channels]:
         raise OperatorError(f"the channels of dataset.json must be, in order: {', '.join(channels)}").without_data()
 
-    numbers = {name: number for number, name in enumerate(recipe_classes)} | {IGNORE_LABEL: IGNORED}
     return DatasetFile(
         class_by_label={label: numbers.get(name, numbers["background"]) for label, name in site_classes.items()},
         unused_keys=[key for key in dataset if key not in USED_KEYS | DESCRIPTIVE_KEYS],
@@ -187,10 +209,11 @@ def _training_folders(folder: Path) -> tuple[Path, Path]:
     """Return the folders of the images and of the masks. Outside of nnU-Net, their names often lack the "Tr"."""
     if (folder / "imagesTr").is_dir():
         return folder / "imagesTr", folder / "labelsTr"
-    for masks in ("labels", "masks"):
-        if (folder / "images").is_dir() and (folder / masks).is_dir():
-            return folder / "images", folder / masks
-    raise OperatorError(NO_CASES).without_data()
+    return folder / "images", folder / ("labels" if (folder / "labels").is_dir() else "masks")
+
+
+def _name_pattern(channel: str) -> re.Pattern[str]:
+    return re.compile(rf"(?<![a-z\d]){re.escape(channel)}(?![a-z\d])", re.IGNORECASE)
 
 
 def _class_names_by_label(labels: dict[str, Any]) -> dict[int, str]:

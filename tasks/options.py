@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import importlib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, ClassVar, TypeVar
 
 import torch
@@ -74,6 +74,14 @@ def check_class_weights(class_weights: Sequence[float], classes: Sequence[str]) 
     """Raise ValueError unless each class has a weight, or none has. A site without a recipe has no classes yet."""
     if classes and class_weights and len(class_weights) != len(classes):
         raise ValueError(f"class_weights needs {len(classes)} numbers, in the order of classes")
+
+
+def check_label_map(mapped_names: Iterable[str | int], classes: Sequence[str]) -> None:
+    """Raise ValueError unless each label becomes one of the classes. A site without a recipe has no classes yet."""
+    names = {name.casefold() for name in classes}
+    for name in mapped_names:
+        if classes and str(name).casefold() not in names:
+            raise ValueError(f"label_map has {name!r}, but the classes are {', '.join(classes)}")
 
 
 def check_flips(flips: Sequence[str], classes: Sequence[str]) -> None:

@@ -47,6 +47,7 @@ UNEXPLAINED_MINUS_ONE = (
     "a finding has the value -1",
     'set the option minus_one to "unknown", "present" or "absent", and empty_cell likewise',
 )
+IGNORE_LABEL = "list it in the option ignore to leave its cases out"
 OTHER_ZEROS = "a label has other zeros than its class", AS_IN_RECIPE
 
 
@@ -84,7 +85,8 @@ class Class:
                 elif not label and case.number:  # an empty cell, as opposed to a file outside of the classes' folders
                     raise LeftOut(*NO_LABEL)
                 else:
-                    remedy = f"use {', '.join(self.names)}, or list it in the option ignore to leave its cases out"
+                    example = f'label_map = {{"LABEL" = "{self.names[0]}"}}'
+                    remedy = f"use {', '.join(self.names)}, or set the option {example}, or {IGNORE_LABEL}"
                     rule = "a class is not in the recipe's [model]", remedy
                     problems.errors[rule].append(f"{case.name} ({label!r})")
 

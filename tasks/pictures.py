@@ -1,4 +1,4 @@
-"""PNG, JPEG, BMP, 2D DICOM and NIfTI files as the 8-bit pictures that a viewer shows.
+"""PNG, JPEG, BMP, TIFF, 2D DICOM and NIfTI files as the 8-bit pictures that a viewer shows.
 
 An exported model comes with a copy of this file, so it imports nothing of Murmur. It needs numpy and Pillow, pydicom
 for DICOM, and nibabel for NIfTI.
@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-from PIL import Image, ImageOps
+from PIL import ExifTags, Image, ImageOps
 
 Array = np.ndarray[Any, Any]
 Window = tuple[float, float] | None
@@ -90,9 +90,11 @@ def decode_pictures(file: Path, window: Window, slices: int = 32, plane: str = "
         if has_dicom_signature or file.suffix.lower() == ".dcm":
             return _read_dicom(file, window)
 
-        image = Image.open(stream, formats=("PNG", "JPEG", "BMP"))
-        if image.format == "PNG" and getattr(image, "n_frames", 1) > 1:
+        image = Image.open(stream, formats=("PNG", "JPEG", "BMP", "TIFF"))
+        if image.format in ("PNG", "TIFF") and getattr(image, "n_frames", 1) > 1:
             raise UnusableFile("a file has several frames", "export one")
+        if image.format == "TIFF" and not _is_plain_tiff(image):
+            raise UnusableFile("a TIFF file has neither 8 bits nor 16 bits of gray", "export it as PNG")
         if image.format == "PNG" and image.tile[0].args in PNG_LOW_BYTES:
             return _read_16_bit_channels(file, image, window)
         ImageOps.exif_transpose(image, in_place=True)  # this also decodes it
@@ -386,3 +388,10 @@ def _to_8_bits(values: Array, window: Window) -> Array:
     low, high = window or (float(values.min()), float(values.max()))
     brightness = ((values.astype(np.float32) - low) / (high - low or 1)).clip(0, 1)
     return np.rint(255 * brightness).astype(np.uint8)
+
+
+def _is_plain_tiff(image: Any) -> bool:
+    """Return whether Pillow keeps a TIFF file's values. It drops the low bytes of colors, and inverts only 8 bits."""
+    bits = max(image.tag_v2.get(ExifTags.Base.BitsPerSample, (1,)))
+    is_zero_black = image.tag_v2.get(ExifTags.Base.PhotometricInterpretation) == 1
+    return bits <= 8 or (image.mode == "I;16" and is_zero_black)

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from murmur import CheckResult, report_progress
@@ -19,7 +20,6 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
 
 log = logging.getLogger(__name__)
-_logged = set[object]()  # what `log_warnings` has logged in this process
 
 MAX_NAMES = 5  # cases in one line of a check
 MOST_UNUSABLE = 0.02  # the share of a site's cases that may break a rule; more suggest a wrong option or export
@@ -43,6 +43,7 @@ class Problems:
         warnings: The same for rules that don't stop it.
         notes: What was left out of a whole file or assumed about it, each with its remedy.
         remarks: How the cases were understood, for green lines of a check.
+        assumptions: What was guessed and is probably right. These green lines are also logged, so they name no case.
         left_out: The number of cases that did not become examples.
         cut: The number of cases of which the model gets only a part.
     """
@@ -52,6 +53,7 @@ class Problems:
         self.warnings = defaultdict[Rule, list[str]](list)
         self.notes: list[tuple[str, str]] = []
         self.remarks: list[str] = []
+        self.assumptions: list[str] = []
         self.left_out = 0
         self.cut = 0
         self._unusable_count = 0
@@ -90,6 +92,10 @@ class Problems:
             self.warnings[f"left out, because {rule}", remedy] = self.errors.pop((rule, remedy))
         self.left_out += self._unusable_count
 
+    def assume(self, assumption: str) -> None:
+        if assumption not in self.assumptions:
+            self.assumptions.append(assumption)
+
     def record_cut(self, rule: Rule, name: str) -> None:
         self.warnings[rule].append(name)
         self.cut += 1
@@ -121,7 +127,7 @@ class Problems:
         if any(len(names) > MAX_NAMES for names in (*self.errors.values(), *self.warnings.values())):
             results[-1] = replace(results[-1], cases=self._all_cases())
         yield from results
-        yield from (CheckResult("cases", "green", remark) for remark in self.remarks)
+        yield from (CheckResult("cases", "green", remark) for remark in dict.fromkeys(self.assumptions + self.remarks))
 
     def _all_cases(self) -> str:
         """Return a CSV file with a row for each case and each rule that it breaks."""
@@ -133,26 +139,26 @@ class Problems:
         return text.getvalue()
 
     def log_warnings(self, once_for: str = "") -> None:
-        """Log the notes and the rules of the warnings, without the names of cases.
+        """Log the assumptions, the notes and the rules of the warnings, without the names of cases.
 
         Args:
             once_for: Identifies the data. A simulation reads the same data for each share, and should warn only once.
         """
-        counts = tuple((rule, len(names)) for rule, names in self.warnings.items())
-        report = once_for, tuple(self.notes), counts
-        if once_for and report in _logged:
-            return
-        _logged.add(report)
-
-        for note, remedy in self.notes:
-            log.warning("%s: %s", note, remedy)
-        for (rule, remedy), count in counts:
-            log.warning("%s: %s", rule, remedy, extra={"cases": count})
+        messages = (
+            *((assumption, 0) for assumption in self.assumptions),
+            *((f"{note}: {remedy}" if remedy else note, 0) for note, remedy in self.notes),
+            *((f"{rule}: {remedy}", len(names)) for (rule, remedy), names in self.warnings.items()),
+        )
+        if once_for:
+            _log_unless_repeated(once_for, messages)
+        else:
+            _log(messages)
 
     def with_warnings(self, summary: str) -> str:
         """Return a command's summary, followed by a line for each warning with its cases."""
         warnings = [*self.notes, *_lines(self.warnings)]
-        return "\n".join([summary, *(f"Warning: {line} ({remedy})" for line, remedy in warnings)])
+        lines = [f"Warning: {line} ({remedy})" if remedy else f"Warning: {line}" for line, remedy in warnings]
+        return "\n".join([summary, *(f"Note: {assumption}" for assumption in self.assumptions), *lines])
 
     def raise_if_any(self, *, with_names: bool = False, work_done: str = "") -> None:
         """Raise OperatorError if there is an error.
@@ -171,6 +177,16 @@ class Problems:
         if work_done:
             message += f". {work_done}"
         raise OperatorError(message)
+
+
+def _log(messages: tuple[tuple[str, int], ...]) -> None:
+    for message, case_count in messages:
+        log.warning("%s", message, extra={"cases": case_count} if case_count else None)
+
+
+@lru_cache(maxsize=1)
+def _log_unless_repeated(data: str, messages: tuple[tuple[str, int], ...]) -> None:
+    _log(messages)
 
 
 def _lines(names_by_rule: Mapping[Rule, list[str]]) -> Iterator[tuple[str, str]]:

@@ -11,8 +11,15 @@ from .problems import Problems, Rule
 from .splits import SPLITS
 from .stored_arrays import identity_of
 
-NAME_THE_PEOPLE = "remove one, or name the people with the column or the option person"
-
+MOST_COPIES = 0.5  # the share of the training data that may be copies of held-out data; more suggest a wrong option
+ONLY_COPIES = (
+    "most of the training data is also in the test or validation data",
+    "correct the splits, or the option test_file",
+)
+FILE_IN_TWO_SPLITS = (
+    "the same file is in two splits",
+    "if the test's files have a folder of their own, set the option test_folder; otherwise remove one row",
+)
 
 Key = tuple[str, str]  # what examples have in common, such as ("person", "P12")
 
@@ -27,7 +34,7 @@ class Repeats:
         self._examples: list[Example] = []
         self._positions = defaultdict[Key, list[int]](list)  # in `_examples`
         self._in_two_splits = set[Key]()
-        self._split_by_chance = set[Key]()
+        self._copied_across_splits = set[Key]()
         self._with_two_labels = set[Key]()
         self._errors = defaultdict[Rule, list[str]](list)
 
@@ -60,10 +67,19 @@ class Repeats:
         unusable |= self._outside_last_split(self._in_two_splits)
         self._problems.record_unusable(self._errors, len(unusable))
 
-        spare_copies = self._outside_last_split(self._split_by_chance) - unusable
+        spare_copies = self._outside_last_split(self._copied_across_splits) - unusable
         self._problems.left_out += len(spare_copies)
+        self._limit_copies(spare_copies)
         dropped = unusable | spare_copies
         return [example for position, example in enumerate(examples) if position not in dropped]
+
+    def _limit_copies(self, copies: set[int]) -> None:
+        """Record an error if the splits that the site has chosen leave little training data without these copies."""
+        training = {position for position, example in enumerate(self._examples) if example.split == "train"}
+        has_chosen_splits = any("split" in example.case.cells for example in self._examples)
+        lost = sorted(training & copies)
+        if has_chosen_splits and len(lost) > MOST_COPIES * len(training):
+            self._problems.errors[ONLY_COPIES] += [self._examples[position].case.name for position in lost]
 
     def _outside_last_split(self, keys: set[Key]) -> set[int]:
         """Return the positions of these groups' examples, apart from those in each group's last split."""
@@ -109,18 +125,8 @@ class Repeats:
             return
         has_pixels = bool(example.case.files)
 
-        if first.split != example.split and _has_hashed_split(first) and _has_hashed_split(example):
-            self._split_by_chance.add(key)  # no fault of the site, so any number of such copies is left out
-            rule = f"the same {self._noun} occurs twice, and is not trained on if a copy is held out", "remove one"
-            self._record(rule, first, example, is_error=False)
-        elif first.split != example.split:
-            rule = f"the same {self._noun} is in two splits", NAME_THE_PEOPLE
-            if example.person:
-                rule = rule[0], "remove one, or the test's results will be too good"
-            is_leak = has_pixels or not example.person
-            self._record(rule, first, example, is_error=is_leak)
-            if is_leak:
-                self._in_two_splits.add(key)
+        if first.split != example.split:
+            self._separate_splits(key, first, example)
 
         if first.target != example.target:
             remedy = 'keep one; for several findings, use outcome = "findings" with a column for each, in one row'
@@ -129,6 +135,19 @@ class Repeats:
                 self._with_two_labels.add(key)
         elif has_pixels and first.split == example.split:
             self._record((f"the same {self._noun} occurs twice", "remove one"), first, example, is_error=False)
+
+    def _separate_splits(self, key: Key, first: Example, example: Example) -> None:
+        """Record copies in two splits. Published data often has them, but a file that is listed twice is misread."""
+        if example.case.files and example.case.files == first.case.files:
+            self._in_two_splits.add(key)
+            self._record(FILE_IN_TWO_SPLITS, first, example, is_error=True)
+        elif example.person and not example.case.files:
+            rule = f"the same {self._noun} is in two splits", "remove one, or the test's results will be too good"
+            self._record(rule, first, example, is_error=False)
+        else:
+            self._copied_across_splits.add(key)
+            rule = f"the same {self._noun} is in two splits", "only the held-out copy is used, so you need not act"
+            self._record(rule, first, example, is_error=False)
 
     def _first_with(self, key: Key) -> Example:
         """Add the latest example to a group, and return the group's first one."""
@@ -139,11 +158,6 @@ class Repeats:
         names_by_rule = self._errors if is_error else self._problems.warnings
         is_listed_twice = first.case.name == second.case.name
         names_by_rule[rule].append(first.case.name if is_listed_twice else f"{first.case.name} and {second.case.name}")
-
-
-def _has_hashed_split(example: Example) -> bool:
-    """Return whether nothing but the hash of its name has decided an example's split."""
-    return "split" not in example.case.cells and not example.person
 
 
 def _plain_spelling(person: str) -> str:

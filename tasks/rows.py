@@ -56,7 +56,7 @@ def read_rows(path: Path, required: Sequence[str], sheet: str = "", *, has_heade
     """
     if not path.is_file():
         raise OperatorError(f"there is no file {path}")
-    if _is_json(path):
+    if is_json(path):
         rows = _json_rows(path)
         if not rows:
             raise OperatorError(f"{path.name} is empty")
@@ -115,12 +115,12 @@ def names_nobody(person: str) -> bool:
     return person.casefold() in {*MISSING, *DASHES, "none"} or is_no_value_mark(person)
 
 
+def is_json(path: Path) -> bool:
+    return Path(path.name.lower().removesuffix(".gz")).suffix in (".json", ".jsonl", ".ndjson")
+
+
 def _columns_of(rows: Iterable[Row]) -> list[str]:
     return list(dict.fromkeys(name for row in rows for name in row))
-
-
-def _is_json(path: Path) -> bool:
-    return Path(path.name.lower().removesuffix(".gz")).suffix in (".json", ".jsonl", ".ndjson")
 
 
 def _json_rows(path: Path) -> dict[int, Row]:
@@ -150,8 +150,10 @@ def _rows_in_object(content: bytes, file_name: str) -> list[Row] | None:
     """Return the rows of a file that is one object, as in {"17": ROW, …} or {"data": [ROW, …]}; otherwise None."""
     if Path(file_name.lower().removesuffix(".gz")).suffix != ".json":
         return None
+    line_numbers = [number for number, line in enumerate(content.splitlines(), 1) if line.strip()]
+    place = f"line {line_numbers[0]} of {file_name}" if len(line_numbers) == 1 else file_name
     try:
-        whole = _parse_json(content, file_name)
+        whole = _parse_json(content, place)
     except ValueError as error:
         if re.match(rb"\s*\{\s*\n", content.removeprefix(BOM_UTF8)):  # so it has no object on each line either
             raise OperatorError(f"{file_name} is not JSON in UTF-8: {error}") from None

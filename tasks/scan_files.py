@@ -19,6 +19,7 @@ from .pictures import UnusableFile
 from .problems import Unusable
 
 TILE = 192  # pixels of one picture in a preview
+MAX_CAPTION = 28  # characters below it
 WINDOWS_FILES = ("thumbs.db", "desktop.ini")  # Windows hides these, although their names begin with no dot
 
 
@@ -65,13 +66,19 @@ def contact_sheet(tiles: Sequence[tuple[str, Image.Image]], columns: int) -> str
         left = column * cell_width + 4
         top = row * cell_height + 4
         page.paste(tile, (left + (TILE - tile.width) // 2, top + (TILE - tile.height) // 2))
-        if len(caption) > 32:
-            caption = "…" + caption[-31:]
-        ImageDraw.Draw(page).text((left, top + TILE + 3), caption, font_size=12)
+        ImageDraw.Draw(page).text((left, top + TILE + 3), _shortened(caption), font_size=12)
 
     png = io.BytesIO()
     page.save(png, "PNG")
     return base64.b64encode(png.getvalue()).decode()
+
+
+def _shortened(caption: str) -> str:
+    """Return a caption without its middle if it is too long. A label is at its start, and a file's name at its end."""
+    if len(caption) <= MAX_CAPTION:
+        return caption
+    end_length = MAX_CAPTION // 3
+    return f"{caption[: MAX_CAPTION - end_length - 1]}…{caption[-end_length:]}"
 
 
 def _is_hidden(path: Path) -> bool:

@@ -85,7 +85,8 @@ def deviations(
     A scan with an empty mask passes the check of the intensity.
     """
     if np.abs(np.log2(scan.spacing / spacing)).max() > 1:
-        yield "the spacing is over twice or under half the plan's", "check the header's units"
+        remedy = "unless spacing in the recipe's [model] is meant to differ so much, correct it or the header's units"
+        yield "the spacing is over twice or under half the plan's", remedy
 
     # An axis's mismatch is its absolute log ratio to the plan. The scan's own order of axes is first.
     mismatches = [np.abs(np.log(np.divide(extent, size or extent))) for extent in permutations(scan.size)]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import re
+from collections.abc import Iterable, Sequence
 
 from .problems import Unusable
 
@@ -20,6 +22,19 @@ def named_split(name: str) -> str:
         remedy = "correct the column split, or list it in the option ignore"
         raise Unusable("a split is not train, test or validation", remedy)
     return SPELLINGS[name.casefold()]
+
+
+def split_in(names: Iterable[str]) -> str:
+    """Return the split that words in these names stand for, as in `seg_train` or `TestSet`; "" unless there is one."""
+    words = [word.casefold() for name in names for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)]
+    splits = {SPELLINGS[word] for word in words if word in SPELLINGS}
+    return splits.pop() if len(splits) == 1 else ""
+
+
+def closest_split(folders: Sequence[str]) -> str:
+    """Return the split that the last of a path's folders with such a word names, or ""."""
+    splits = (split_in([name]) for name in reversed(folders))
+    return next(filter(None, splits), "")
 
 
 def position_of(key: str, *, has_files: bool) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import takewhile
 from pathlib import Path
 from typing import Any, ClassVar
@@ -20,8 +20,9 @@ from murmur.protocol.errors import OperatorError
 from .classifier import Classifier
 from .damaged_text import report_damage
 from .examples import Array, Case, Example, Input
+from .labelled_lines import table_or_labelled_lines
 from .problems import Problems, Unusable
-from .rows import as_table, filled_cell
+from .rows import Rows, as_table, filled_cell
 from .tokens import check_vocabulary, normalized, review_tokens
 
 PREDICTION_CODE = """\
@@ -76,6 +77,17 @@ class Texts(Classifier):
 
     def renamed_columns(self) -> dict[str, str | int]:
         return {"text": self.text} | super().renamed_columns()
+
+    def read_rows(self, table: Path, problems: Problems) -> Rows:
+        """Return the rows of a table, or else those of a file whose lines have a label and a text."""
+        names = self.renamed_columns()
+        has_positions = (names.get("label"), names["text"]) == (1, 2)
+        if not has_positions and names != {"text": "text"}:
+            return super().read_rows(table, problems)
+
+        columns = ("1", "2") if has_positions else ("label", "text")
+        read_as_table = partial(super().read_rows, table, problems)
+        return table_or_labelled_lines(table, columns, read_as_table, problems)
 
     def read_input(self, case: Case, problems: Problems) -> Input:
         """Return the windows of a text. Each has the special tokens that the base expects around a text."""

@@ -32,7 +32,8 @@ SHEARED = (
     "a scan's axes are not at right angles, as after gantry tilt, so the model sees it distorted",
     "resample it and any mask to right angles; dcm2niix writes such a scan with _Tilt in its name",
 )
-UNKNOWN_LABEL = "a mask has a label that dataset.json does not name", "correct the mask or dataset.json"
+LABEL_MAP = 'correct the mask, or name all labels with the option label_map, as in {1 = "liver", 4 = "background"}'
+UNKNOWN_LABEL = "a mask has a label that dataset.json does not name", LABEL_MAP
 COLORS = np.array([(230, 159, 0), (86, 180, 233), (0, 158, 115), (240, 228, 66), (213, 94, 0), (204, 121, 167)])
 SIDE_LETTERS = ("APS", "RLS", "RLA")  # the body's side at the left, right and top of a slice across each axis
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property
 from itertools import combinations
@@ -30,21 +30,25 @@ from .cases import Cases
 from .devices import on_best_device
 from .examples import Array, Case, Example, Input, fingerprint
 from .nnunet_folders import (
-    NO_CASES,
+    IGNORE_LABEL,
     DatasetFile,
+    are_named_after,
     case_name,
     channel_files,
+    dataset_folder,
     example_of_dataset_file,
+    has_nnunet_layout,
     image_cases,
     labelled_cases,
     read_dataset_file,
 )
-from .options import check_class_weights, check_flips, library
+from .options import check_class_weights, check_flips, check_label_map, library
 from .pictures import is_scan
 from .problems import NO_LABEL, LeftOut, Problems, Unusable
 from .rows import cell, filled_cell
 from .scan_files import contact_sheet
 from .scan_measures import OTHER_SCALE, Scan, describe_people, deviations, measure_scan, on_other_scale
+from .scan_pairing import NO_CASES, ScanPairing
 from .segmentation import (
     AXES,
     IGNORED,
@@ -62,6 +66,7 @@ PLAN = ("spacing", "size", "intensity", "patch", "widths")
 PREVIEW_CASES = 4  # cases in the picture of a check
 MAX_FOREGROUND_VOXELS = 1000  # positions in a case's mask that are kept, as centers of patches
 BLANK_RANGE = 1 / 16  # a CT whose values span less of the model's range from -1 to 1 looks blank
+BINARY_LABELS = {0: 0, 1: 1, 255: 1}  # of a mask that has one class
 
 PREDICTION_CODE = """\
 import json
@@ -119,8 +124,9 @@ class Volumes(Cases):
     """A task that segments a site's 3D scans. The options from `spacing` to `widths` are the plan.
 
     Attributes:
-        folder: The folder with dataset.json, and with imagesTr and labelsTr or the files that `table` names.
+        folder: The folder with the scans and their masks, and with dataset.json if there is one.
         classes: The structures to segment, without the background.
+        label_map: The class, or "background", for each number in the site's masks. It replaces dataset.json's labels.
         channels: The name of each channel. A channel called CT keeps its units.
         spacing: The millimeters between voxels, to which scans are resampled.
         size: The usual extent of a scan in millimeters.
@@ -142,6 +148,7 @@ class Volumes(Cases):
 
     folder: str = ""
     classes: tuple[str, ...] = Field(default=(), max_length=IGNORED - 1)
+    label_map: dict[int, str] = Field(default_factory=dict[int, str])
     channels: tuple[str, ...] = ()
     spacing: tuple[PositiveFloat, PositiveFloat, PositiveFloat] | None = None
     size: tuple[PositiveFloat, PositiveFloat, PositiveFloat] | None = None
@@ -156,6 +163,8 @@ class Volumes(Cases):
     def _check_classes(self) -> Self:
         check_class_weights(self.class_weights, self.classes)
         check_flips(self.flips, self.classes)
+        if self.classes:
+            check_label_map(self.label_map.values(), ("background", *self.classes, IGNORE_LABEL))
         return self
 
     @property
@@ -173,24 +182,33 @@ class Volumes(Cases):
     def input_columns(self) -> tuple[str, ...]:
         return ("file",)
 
-    def with_files(self, case: Case, table: Path) -> Case:
+    def files_folder(self) -> str:
+        return self.folder
+
+    def with_files(self, case: Case, find_file: Callable[[str], Path]) -> Case:
         """Return the case of a row whose `file` is a scan or its first channel, and whose `label` is its mask."""
         name = filled_cell(case.cells, "file")
         cells = {**case.cells}
         if mask_name := cell(cells, "label"):
-            cells["label"] = self.named_file(mask_name, self.folder, table)
-        files = channel_files(self.named_file(name, self.folder, table), self.channels)
-        return replace(case, name=name, cells=cells, files=files)
+            cells["label"] = find_file(mask_name)
+        return replace(case, name=name, cells=cells, files=channel_files(find_file(name), self.channels))
 
-    def folder_cases(self, problems: Problems) -> list[Case]:
-        if not self.folder:
+    def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
+        if not folder:
             raise OperatorError(NO_CASES).without_data()
-        return labelled_cases(self._folder, problems)
+        path = dataset_folder(Path(folder).expanduser())
+        if has_nnunet_layout(path):
+            return labelled_cases(path, problems)
+
+        self._require_classes()
+        pairing = ScanPairing(
+            self.classes, self.channels, ignore=self.ignore, mask_name=str(self.label), names_people=not self.person
+        )
+        return pairing.cases(path, problems)
 
     def read_targets(self, cases: list[Case], problems: Problems) -> Iterator[tuple[Case, None]]:
         """Yield the cases that have a mask. It is read with the image, whose grid it must have."""
-        if not (self.classes and self.channels):
-            raise OperatorError("this task needs a recipe with classes and channels in [model]").without_data()
+        self._require_classes()
         for case in cases:
             with problems.catching(case.name):
                 if not case.cells["label"]:
@@ -198,7 +216,8 @@ class Volumes(Cases):
                 yield case, None
 
     def input_files(self, case: Case) -> tuple[Path, ...]:
-        return (*case.files, case.cells["label"])
+        masks: Path | tuple[Path, ...] = case.cells["label"]
+        return (*case.files, *masks) if isinstance(masks, tuple) else (*case.files, masks)
 
     def input_settings(self) -> dict[str, Any]:
         options = self.model_dump(include={"channels", "spacing", "size", "intensity"})
@@ -212,7 +231,7 @@ class Volumes(Cases):
         volume = Volume.read(case.files)
         values_CXYZ = self._normalize(volume)
         _warn_of_equal_channels(volume, case, problems)
-        mask_XYZ = volume.mask(case.cells["label"], self._dataset_file.class_by_label)
+        mask_XYZ = self._read_mask(volume, case, problems)
         if (mask_XYZ == IGNORED).all():
             raise Unusable("a mask has only the label ignore", "draw a part of it, or remove the case")
 
@@ -234,12 +253,7 @@ class Volumes(Cases):
         return Input(arrays=arrays, original=original, details=scan.to_json())
 
     def review(self, examples: list[Example], problems: Problems) -> None:
-        has_order_to_confuse = len(self.classes) > 1 or len(self.channels) > 1
-        if self._dataset_file.is_assumed and (has_order_to_confuse or not examples):
-            assumed = example_of_dataset_file(self.classes, self.channels)
-            problems.notes.append(
-                (f"there is no dataset.json, so this is assumed: {assumed}", "save it, corrected if your files differ")
-            )
+        self._review_labels(examples, problems)
         if not examples:
             return
         if unused := [key for key in self._dataset_file.unused_keys if key not in self.ignore]:
@@ -379,11 +393,50 @@ class Volumes(Cases):
     @cached_property
     def _folder(self) -> Path:
         """The folder with dataset.json."""
-        return Path(self.folder or Path(self.table or self.file).parent).expanduser()
+        if table := self.table or self.file:
+            return Path(self.folder or Path(table).parent).expanduser()
+        return dataset_folder(Path(self.folder).expanduser())
 
     @cached_property
     def _dataset_file(self) -> DatasetFile:
-        return read_dataset_file(self._folder, self.classes, self.channels)
+        return read_dataset_file(self._folder, self.classes, self.channels, self.label_map)
+
+    def _require_classes(self) -> None:
+        if not (self.classes and self.channels):
+            raise OperatorError("this task needs a recipe with classes and channels in [model]").without_data()
+
+    def _read_mask(self, volume: Volume, case: Case, problems: Problems) -> Array:
+        """Return the class of each voxel, from one file with all classes, or from a file for each."""
+        if not isinstance(case.cells["label"], tuple):
+            return volume.mask(case.cells["label"], self._dataset_file.class_by_label)
+
+        mask_XYZ = np.zeros(volume.values_CXYZ.shape[1:], np.uint8)
+        has_overlap = False
+        for number, file in enumerate(case.cells["label"], 1):
+            is_inside_XYZ = volume.mask(file, BINARY_LABELS).view(bool)
+            has_overlap |= bool(mask_XYZ[is_inside_XYZ].any())
+            mask_XYZ[is_inside_XYZ] = number
+        if has_overlap:
+            rule = "the masks of two classes overlap, and the later class counts", "check the order of classes"
+            problems.warnings[rule].append(case.name)
+        return mask_XYZ
+
+    def _review_labels(self, examples: list[Example], problems: Problems) -> None:
+        """Say what is assumed about the numbers in the masks, and about the order of the channels."""
+        if not self._dataset_file.is_assumed:
+            return
+        has_file_for_each_class = bool(examples) and all(isinstance(one.case.cells["label"], tuple) for one in examples)
+        has_assumed_labels = not (self.label_map or has_file_for_each_class)
+        has_assumed_channels = not all(are_named_after(one.case.files, self.channels) for one in examples)
+
+        has_labels_to_confuse = has_assumed_labels and len(self.classes) > 1
+        if has_labels_to_confuse or (has_assumed_channels and len(self.channels) > 1):
+            assumed = example_of_dataset_file(self.classes, self.channels)
+            problems.notes.append(
+                (f"there is no dataset.json, so this is assumed: {assumed}", "save it, corrected if your files differ")
+            )
+        elif has_assumed_labels:
+            problems.assume(f"there is no dataset.json, so the label 1 of the masks is taken for {self.classes[0]}")
 
     def _normalize(self, volume: Volume) -> Array:
         """Scale each channel to mean 0 and standard deviation 1, except CT, which alone has fixed units."""

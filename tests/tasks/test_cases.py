@@ -51,10 +51,11 @@ def test_all_tasks_read_people_splits_and_other_column_names_alike(task: str, tm
     options = options | {"table": write_table(tmp_path / "cases.csv", rows)}
 
     unnamed = load_task(task, options)
-    (note,) = (line for line in unnamed.findings(False) if line.level == "yellow")
-    assert note.said == "cases.csv: these columns are not used: Patient ID, Set, Ward"
-    assert 'columns = {person = "Patient ID"}' in note.todo
-    assert unnamed.groups("train") is None and "assume independent examples" in lines(unnamed, "green")[0]
+    people, splits = (line for line in unnamed.findings(False) if line.level == "yellow")
+    assert people.said == "cases.csv: the column Patient ID is not used"
+    assert 'columns = {person = "Patient ID"}' in people.todo and 'columns = {split = "Set"}' in splits.todo
+    assert lines(unnamed, "green")[0] == "these columns are not used: Ward"
+    assert unnamed.groups("train") is None and "assume independent examples" in lines(unnamed, "green")[1]
 
     named = load_task(task, options | {"columns": {"person": "patient_id", "split": "set"}, "ignore": ["ward"]})
     assert not lines(named, "yellow") and lines(named, "green")[0] == "train 4, validation 4, test 4; 6 people"
@@ -198,7 +199,7 @@ def test_a_label_with_other_zeros_is_reported_unless_pandas_added_them(tmp_path:
     assert site.examples("train")[1] == [0, 1, 1]
 
 
-@pytest.mark.parametrize(("form", "place"), [("\n%s", "a.json"), ("[%s]", "a.json")])
+@pytest.mark.parametrize(("form", "place"), [("\n%s", "line 2 of a.json"), ("[%s]", "a.json")])
 def test_a_json_key_with_two_values_is_refused(tmp_path: Path, form: str, place: str):
     picture(tmp_path / "a.png", 0)
     table = tmp_path / "a.json"

@@ -212,7 +212,7 @@ def test_unclear_reasoning_is_refused(site: Site, answer: dict[str, Any], messag
         (
             {"question": "Q", "answer": "A", "thinking": "R"},
             "thinking",
-            "chats.jsonl: these columns are not used: thinking",
+            "chats.jsonl: the column thinking is not used",
         ),
     ],
 )

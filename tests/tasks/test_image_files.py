@@ -157,7 +157,7 @@ def test_folders_and_tables_from_windows_give_the_same_classes(tmp_path):
     assert [line.said for line in site.findings(False)][:3] == [
         "a class is not in the recipe's [model]: a ('lihgt')",
         "a file does not exist: gone.png",
-        "labels.csv: these columns are not used: patient_id",
+        "these columns are not used: patient_id",
     ]
 
 
@@ -182,7 +182,7 @@ def test_a_window_that_would_invert_images_is_refused():
 @pytest.mark.parametrize(
     ("source", "copy", "rule"),
     [
-        ("train/dark/miller0.png", "test/dark/miller9.png", "the same image is in two splits"),
+        ("train/dark/miller0.png", "train/gray/miller9.png", "the same image has different labels"),
         ("train/dark/miller0.png", "train/miller9/a.png", "a class is not in the recipe"),
         ("train/dark/miller0.png", "miller9.png", "a class is not in the recipe"),
         (__file__, "train/dark/miller9.png", "can't be read"),

@@ -192,8 +192,7 @@ def test_no_text_or_person_is_in_both_splits(bases: str, tmp_path: Path):
     for options, key in (({}, lambda row: row["text"].split()[1]), ({"person": "id"}, lambda row: row["id"])):
         train, test = ({*map(key, Texts(**site, **options).rows(s).values())} for s in ("train", "test"))
         assert train and test and not train & test
-    with pytest.raises(OperatorError, match="the same text is in two splits"):
-        Texts(**site, test_file=write_lines(tmp_path / "b.jsonl", rows[:1])).rows("train")
+    assert len(Texts(**site, test_file=write_lines(tmp_path / "b.jsonl", rows[:1])).rows("train")) == len(rows) - 4
     line = next(Texts(**site, test_file=write_lines(tmp_path / "b.jsonl", [])).findings(False))
     assert (line.level, line.said) == ("red", "the table can't be read: b.jsonl is empty")
 

@@ -260,12 +260,12 @@ def test_a_json_object_can_hold_the_rows(tmp_path: Path, wrap: Any):
 def test_a_simulation_warns_once_and_computes_features_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
-    table = write_table(tmp_path / "a.csv", [row | {"note": "x"} for row in good_rows(tmp_path, 6)])
+    table = write_table(tmp_path / "a.csv", [row | {"patient": "x"} for row in good_rows(tmp_path, 6)])
     options = tiny_base(tmp_path / "bases") | {"table": table, "classes": CLASSES, "test_share": 0}
     first = Images(**options).data("train")
     monkeypatch.setattr(Images, "batch", None)
     assert Images(**options).data("train").tensors[0].equal(first.tensors[0])
-    assert caplog.text.count("these columns are not used: note") == 1
+    assert caplog.text.count("the column patient is not used") == 1
 
 
 @pytest.mark.parametrize("masks", ["labels", "masks"])

@@ -91,7 +91,7 @@ LABEL, PICTURE = "labelsTr/miller0.nii.gz", "imagesTr/miller0_0000.nii.gz"
         (LABEL, lambda file: save(MASK * 3, file), "a label that dataset.json does not name"),
         (LABEL, lambda file: save(MASK / 2, file), "values between its labels"),
         (LABEL, lambda file: file.unlink(), "has no mask"),
-        (PICTURE, lambda file: save(scan(2)[0], file, stored="LPS"), "the same image is in two splits"),
+        (PICTURE, lambda file: save(scan(2)[0], file, stored="LPS"), "most of the training data is also in the test"),
         (PICTURE, lambda file: save(IMAGE * np.nan, file), "NaN"),
         (PICTURE, lambda file: save(IMAGE * 0, file), "all voxels"),
         (PICTURE, lambda file: file.write_bytes(file.read_bytes()[:900]), "can't be read"),

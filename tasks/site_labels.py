@@ -1,0 +1,77 @@
+"""A site's own labels: which of them stand for the recipe's classes, and which it doesn't want to be used."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from murmur.tables.values import MISSING, Codes
+
+from .examples import Case
+from .problems import Problems, Unusable
+from .rows import cell, is_no_value_mark
+
+OTHERS = "*"  # the key of `label_map` for all labels that are neither a class nor another key
+
+
+class SiteLabels:
+    """Matches the labels of a site's cells and folders with the recipe's classes and the site's options."""
+
+    def __init__(
+        self, classes: Sequence[str], label_map: Mapping[str, str | int], ignore: Sequence[str], *, has_one_class: bool
+    ) -> None:
+        """`has_one_class` tells whether a label is a class, as opposed to a number or a list of findings."""
+        self.classes = classes
+        self._has_one_class = has_one_class
+        self._classes = Codes({name: name for name in classes})
+        self._ignored = Codes({name: name for name in ignore})
+        self._mapped = Codes({label: str(name) for label, name in label_map.items() if label != OTHERS})
+        self._class_of_others = str(label_map.get(OTHERS, ""))
+
+    def is_known(self, label: str) -> bool:
+        """Return whether a label is a class, or a key of `label_map`."""
+        return self._classes.get(label) is not None or self._mapped.get(label) is not None
+
+    def is_ignored(self, label: str) -> bool:
+        """Return whether `ignore` lists a label. A class never is, because a column may have the same name."""
+        return self._ignored.get(label) is not None and self._classes.get(label) is None
+
+    def translated(self, cases: list[Case], problems: Problems) -> list[Case]:
+        """Return the cases whose labels are not ignored, with the class instead of a label that stands for one."""
+        kept = list[Case]()
+        for case in cases:
+            label = _label_of(case)
+            if self.is_ignored(label):
+                problems.left_out += 1
+            elif name := self._translation(label, problems):
+                kept.append(replace(case, cells={**case.cells, "label": name}))
+            else:
+                kept.append(case)
+        return kept
+
+    def _translation(self, label: str, problems: Problems) -> str:
+        """Return the class for a label that is called otherwise, or ""."""
+        if not label or not self._has_one_class:
+            return ""
+        if name := self._mapped.get(label):
+            return name
+        if self.is_known(label):
+            return ""
+
+        if self._class_of_others and label.casefold() not in MISSING and not is_no_value_mark(label):
+            return self._class_of_others
+
+        # A space after the colon would suggest a remark, as in "Pneumonia: no".
+        group, _, subclass = label.partition(":")
+        name = self._classes.get(group)
+        if name and subclass[:1].isalpha() and self._classes.get(subclass) in (None, name):
+            problems.assume("a label such as CLASS:detail counts as its CLASS")
+            return name
+        return ""
+
+
+def _label_of(case: Case) -> str:
+    with suppress(Unusable):  # a list, which the outcome reads or reports
+        return cell(case.cells, "label")
+    return ""

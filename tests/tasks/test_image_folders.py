@@ -1,0 +1,160 @@
+"""Folders of images as they are published: with further levels, masks, documents, copies, and labels in names."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+from murmur.protocol.errors import OperatorError
+from murmur.tasks.image_files import read_image
+from murmur.tasks.images import Images
+from murmur.tasks.problems import Unusable
+
+from .scans import picture, write_table
+
+
+def make(folder: Path, *names: str) -> str:
+    for seed, name in enumerate(names):
+        picture(folder / name, seed)
+    return str(folder)
+
+
+def images(**options: Any) -> Images:
+    return Images(**{"classes": ["hot", "wet"], "size": 8, "test_share": 0} | options)
+
+
+def read(site: Images) -> list[str]:
+    examples = [*site.examples_of("train"), *site.examples_of("validation"), *site.examples_of("test")]
+    return [f"{example.split} {site.caption(example)} {example.case.files[0].name}" for example in examples]
+
+
+def lines(site: Images, level: str) -> list[str]:
+    return [line.said for line in site.findings(False) if line.level == level]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("set/train/hot/a.png", "set/test/wet/b.png"),
+        ("seg_train/seg_train/hot/a.png", "seg_test/seg_test/wet/b.png"),
+        ("TrainingSet/lung/hot/a.png", "TestSet/colon/wet/p1/b.png"),
+    ],
+)
+def test_classes_and_splits_are_found_at_any_depth_and_documents_are_no_cases(tmp_path: Path, names: tuple[str, ...]):
+    site = images(folder=make(tmp_path, *names))
+    (tmp_path / "README.md").touch()
+    (tmp_path / names[0]).with_suffix(".xml").touch()
+    assert read(site) == ["train hot a.png", "test wet b.png"] and not lines(site, "yellow")
+
+
+def test_a_folder_of_masks_is_left_out(tmp_path: Path):
+    site = images(folder=make(tmp_path, "hot/images/a.png", "hot/masks/a.png"))
+    assert read(site) == ["train hot a.png"] and site.omitted()["left_out"] == 1
+
+
+def test_a_repeated_folder_is_read_once_and_another_one_is_reported_until_it_is_ignored(tmp_path: Path):
+    make(tmp_path / "again", "hot/a.png")
+    folder = make(tmp_path, "hot/a.png", "augmented/hot/b.png")
+    assert lines(images(folder=folder), "yellow") == ["a class has several folders, which are all used"]
+    site = images(folder=folder, ignore=["augmented"])
+    assert read(site) == ["train hot a.png"] and not lines(site, "yellow")
+
+
+def test_names_are_labels_and_a_test_without_labels_is_replaced(tmp_path: Path):
+    site = images(folder=make(tmp_path, "train/hot.1.jpg", "train/wet.2.jpg", "test1/1.jpg"), test_share=0.999)
+    assert read(site) == ["test hot hot.1.jpg", "test wet wet.2.jpg"] and not lines(site, "yellow")
+
+
+def test_a_name_that_only_contains_a_class_is_not_its_label(tmp_path: Path):
+    assert lines(images(folder=make(tmp_path, "hot_1.png", "not_hot_2.png")), "red")
+
+
+def test_a_pattern_and_a_map_give_the_labels_as_the_refusal_says(tmp_path: Path):
+    folder = make(tmp_path, "x/CXR_01_0.png", "x/CXR_02_1.png")
+    with pytest.raises(OperatorError, match="label to a regular expression"):
+        read(images(folder=folder))
+    with pytest.raises(OperatorError, match="set the option label_map"):
+        read(images(folder=folder, label=r"_(\d)\.png"))
+    site = images(folder=folder, label=r"_(\d)\.png", label_map={"0": "hot", "1": "wet"})
+    assert read(site) == ["train hot CXR_01_0.png", "train wet CXR_02_1.png"]
+
+
+def test_a_star_maps_all_other_labels_but_no_missing_one(tmp_path: Path):
+    make(tmp_path, "0.png", "1.png", "2.png")
+    rows = [{"file": f"{n}.png", "label": label} for n, label in enumerate(("hot", "left PTB", "NA"))]
+    options: dict[str, Any] = {"table": write_table(tmp_path / "a.csv", rows), "label_map": {"*": "wet"}}
+    assert lines(images(**options), "red") == ["a class is not in the recipe's [model]: 2.png ('NA')"]
+    assert read(images(**options, ignore=["NA"])) == ["train hot 0.png", "train wet 1.png"]
+    with pytest.raises(OperatorError, match="label_map has 'dry'"):
+        images(label_map={"a": "dry"})
+
+
+def test_copies_in_published_splits_stay_in_the_test_data_unless_little_else_remains(tmp_path: Path):
+    make(tmp_path, "test/hot/a.png", "test/hot/b.png")
+    folder = make(tmp_path, "train/hot/c.png")
+    assert lines(images(folder=folder), "red")[0].startswith("most of the training data is also in the test")
+    picture(tmp_path / "train/hot/d.png", 9)
+    site = images(folder=folder)
+    assert read(site) == ["train hot d.png", "test hot a.png", "test hot b.png"] and site.omitted()["left_out"] == 1
+
+
+def two_tables(folder: Path) -> dict[str, str]:
+    table = write_table(folder / "a.csv", [{"file": "x_1", "label": "hot"}])
+    return {"table": table, "test_file": write_table(folder / "b.csv", [{"file": "x_1", "label": "wet"}])}
+
+
+def test_equal_names_are_found_in_the_folders_of_their_splits(tmp_path: Path):
+    make(tmp_path, "a. Training Set/x_1.png", "b. Testing Set/x_1.jpg")
+    assert read(images(**two_tables(tmp_path))) == ["train hot x_1.png", "test wet x_1.jpg"]
+
+
+def test_the_test_can_have_a_folder_of_its_own_as_the_refusal_says(tmp_path: Path):
+    make(tmp_path, "one/x_1.png", "two/x_1.jpg")
+    options = two_tables(tmp_path) | {"folder": str(tmp_path / "one")}
+    with pytest.raises(OperatorError, match="set the option test_folder"):
+        read(images(**options))
+    assert read(images(**options, test_folder=str(tmp_path / "two"))) == ["train hot x_1.png", "test wet x_1.jpg"]
+
+
+def test_a_test_folder_needs_no_table(tmp_path: Path):
+    make(tmp_path, "one/hot/a.png", "two/wet/b.png")
+    site = images(folder=str(tmp_path / "one"), test_folder=str(tmp_path / "two"), test_share=0.999)
+    assert read(site) == ["train hot a.png", "test wet b.png"]
+
+
+def test_a_number_finds_its_file_in_a_repeated_folder_and_that_is_said_once(tmp_path: Path):
+    for folder in ("part", "copy"):
+        make(tmp_path / folder, "scan_007.png", "scan_008.png")
+    site = images(table=write_table(tmp_path / "a.csv", [{"file": n, "label": "hot"} for n in (7, 8)]))
+    assert len(read(site)) == 2 and sum("stands for the file" in line for line in lines(site, "green")) == 1
+
+
+def test_only_columns_that_may_name_people_or_splits_get_a_warning(tmp_path: Path):
+    make(tmp_path, "0.png", "1.png")
+    rows = [{"id": n, "file": f"{n}.png", "label": "hot", "age": 50, "lesion_id": "L1"} for n in range(2)]
+    site = images(table=write_table(tmp_path / "a.csv", rows))
+    assert lines(site, "yellow") == ["a.csv: the column lesion_id is not used"]
+    assert "these columns are not used: id, age" in lines(site, "green")
+
+
+def test_findings_have_the_accuracy_of_their_most_common_answers(tmp_path: Path):
+    make(tmp_path, "0.png", "1.png", "2.png")
+    rows = [{"file": f"{n}.png", "hot": int(n > 0), "wet": (0, 0, "")[n]} for n in range(3)]
+    site = images(table=write_table(tmp_path / "a.csv", rows), outcome="findings")
+    targets = torch.tensor(site.examples("train")[1])
+    assert site.metrics(torch.zeros(3, 2), targets)["majority_accuracy"] == (4, 5)
+
+
+def test_a_tiff_file_gives_the_picture_of_a_png_file_or_is_refused(tmp_path: Path):
+    values = np.arange(192).reshape(8, 8, 3)
+    for image in (Image.fromarray(values.astype("u1")), Image.fromarray(100 * values[..., 0].astype("u2"))):
+        image.save(tmp_path / "a.tif")
+        image.save(tmp_path / "a.png")
+        assert read_image(tmp_path / "a.tif").tobytes() == read_image(tmp_path / "a.png").tobytes()
+
+    Image.fromarray(values[..., 0].astype("f4")).save(tmp_path / "a.tif")
+    with pytest.raises(Unusable, match="neither 8 bits nor 16"):
+        read_image(tmp_path / "a.tif")

@@ -1,0 +1,49 @@
+"""Text files with a label and a text on each line."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from murmur.protocol.errors import OperatorError
+from murmur.tables.read import read_table
+from murmur.tasks.problems import Problems
+from murmur.tasks.texts import Texts
+
+TEXTS = ['"Fever, chills', "a cough ; no pain", 'one, two, "three"', "rest"]
+
+
+def read(folder: Path, content: str, **options: Any) -> list[tuple[str, int]]:
+    (folder / "a.txt").write_text(content)
+    task = Texts(file=str(folder / "a.txt"), classes=["hot", "wet"], **options)
+    problems = Problems()
+    cases = task._listed_cases(problems)  # pyright: ignore[reportPrivateUsage]: the examples would need a base
+    pairs = [(case.cells["text"], target) for case, target in task.read_targets(cases, problems)]
+    problems.raise_if_any(with_names=True)
+    return pairs
+
+
+@pytest.mark.parametrize("options", [{}, {"columns": {"label": 1, "text": 2}}])
+@pytest.mark.parametrize("form", ["{} {}\n", "{}:kind {}\n", "__label__{} {}\r\n", "###17\n{}\t{}\n\n", "{}\t{}\n"])
+def test_lines_are_read_with_their_commas_and_quotation_marks(tmp_path: Path, form: str, options: dict[str, Any]):
+    content = "".join(form.format(("hot", "wet")[number % 2], text) for number, text in enumerate(TEXTS))
+    assert read(tmp_path, content, **options) == [(text, number % 2) for number, text in enumerate(TEXTS)]
+
+
+def test_commas_do_not_split_the_lines_of_fasttext(tmp_path: Path):
+    assert read(tmp_path, "__label__hot a, b\n__label__wet c, d\n", label=1, text=2) == [("a, b", 0), ("c, d", 1)]
+
+
+def test_a_table_with_other_names_is_not_taken_for_lines(tmp_path: Path):
+    with pytest.raises(OperatorError, match="has no column 'text'; it has kind, note"):
+        read(tmp_path, "kind\tnote\n" + "hot\ta b\n" * 9)
+
+
+def test_a_message_names_no_header_that_the_file_lacks(tmp_path: Path):
+    with pytest.raises(OperatorError, match="row 5 has 3 cells, most rows 2"):
+        read(tmp_path, "hot,a\n" * 4 + "wet,b,c\n", label=1, text=2)
+
+
+def test_a_file_with_tabs_may_have_lone_quotation_marks(tmp_path: Path):
+    (tmp_path / "a.tsv").write_text('id\ttext\tlabel\n1\t"a\thot\n2\tb\twet\n3\tsays "c" d\thot\n')
+    assert read_table(tmp_path / "a.tsv").columns["text"] == ['"a', "b", 'says "c" d']

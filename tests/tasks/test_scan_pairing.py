@@ -1,0 +1,113 @@
+"""Scans and masks in the folders in which they are published, without a table."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from murmur.protocol.errors import OperatorError
+from murmur.tasks.problems import Problems
+from murmur.tasks.scan_pairing import ScanPairing
+from murmur.tasks.volumes import Volumes
+
+from .scans import PLAN, save, scan, volumes
+
+# The channels, and the files of the case N: its scans, its mask, and others. Then the person of the case 1.
+LAYOUTS = [
+    ("T2", "sub-0N/anat/sub-0N_T2w derivatives/labels/sub-0N/anat/sub-0N_T2w_seg-manual "
+           "sub-0N/anat/sub-0N_T1w derivatives/labels/sub-0N/anat/sub-0N_T1w_seg-manual", "sub-01"),
+    ("T1w", "sub-N/anat/sub-N_T1w sub-N/anat/sub-N_label-L_desc-T1lesion_mask", "sub-1"),
+    ("dwi", "raw/sub-N/dwi/sub-N_dwi derivatives/sub-N/sub-N_msk raw/sub-N/dwi/sub-N_adc", "sub-1"),
+    ("flair t1", "HGG/B_00N/B_00N_flair HGG/B_00N/B_00N_t1 HGG/B_00N/B_00N_seg HGG/B_00N/B_00N_t1ce", "B_001"),
+    ("CT", "case_0N/imaging case_0N/segmentation", "case_01"),
+    ("MRI", "patient0N/patient0N_frame01 patient0N/patient0N_frame01_gt patient0N/patient0N_4d", "patient01"),
+    ("FLAIR", "pN/FLAIR pN/consensus_gt pN/T1W pN/brain_mask", "p1"),
+    ("CT", "volume_pt1/volume-N segmentations/segmentation-N", None),
+    ("CT", "img/img000N label/label000N", None),
+    ("CT", "ct_scans/study_org_00N infection_mask/study_00N", None),
+]  # fmt: skip
+
+
+def pair(folder: Path, names: list[str], channels: list[str], **options: Any) -> tuple[list[Any], Problems]:
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / f"{name}.nii.gz").touch()
+    problems = Problems()
+    pairing = ScanPairing(["lesion"], channels, **options)
+    return pairing.cases(folder, problems), problems
+
+
+@pytest.mark.parametrize(("channels", "files", "person"), LAYOUTS)
+def test_each_mask_finds_its_scans(tmp_path: Path, channels: str, files: str, person: str | None):
+    by_case = [files.replace("N", number).split() for number in "12"]
+    cases, problems = pair(tmp_path, [*by_case[0], *by_case[1]], channels.split())
+
+    used_count = len(channels.split()) + 1
+    expected = [[tmp_path / f"{name}.nii.gz" for name in names[:used_count]] for names in by_case]
+    assert [[*case.files, case.cells["label"]] for case in cases] == expected
+    assert cases[0].cells.get("person") == person and not problems.errors and len(problems.assumptions) == 1
+
+
+def test_the_masks_of_two_raters_are_refused_until_one_is_named(tmp_path: Path):
+    names = ["case1/image", "case1/mask_anna", "case1/mask_ben"]
+    _, problems = pair(tmp_path, names, ["CT"])
+    with pytest.raises(OperatorError, match=r"several masks .* option label"):
+        problems.raise_if_any()
+    for options in ({"mask_name": "anna"}, {"ignore": ["ben"]}):
+        (case,), _ = pair(tmp_path, names, ["CT"], **options)
+        assert case.cells["label"].name == "mask_anna.nii.gz"
+
+
+def test_masks_with_an_unusual_name_are_refused_until_it_is_stated(tmp_path: Path):
+    names = ["case1/T1", "case1/OT"]
+    with pytest.raises(OperatorError, match="set the option label to it"):
+        pair(tmp_path, names, ["T1"])
+    (case,), _ = pair(tmp_path, names, ["T1"], mask_name="OT")
+    assert case.cells["label"].name == "OT.nii.gz"
+
+
+def test_a_mask_does_not_take_the_scan_of_another_case(tmp_path: Path):
+    cases, problems = pair(tmp_path, ["set/volume-1", "set/segmentation-2", "set/segmentation-3"], ["CT"])
+    assert not cases and [len(names) for names in problems.errors.values()] == [2]
+
+
+def site(folder: Path, **options: Any) -> Volumes:
+    return Volumes(**PLAN | {"folder": str(folder), "test_share": 0} | options)
+
+
+def test_each_class_can_have_a_mask_and_a_case_needs_all(tmp_path: Path):
+    image, mask = scan()
+    save(image, tmp_path / "s1" / "mri.nii")
+    for number, name in enumerate(("left", "right", "spleen"), 1):
+        save((mask == number).astype("u1"), tmp_path / "s1" / "segmentations" / f"{name}.nii")
+    task = site(tmp_path)
+    assert np.array_equal(task.examples_of("train")[0].arrays[1], mask) and not task.site.problems.notes
+
+    save(scan(1)[0], tmp_path / "s2" / "mri.nii")
+    save((mask == 2).astype("u1"), tmp_path / "s2" / "segmentations" / "right.nii")
+    with pytest.raises(OperatorError, match="lacks the mask of a class"):
+        site(tmp_path).examples_of("train")
+
+
+def test_labels_with_a_gap_are_refused_until_they_are_mapped(tmp_path: Path):
+    image, mask = scan()
+    save(image, tmp_path / "a1" / "a1_mri.nii")
+    save(mask**2, tmp_path / "a1" / "a1_seg.nii")
+    with pytest.raises(OperatorError, match="option label_map"):
+        site(tmp_path).examples_of("train")
+    task = site(tmp_path, label_map={"1": "left", "4": "right"})
+    assert np.array_equal(task.examples_of("train")[0].arrays[1], mask) and not task.site.problems.notes
+
+
+def test_it_is_said_that_the_only_class_has_the_label_one(tmp_path: Path):
+    image, mask = scan()
+    save(image, tmp_path / "images" / "a.nii")
+    save(mask.clip(0, 1), tmp_path / "labels" / "a.nii")
+    (assumption,) = site(tmp_path, classes=["left"]).site.problems.assumptions
+    assert "the label 1 of the masks is taken for left" in assumption
+
+
+def test_the_dataset_file_of_an_unpacked_archive_is_used(tmp_path: Path):
+    volumes(tmp_path / "Task01", cases=1, tested=0, labels=("right", "left"))
+    assert np.array_equal(site(tmp_path).examples_of("train")[0].arrays[1], scan()[1])
