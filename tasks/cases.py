@@ -49,7 +49,7 @@ class Cases(Caching):
         table: A table or JSON file with a row for each case. `file` is another name for this option.
         sheet: The sheet of a workbook, if several could be the table.
         test_file: Another such file, with the test data.
-        test_folder: The folder of the test's files, for tasks whose cases have files.
+        test_folder: The folder of the test's files, if they have their own.
         test_share: The share of the people that is held out for the test, unless the site chooses its test data.
         validation_share: The share of the people that is held out for validation.
         columns: The table's own names for the columns that the task uses; their positions if it has no header.
@@ -78,8 +78,8 @@ class Cases(Caching):
     def _check_sources(self) -> Self:
         if self.table and self.file:
             raise ValueError("table and file mean the same: remove one")
-        if self.test_folder and not self.has_files:
-            raise ValueError("test_folder is for images and scans: use test_file")
+        if self.test_folder and (self.table or self.file) and not self.has_files:
+            raise ValueError("with a table, test_folder is only for images and scans: use test_file")
         if self.test_folder and (self.table or self.file) and not self.test_file:
             raise ValueError("with a table, test_folder needs test_file")
         if self.test_share + self.validation_share >= 1:
@@ -144,6 +144,10 @@ class Cases(Caching):
         """Return the content of a table that has the `input_columns`."""
         site_names = [self._column_names.get(name, name) for name in self.input_columns()]
         return read_rows(table, site_names, self.sheet, has_header=self.has_header)
+
+    def with_label_column(self, rows: Rows, problems: Problems) -> Rows:
+        """Return a table's rows with a column `label`, if they say the same in another way."""
+        return rows
 
     def notable_columns(self) -> tuple[str, ...]:
         """Return the names of columns that deserve a warning if they are not used."""
@@ -228,8 +232,8 @@ class Cases(Caching):
     def _listed_cases(self, problems: Problems) -> list[Case]:
         table = self.table or self.file
         try:
-            cases = self._table_cases(table, problems, "train" if self.test_file else "") if table else []
-            test_cases = self._table_cases(self.test_file, problems, "test") if self.test_file else []
+            cases = self.table_cases(table, problems, "train" if self.test_file else "") if table else []
+            test_cases = self.table_cases(self.test_file, problems, "test") if self.test_file else []
         except (OperatorError, OSError) as error:  # it may quote the table, so it stays at the site like a name
             problems.errors[UNREADABLE_TABLE].append(str(error))
             return []
@@ -246,9 +250,10 @@ class Cases(Caching):
                 cases.append(replace(case, name=name, cells={**case.cells, "split": "test"}))
         return cases
 
-    def _table_cases(self, path: str, problems: Problems, split: str) -> list[Case]:
+    def table_cases(self, path: str, problems: Problems, split: str) -> list[Case]:
+        """Return the labelled cases of a table. `split` is that of all its rows, or "" if the options don't say."""
         table = Path(path).expanduser()
-        rows = self._read_rows(table, problems)
+        rows = self.with_label_column(self._read_rows(table, problems), problems)
         wanted = (*self.input_columns(), *self.optional_columns(), *self.label_columns(), "person", "split")
 
         renamed = self._column_names
@@ -326,7 +331,8 @@ class Cases(Caching):
         sources = dict[int, Source]()
         for case in cases:
             report_progress()
-            sources[id(case)] = Source.of(case, self.input_files(case), None if self.is_built_in else case.cells)
+            is_known_by_files = self.is_built_in and case.pixels is None
+            sources[id(case)] = Source.of(case, self.input_files(case), None if is_known_by_files else case.cells)
 
         cache = self.cache("inputs", self.input_settings()) if is_labelled else Cache()
         preparation = Preparation(cache, read_input)

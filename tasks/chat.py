@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property
 from itertools import chain, groupby
 from pathlib import Path
@@ -28,7 +29,7 @@ from .examples import Array, Case, Example, Input
 from .options import library
 from .pretrained import Logits, Pretrained
 from .problems import LeftOut, Problems, Rule
-from .rows import as_table
+from .rows import Rows, as_table, read_rows, with_parsed_lists
 from .tokens import check_vocabulary, normalized, review_tokens
 
 # B = conversations, T = tokens, V = vocabulary
@@ -121,6 +122,17 @@ class Chat(Pretrained, Cases):
 
     def optional_columns(self) -> tuple[str, ...]:
         return "system", *MESSAGE_COLUMNS, *PROMPT_COLUMNS
+
+    def read_rows(self, table: Path, problems: Problems) -> Rows:
+        """Return the rows of a table with questions, or else with a column of messages."""
+        try:
+            return super().read_rows(table, problems)
+        except OperatorError:
+            for name in MESSAGE_COLUMNS:
+                column = str(self.columns.get(name, name))
+                with suppress(OperatorError):
+                    return with_parsed_lists(read_rows(table, [column], self.sheet), column)
+            raise
 
     def notable_columns(self) -> tuple[str, ...]:
         return REASONING_KEYS

@@ -20,6 +20,7 @@ from murmur.protocol.export import write_rows
 from murmur.protocol.metrics import MAJORITY
 
 from .cases import Cases
+from .class_folders import labelled_by_paths
 from .examples import Array, Case, Example
 from .features import cached_features
 from .options import check_class_weights, check_label_map
@@ -27,7 +28,8 @@ from .outcomes import Class, Criterion, Findings, Meaning, Metrics, Number, Outc
 from .parts import Parts, PooledLogits, join_parts, pooled_outputs
 from .pretrained import Pretrained
 from .problems import Problems
-from .site_labels import SiteLabels
+from .rows import Rows
+from .site_labels import SiteLabels, with_ticked_class
 
 
 class Classifier(Pretrained, Cases):
@@ -108,6 +110,22 @@ class Classifier(Pretrained, Cases):
 
     def label_columns(self) -> tuple[str, ...]:
         return self._outcome.columns
+
+    def with_label_column(self, rows: Rows, problems: Problems) -> Rows:
+        if self.outcome != "class" or "label" in self.renamed_columns():
+            return rows
+        return with_ticked_class(rows, self.classes, problems)
+
+    def labelled_files(self, folder: str, list_cases: Callable[[Path], list[Case]], problems: Problems) -> list[Case]:
+        """Return the cases that `list_cases` finds in a folder, with the labels and splits that their paths name."""
+        path = Path(folder).expanduser()
+        if not folder or not path.is_dir():
+            raise OperatorError("set the task's option folder to a folder that exists, or set table").without_data()
+
+        pattern = "" if self.label == "label" else str(self.label)
+        if self.outcome != "class" and not pattern:
+            raise OperatorError("findings and numbers need a table: set the task's option table").without_data()
+        return labelled_by_paths(list_cases(path), self.site_labels, pattern, problems, has_people=bool(self.person))
 
     def read_targets(self, cases: list[Case], problems: Problems) -> Iterable[tuple[Case, Any]]:
         self._require_classes()

@@ -26,6 +26,7 @@ class Case:
         name: Its name in messages, which must stay at the site.
         cells: The values that the task uses, by their standard names, such as file, label, person and split.
         files: The image, or one file for each channel.
+        pixels: The image itself, if its file has many.
         number: The number of its row, if it has one.
         row: That row, as it is in the file.
     """
@@ -33,6 +34,7 @@ class Case:
     name: str
     cells: Row
     files: tuple[Path, ...] = ()
+    pixels: Array | None = field(default=None, compare=False)
     number: int = 0
     row: Row = field(default_factory=dict[str, Any])
 

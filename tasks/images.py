@@ -25,10 +25,11 @@ from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 
 from . import pictures as pictures_module
+from .class_folders import cases_in
 from .classifier import Classifier
 from .examples import Array, Case, Example, Input, fingerprint
+from .image_arrays import array_cases, is_array_file, pictures_of
 from .image_files import OTHER_WINDOW, is_faint, person_in, read_image_file, refuse_blank, study_in
-from .image_folders import SEVERAL_FOLDERS, cases_in, labelled_images
 from .normalization import Normalization, measure_normalization, stated_normalization
 from .options import check_flips, library
 from .parts import Parts
@@ -118,19 +119,15 @@ class Images(Classifier):
         name = filled_cell(case.cells, "file")
         return replace(case, name=name, files=(find_file(name),))
 
+    def table_cases(self, path: str, problems: Problems, split: str) -> list[Case]:
+        file = Path(path).expanduser()
+        if not is_array_file(file):
+            return super().table_cases(path, problems, split)
+        return array_cases(file, self.classes if self.outcome == "findings" else (), problems)
+
     def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
         """Return a case for each image, with the label and the split that its path names."""
-        path = Path(folder).expanduser()
-        if not folder or not path.is_dir():
-            raise OperatorError("set the task's option folder to a folder that exists, or set table").without_data()
-
-        pattern = "" if self.label == "label" else str(self.label)
-        if self.outcome != "class" and not pattern:
-            raise OperatorError("findings and numbers need a table: set the task's option table").without_data()
-        cases = labelled_images(path, self.site_labels, pattern, problems)
-        if self.person and SEVERAL_FOLDERS in problems.notes:
-            problems.notes.remove(SEVERAL_FOLDERS)
-        return cases
+        return self.labelled_files(folder, cases_in, problems)
 
     def input_settings(self) -> dict[str, Any]:
         return self.model_dump(include={"size", "window", "slices", "plane"})
@@ -139,8 +136,7 @@ class Images(Classifier):
         return super().feature_settings() | self._processor
 
     def read_input(self, case: Case, problems: Problems) -> Input:
-        (file,) = case.files
-        pictures = self._read_scan(case, problems) if is_scan(file) else read_image_file(file, self.window)
+        pictures = self._read_pictures(case, problems)
         if is_faint(pictures):
             problems.warnings["an image has almost no contrast", OTHER_WINDOW].append(case.name)
 
@@ -236,6 +232,12 @@ class Images(Classifier):
             "do_convert_rgb": True,
         }
         return {"image_processor_type": "ViTImageProcessor"} | resizing | normalization
+
+    def _read_pictures(self, case: Case, problems: Problems) -> Pictures:
+        (file,) = case.files
+        if case.pixels is not None:
+            return pictures_of(case.pixels)
+        return self._read_scan(case, problems) if is_scan(file) else read_image_file(file, self.window)
 
     def _read_scan(self, case: Case, problems: Problems) -> Pictures:
         """Return the slices of a NIfTI file, after the checks of its header that `volumes` has."""

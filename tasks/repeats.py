@@ -138,7 +138,7 @@ class Repeats:
 
     def _separate_splits(self, key: Key, first: Example, example: Example) -> None:
         """Record copies in two splits. Published data often has them, but a file that is listed twice is misread."""
-        if example.case.files and example.case.files == first.case.files:
+        if example.case.files and example.case.files == first.case.files and example.case.pixels is None:
             self._in_two_splits.add(key)
             self._record(FILE_IN_TWO_SPLITS, first, example, is_error=True)
         elif example.person and not example.case.files:

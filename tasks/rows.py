@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 from codecs import BOM_UTF8
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
 from murmur.tables.files.compressed import open_unpacked
-from murmur.tables.grid import Written
+from murmur.tables.grid import Written, find
 from murmur.tables.read import Format, column_positions, read_table
 from murmur.tables.remedies import SettingNeeded
 from murmur.tables.values import DASHES, MISSING
@@ -72,6 +74,16 @@ def read_rows(path: Path, required: Sequence[str], sheet: str = "", *, has_heade
     return Rows(by_number={**rows}, columns=[*table.columns], notes=table.notes, value_labels=table.labels)
 
 
+def with_parsed_lists(rows: Rows, name: str) -> Rows:
+    """Return a table's rows with a list in the column `name` wherever its text is one, as JSON or Python writes it."""
+    columns = [rows.columns[position] for position in find(rows.columns, name)]
+    by_number: dict[int, Row] = {
+        number: {**row, **{column: _parsed(row[column]) for column in columns}}
+        for number, row in rows.by_number.items()
+    }
+    return replace(rows, by_number=by_number)
+
+
 def as_table(rows: Mapping[int, Row]) -> list[Sequence[Any]]:
     """Return a header with the columns of all rows, followed by the rows. The first column is the row's number."""
     names = _columns_of(rows.values())
@@ -117,6 +129,13 @@ def names_nobody(person: str) -> bool:
 
 def is_json(path: Path) -> bool:
     return Path(path.name.lower().removesuffix(".gz")).suffix in (".json", ".jsonl", ".ndjson")
+
+
+def _parsed(text: str) -> Any:
+    for parse in (json.loads, ast.literal_eval):
+        with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            return parse(text)
+    return text
 
 
 def _columns_of(rows: Iterable[Row]) -> list[str]:

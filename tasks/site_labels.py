@@ -6,12 +6,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from murmur.tables.grid import find
 from murmur.tables.values import MISSING, Codes
 
 from .examples import Case
 from .problems import Problems, Unusable
-from .rows import cell, is_no_value_mark
+from .rows import Row, Rows, cell, is_no_value_mark
 
+TICKS = Codes({"0": "0", "1": "1", "false": "0", "true": "1"})  # also as 0.0 and 1.0
 OTHERS = "*"  # the key of `label_map` for all labels that are neither a class nor another key
 
 
@@ -65,10 +67,33 @@ class SiteLabels:
         # A space after the colon would suggest a remark, as in "Pneumonia: no".
         group, _, subclass = label.partition(":")
         name = self._classes.get(group)
-        if name and subclass[:1].isalpha() and self._classes.get(subclass) in (None, name):
+        if name and subclass[:1].isalpha() and subclass not in self.classes:
             problems.assume("a label such as CLASS:detail counts as its CLASS")
             return name
         return ""
+
+
+def with_ticked_class(rows: Rows, classes: Sequence[str], problems: Problems) -> Rows:
+    """Replace a column for each class, with 1 or 0, by a column `label`. A table that has the latter doesn't change.
+
+    A row without a 1 has no label. One with several gets them all, which is no class.
+    """
+    positions = [find(rows.columns, name) for name in classes]
+    if not classes or find(rows.columns, "label") or any(len(matches) != 1 for matches in positions):
+        return rows
+    columns = [rows.columns[position] for (position,) in positions]
+
+    by_number = dict[int, Row]()
+    for number, row in rows.by_number.items():
+        ticks = [TICKS.get(str(row.get(column))) for column in columns]
+        if None in ticks:
+            return rows
+        label = " and ".join(name for name, tick in zip(classes, ticks, strict=True) if tick == "1")
+        by_number[number] = {**row, "label": label}
+
+    problems.assume("each class has a column, so a row's label is the one with a 1")
+    other_columns = [column for column in rows.columns if column not in columns]
+    return replace(rows, by_number=by_number, columns=[*other_columns, "label"])
 
 
 def _label_of(case: Case) -> str:

@@ -6,17 +6,19 @@ from collections.abc import Iterator
 from functools import cached_property, partial
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import torch
-from pydantic import Field
+from pydantic import Field, model_validator
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
+from murmur.tables.files.text import decode
 
+from .class_folders import text_cases_in
 from .classifier import Classifier
 from .damaged_text import report_damage
 from .examples import Array, Case, Example, Input
@@ -43,6 +45,7 @@ class Texts(Classifier):
     """A task that classifies the texts in a site's table.
 
     Attributes:
+        folder: Instead of a table, a folder with a subfolder for each class, and a file for each text.
         text: Short for `columns = {text = …}`.
         length: The number of tokens that the model reads at once.
         windows: The most windows of that length into which a text is divided. The rest of a longer one is cut.
@@ -54,9 +57,16 @@ class Texts(Classifier):
     name: ClassVar[str] = "texts"
     noun: ClassVar[str] = "text"
 
+    folder: str = ""
     text: str | int = "text"
     length: int = Field(default=256, ge=4)
     windows: int = Field(default=16, ge=1)
+
+    @model_validator(mode="after")
+    def _check_folder(self) -> Self:
+        if self.folder and (self.table or self.file):
+            raise ValueError("the texts are in a folder or in a table: remove one")
+        return self
 
     @cached_property
     def tokenizer(self) -> Any:
@@ -77,6 +87,19 @@ class Texts(Classifier):
 
     def renamed_columns(self) -> dict[str, str | int]:
         return {"text": self.text} | super().renamed_columns()
+
+    def files_folder(self) -> str:
+        return self.folder
+
+    def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
+        """Return a case for each text file, with the label and the split that its path names."""
+        files = self.labelled_files(folder, partial(text_cases_in, labels=self.site_labels), problems)
+        cases = list[Case]()
+        for number, case in enumerate(files, 1):
+            with problems.reading(case.name):
+                cells = {**case.cells, "text": _read_text(*case.files)}
+                cases.append(Case(name=case.name, cells=cells, number=number, row=cells))
+        return cases
 
     def read_rows(self, table: Path, problems: Problems) -> Rows:
         """Return the rows of a table, or else those of a file whose lines have a label and a text."""
@@ -168,3 +191,11 @@ class Texts(Classifier):
     @property
     def _tokens_in_window(self) -> int:
         return self.length - sum(map(len, self._special_tokens))
+
+
+def _read_text(file: Path) -> str:
+    try:
+        text, _ = decode(file.read_bytes())
+    except (OperatorError, OSError):
+        raise Unusable("a file can't be read as text", "save it as UTF-8, or remove it") from None
+    return text

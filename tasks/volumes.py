@@ -436,7 +436,8 @@ class Volumes(Cases):
                 (f"there is no dataset.json, so this is assumed: {assumed}", "save it, corrected if your files differ")
             )
         elif has_assumed_labels:
-            problems.assume(f"there is no dataset.json, so the label 1 of the masks is taken for {self.classes[0]}")
+            only_class = "".join(self.classes)
+            problems.assume(f"there is no dataset.json, so the label 1 of the masks is taken for {only_class}")
 
     def _normalize(self, volume: Volume) -> Array:
         """Scale each channel to mean 0 and standard deviation 1, except CT, which alone has fixed units."""

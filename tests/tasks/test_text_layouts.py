@@ -1,12 +1,15 @@
-"""Text files with a label and a text on each line."""
+"""Texts as they are published: in labelled lines, in a folder for each class, and as messages in a table."""
 
+import json
 from pathlib import Path
 from typing import Any
 
+import duckdb
 import pytest
 
 from murmur.protocol.errors import OperatorError
 from murmur.tables.read import read_table
+from murmur.tasks.chat import Chat
 from murmur.tasks.problems import Problems
 from murmur.tasks.texts import Texts
 
@@ -24,7 +27,7 @@ def read(folder: Path, content: str, **options: Any) -> list[tuple[str, int]]:
 
 
 @pytest.mark.parametrize("options", [{}, {"columns": {"label": 1, "text": 2}}])
-@pytest.mark.parametrize("form", ["{} {}\n", "{}:kind {}\n", "__label__{} {}\r\n", "###17\n{}\t{}\n\n", "{}\t{}\n"])
+@pytest.mark.parametrize("form", ["{} {}\n", "{}:Wet {}\n", "__label__{} {}\r\n", "###17\n{}\t{}\n\n", "{}\t{}\n"])
 def test_lines_are_read_with_their_commas_and_quotation_marks(tmp_path: Path, form: str, options: dict[str, Any]):
     content = "".join(form.format(("hot", "wet")[number % 2], text) for number, text in enumerate(TEXTS))
     assert read(tmp_path, content, **options) == [(text, number % 2) for number, text in enumerate(TEXTS)]
@@ -47,3 +50,24 @@ def test_a_message_names_no_header_that_the_file_lacks(tmp_path: Path):
 def test_a_file_with_tabs_may_have_lone_quotation_marks(tmp_path: Path):
     (tmp_path / "a.tsv").write_text('id\ttext\tlabel\n1\t"a\thot\n2\tb\twet\n3\tsays "c" d\thot\n')
     assert read_table(tmp_path / "a.tsv").columns["text"] == ['"a', "b", 'says "c" d']
+
+
+def test_each_text_can_be_a_file_in_the_folder_of_its_class(tmp_path: Path):
+    for name in ("README", "train/urls.txt", "train/hot/1.txt", "train/unsup/2.txt", "test/wet/3"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_bytes(f"£ {name}".encode("cp1252"))
+    cases = Texts(classes=["hot", "wet"]).folder_cases(str(tmp_path), Problems())
+    assert [(case.cells["split"], case.cells["label"], case.cells["text"]) for case in cases] == [
+        ("test", "wet", "£ test/wet/3"),
+        ("train", "hot", "£ train/hot/1.txt"),
+    ]
+
+
+@pytest.mark.parametrize("name", ["a.parquet", "a.csv"])
+def test_a_table_can_have_a_column_of_messages(tmp_path: Path, name: str):
+    messages = [{"role": "user", "content": 'It\'s "hot",\n  why?'}, {"role": "assistant", "content": "发烧"}]
+    value = messages if name == "a.parquet" else json.dumps(messages)
+    with duckdb.connect() as connection:
+        connection.execute(f"COPY (SELECT 1 AS id, ? AS messages) TO '{tmp_path / name}'", [value])
+    (case,) = Chat().table_cases(str(tmp_path / name), Problems(), "")
+    assert case.cells["messages"] == messages

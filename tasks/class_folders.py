@@ -1,4 +1,4 @@
-"""The cases of a folder of images: which files they are, and the labels and splits that their paths name."""
+"""The cases of a folder of images or texts: which files they are, and the labels and splits that their paths name."""
 
 from __future__ import annotations
 
@@ -39,21 +39,29 @@ NO_LABEL_IN_PATH = (
 
 def cases_in(folder: Path) -> list[Case]:
     """Return a case for each file below a folder that is no document, named by its path from there."""
-    names = {file: file.relative_to(folder).as_posix() for file in files_in(folder)}
-    images = {file: name for file, name in names.items() if not DOCUMENT.fullmatch(file.name)}
-    return [Case(name=name, cells={"file": name}, files=(file,)) for file, name in images.items()]
+    return [case for case in _all_cases_in(folder) if not DOCUMENT.fullmatch(case.files[0].name)]
 
 
-def labelled_images(folder: Path, labels: SiteLabels, pattern: str, problems: Problems) -> list[Case]:
-    """Return the images below a folder, each with the label and any split that its path names.
+def text_cases_in(folder: Path, labels: SiteLabels) -> list[Case]:
+    """Return a case for each file below a folder, apart from those beside the classes' folders, such as a README."""
+    cases = _all_cases_in(folder)
+    with_subfolders = {_folders_of(case)[:depth] for case in cases for depth in range(len(_folders_of(case)))}
+    beside_classes = {folders for folders in with_subfolders if _class_depth(folders, labels) is None}
+    return [case for case in cases if _folders_of(case) not in beside_classes]
+
+
+def labelled_by_paths(
+    files: list[Case], labels: SiteLabels, pattern: str, problems: Problems, *, has_people: bool
+) -> list[Case]:
+    """Return the cases of a folder, each with the label and any split that its path names.
 
     Args:
-        folder: The site's folder. Classes and splits may be at any depth below it.
+        files: A case for each file, named by its path. Classes and splits may be at any depth in that.
         labels: Knows the classes, and what the site ignores.
         pattern: A regular expression for the label in a path. Without it, a folder or the file is named after it.
         problems: Gets the files that are left out, and what was assumed.
+        has_people: Whether the site names its people, who may each have folders for the classes.
     """
-    files = cases_in(folder)
     cases = [case for case in files if not any(map(labels.is_ignored, _folders_of(case)))]
     problems.left_out += len(files) - len(cases)
     cases = [*_without_masks([*_without_second_copy(cases, problems)], labels, problems)]
@@ -65,27 +73,39 @@ def labelled_images(folder: Path, labels: SiteLabels, pattern: str, problems: Pr
     if pattern:
         cases = [_with_label(case, _matched_label(case, pattern)) for case in cases]
     elif any(labels.is_known(name) for case in cases for name in _folders_of(case)):
-        cases = _labelled_by_folders(cases, labels, problems)
+        parents_by_class = _parents_by_class(cases, labels)
+        if not has_people and any(map(_are_more_than_splits, parents_by_class.values())):
+            problems.notes.append(SEVERAL_FOLDERS)
+        above_classes = {name for parents in parents_by_class.values() for parent in parents for name in parent}
+        cases = _labelled_by_folders(cases, labels, above_classes, problems)
     else:
         cases = _labelled_by_names(cases, labels, problems)
     cases = _with_splits(cases, labels)
     return _without_unlabelled_test(cases, pattern, problems)
 
 
-def _labelled_by_folders(cases: list[Case], labels: SiteLabels, problems: Problems) -> list[Case]:
+def _all_cases_in(folder: Path) -> list[Case]:
+    names = {file: file.relative_to(folder).as_posix() for file in files_in(folder)}
+    return [Case(name=name, cells={"file": name}, files=(file,)) for file, name in names.items()]
+
+
+def _parents_by_class(cases: list[Case], labels: SiteLabels) -> dict[str, set[tuple[str, ...]]]:
     parents_by_class = defaultdict[str, set[tuple[str, ...]]](set)
     for case in cases:
         folders = _folders_of(case)
         if (depth := _class_depth(folders, labels)) is not None:
             parents_by_class[folders[depth].casefold()].add(folders[:depth])
+    return parents_by_class
 
-    for parents in parents_by_class.values():
-        splits = {split_in(parent) for parent in parents} - {""}
-        if len(parents) > max(1, len(splits)):
-            problems.notes.append(SEVERAL_FOLDERS)
-            break
 
-    above_classes = {name for parents in parents_by_class.values() for parent in parents for name in parent}
+def _are_more_than_splits(parents: set[tuple[str, ...]]) -> bool:
+    splits = {closest_split(parent) for parent in parents} - {""}
+    return len(parents) > max(1, len(splits))
+
+
+def _labelled_by_folders(
+    cases: list[Case], labels: SiteLabels, above_classes: set[str], problems: Problems
+) -> list[Case]:
     labelled = list[Case]()
     for case in cases:
         folders = _folders_of(case)
@@ -114,7 +134,8 @@ def _class_depth(folders: tuple[str, ...], labels: SiteLabels) -> int | None:
 def _labelled_by_names(cases: list[Case], labels: SiteLabels, problems: Problems) -> list[Case]:
     """Label the files whose names have only a class and numbers. In `not_covid_1`, a class would be no label."""
     classes = {_letters_of(name): name for name in labels.classes if not re.search(r"\d", name)}
-    names = [classes.get(_letters_of(IMAGE_SUFFIX.sub("", case.files[0].name)), "") for case in cases]
+    stems = [IMAGE_SUFFIX.sub("", case.files[0].name).removesuffix(".txt") for case in cases]
+    names = [classes.get(_letters_of(stem), "") for stem in stems]
     if any(names):
         problems.assume("no folder is named after a class, so the files' names are their labels")
         return [_with_label(case, name) for case, name in zip(cases, names, strict=True)]

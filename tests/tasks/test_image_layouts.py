@@ -158,3 +158,28 @@ def test_a_tiff_file_gives_the_picture_of_a_png_file_or_is_refused(tmp_path: Pat
     Image.fromarray(values[..., 0].astype("f4")).save(tmp_path / "a.tif")
     with pytest.raises(Unusable, match="neither 8 bits nor 16"):
         read_image(tmp_path / "a.tif")
+
+
+def test_a_column_for_each_class_gives_the_label(tmp_path: Path):
+    make(tmp_path, "0.png", "1.png")
+    rows = [{"file": "0", "HOT": "0.0", "WET": "1.0"}, {"file": "1", "HOT": "1.0", "WET": "0.0"}]
+    assert read(images(table=write_table(tmp_path / "a.csv", rows))) == ["train wet 0.png", "train hot 1.png"]
+    rows[1]["WET"] = "1.0"
+    assert "'hot and wet'" in lines(images(table=write_table(tmp_path / "a.csv", rows)), "red")[0]
+
+
+@pytest.mark.parametrize("shape", [(8, 8), (8, 8, 1), (8, 8, 3)])
+def test_the_rows_of_arrays_are_images(tmp_path: Path, shape: tuple[int, ...]):
+    pixels = np.random.default_rng(0).integers(0, 256, (4, *shape), np.uint8)
+    file = tmp_path / "a.npz"
+    np.savez_compressed(file, train_images=pixels, train_labels=[[0], [1], [1], [0]], x_test=pixels[:1], y_test=[0])
+    site = images(file=str(file), label_map={"0": "hot", "1": "wet"})
+    assert read(site) == ["train wet a.npz", "train wet a.npz", "train hot a.npz", "test hot a.npz"]
+    assert (site.examples_of("train")[1].arrays[0] == pixels[2].reshape(8, 8, -1)).all()
+
+
+def test_arrays_of_objects_or_scans_are_refused(tmp_path: Path):
+    np.savez(tmp_path / "a.npz", x=np.array([{}]), y=[0])
+    assert "Python objects" in lines(images(file=str(tmp_path / "a.npz")), "red")[0]
+    np.savez(tmp_path / "a.npz", x=np.zeros((1, 8, 8, 8), np.uint8), y=[0])
+    assert "scans as NIfTI files" in lines(images(file=str(tmp_path / "a.npz")), "red")[0]
