@@ -32,7 +32,10 @@ from .rows import Row, Rows, cell, filled_cell, names_nobody, read_rows
 from .splits import SPLITS, named_split, position_of, split_in
 from .stored_arrays import ArrayFile, StoredArrays
 
-UNREADABLE_TABLE = "the table can't be read", "check its path, its content, and the option columns"
+UNREADABLE_TABLE = (
+    "the table can't be read",
+    "check its path, its content, and the option columns, which takes positions such as 1 if there is no header",
+)
 
 
 class Site(NamedTuple):

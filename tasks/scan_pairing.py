@@ -13,6 +13,7 @@ from typing import Any
 from murmur.protocol.errors import OperatorError
 
 from .examples import Case
+from .masks import has_mask_for_each_class, mask_files
 from .nnunet_folders import NIFTI_SUFFIX
 from .problems import Problems, Unusable
 from .scan_files import files_in
@@ -117,7 +118,7 @@ class ScanPairing:
             place = self._place(mask)
             own_scans = by_path.get((place, identity))
             if not own_scans and _has_number(identity):
-                own_scans = by_name.get(identity)
+                own_scans = [scan for scan in by_name.get(identity, ()) if _folder_numbers(mask) <= _path_numbers(scan)]
             if not own_scans and (neighbors := by_place.get(place)):
                 own_scans = [scan for scan in neighbors if self._may_be_same_case(scan, mask)]
             groups[tuple(own_scans or ())].append(mask)
@@ -192,8 +193,8 @@ class ScanPairing:
 
 def _without_incomplete_masks(cases: list[Case], problems: Problems) -> list[Case]:
     """If classes have their own masks, return the cases that have all. A lone one would be read as the first class."""
-    complete = [case for case in cases if isinstance(case.cells["label"], tuple)]
-    incomplete = [case.name for case in cases if not isinstance(case.cells["label"], tuple)]
+    complete = [case for case in cases if has_mask_for_each_class(case)]
+    incomplete = [case.name for case in cases if not has_mask_for_each_class(case)]
     if not complete or not incomplete:
         return cases
     problems.record_unusable({MISSING_MASK: incomplete}, len(incomplete))
@@ -204,14 +205,14 @@ def _report(cases: list[Case], files: list[_File], problems: Problems) -> None:
     if not cases:
         return
     names = {file.path: file.name for file in files}
-    used = {path for case in cases for path in (*case.files, *_masks_of(case))}
+    used = {path for case in cases for path in (*case.files, *mask_files(case))}
     pairing = "scans and masks are paired by their names and folders"
     if unused := [name for path, name in names.items() if path not in used]:
         pairing += f"; NIfTI files that are not used: {len(unused):,}"
         problems.remarks.append(f"the first file that is not used: {unused[0]}")
     problems.assume(pairing)
 
-    scan_names, mask_names = (", ".join(map(names.__getitem__, own)) for own in (cases[0].files, _masks_of(cases[0])))
+    scan_names, mask_names = (", ".join(map(names.__getitem__, own)) for own in (cases[0].files, mask_files(cases[0])))
     problems.remarks.append(f"the first case is {scan_names}, with the mask {mask_names}")
 
 
@@ -222,11 +223,6 @@ def _with_splits(cases: list[Case]) -> list[Case]:
         splits = [split if split == "validation" and "train" in splits else "" for split in splits]
     pairs = zip(cases, splits, strict=True)
     return [replace(case, cells={**case.cells, "split": split}) if split else case for case, split in pairs]
-
-
-def _masks_of(case: Case) -> tuple[Path, ...]:
-    masks: Path | tuple[Path, ...] = case.cells["label"]
-    return masks if isinstance(masks, tuple) else (masks,)
 
 
 def _parse(path: Path, folder: Path) -> _File:
@@ -271,8 +267,16 @@ def _without(words: Words, phrase: Words) -> Words:
     return words
 
 
+def _folder_numbers(file: _File) -> set[str]:
+    return _numbers_in(word for words in file.folders for word in words)
+
+
+def _path_numbers(file: _File) -> set[str]:
+    return _folder_numbers(file) | _numbers_in(file.words)
+
+
 def _numbers_in(words: Iterable[str]) -> set[str]:
-    return {word for word in words if re.search(r"\d\d|^\d", word)}  # T1 and T2star are no numbers
+    return {word for word in words if _has_number((word,)) and not CONTRAST.fullmatch(word)}
 
 
 def _has_number(words: Words) -> bool:

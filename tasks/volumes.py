@@ -29,6 +29,7 @@ from .cards import usage_section
 from .cases import Cases
 from .devices import on_best_device
 from .examples import Array, Case, Example, Input, fingerprint
+from .masks import has_mask_for_each_class, mask_files, read_mask
 from .nnunet_folders import (
     IGNORE_LABEL,
     DatasetFile,
@@ -60,57 +61,13 @@ from .segmentation import (
     dice_of_cases,
     dice_terms,
 )
+from .volume_card import PREDICTION_CODE
 from .volume_files import Volume, draw_slices
 
 PLAN = ("spacing", "size", "intensity", "patch", "widths")
 PREVIEW_CASES = 4  # cases in the picture of a check
 MAX_FOREGROUND_VOXELS = 1000  # positions in a case's mask that are kept, as centers of patches
 BLANK_RANGE = 1 / 16  # a CT whose values span less of the model's range from -1 to 1 looks blank
-BINARY_LABELS = {0: 0, 1: 1, 255: 1}  # of a mask that has one class
-
-PREDICTION_CODE = """\
-import json
-
-import nibabel as nib
-import numpy as np
-import torch
-from monai.inferers import sliding_window_inference
-from monai.networks.nets import UNet
-from safetensors.torch import load_file
-from torch.nn.functional import interpolate
-
-with open(f"{folder}/config.json") as file:
-    config = json.load(file)
-model = UNet(**config["network"]).eval()
-model.load_state_dict(load_file(f"{folder}/model.safetensors"))
-
-
-@torch.no_grad()
-def predict(*files):  # one file for each channel, or one with all channels
-    original = nib.load(files[0])
-    scans = [nib.as_closest_canonical(nib.load(file)) for file in files]  # in RAS order
-    shape = scans[0].shape[:3]
-    values = np.concatenate([scan.get_fdata(dtype=np.float32).reshape(*shape, -1) for scan in scans], 3)
-
-    millimeters = {"meter": 1000, "micron": 0.001}.get(original.header.get_xyzt_units()[0], 1)
-    size = millimeters * nib.affines.voxel_sizes(scans[0].affine) * shape
-    grid = np.rint(size / config["spacing"]).clip(1).astype(int).tolist()
-
-    channels = []
-    ranges = np.reshape(config["intensity"], (-1, 2)).tolist()
-    for name, (low, high), channel in zip(config["channels"], ranges, np.moveaxis(values, 3, 0)):
-        if name.upper() != "CT":
-            channel = (channel - channel.mean()) / channel.std()
-        channel = interpolate(torch.tensor(channel.copy())[None, None], grid, mode="trilinear")
-        if name.upper() == "CT":
-            channel = 2 * (channel.clip(low, high) - low) / (high - low) - 1
-        channels.append(channel)
-
-    logits = sliding_window_inference(torch.cat(channels, 1), config["patch"], 1, model, overlap=0.5, mode="gaussian")
-    mask = interpolate(logits, shape, mode="trilinear")[0].argmax(0).byte().numpy()
-    to_file_order = nib.orientations.ornt_transform(*map(nib.io_orientation, (scans[0].affine, original.affine)))
-    return nib.Nifti1Image(mask, scans[0].affine).as_reoriented(to_file_order)
-"""
 
 
 class _Plan(NamedTuple):
@@ -216,8 +173,7 @@ class Volumes(Cases):
                 yield case, None
 
     def input_files(self, case: Case) -> tuple[Path, ...]:
-        masks: Path | tuple[Path, ...] = case.cells["label"]
-        return (*case.files, *masks) if isinstance(masks, tuple) else (*case.files, masks)
+        return (*case.files, *mask_files(case))
 
     def input_settings(self) -> dict[str, Any]:
         options = self.model_dump(include={"channels", "spacing", "size", "intensity"})
@@ -231,7 +187,7 @@ class Volumes(Cases):
         volume = Volume.read(case.files)
         values_CXYZ = self._normalize(volume)
         _warn_of_equal_channels(volume, case, problems)
-        mask_XYZ = self._read_mask(volume, case, problems)
+        mask_XYZ = read_mask(volume, case, self._dataset_file.class_by_label, problems)
         if (mask_XYZ == IGNORED).all():
             raise Unusable("a mask has only the label ignore", "draw a part of it, or remove the case")
 
@@ -405,27 +361,11 @@ class Volumes(Cases):
         if not (self.classes and self.channels):
             raise OperatorError("this task needs a recipe with classes and channels in [model]").without_data()
 
-    def _read_mask(self, volume: Volume, case: Case, problems: Problems) -> Array:
-        """Return the class of each voxel, from one file with all classes, or from a file for each."""
-        if not isinstance(case.cells["label"], tuple):
-            return volume.mask(case.cells["label"], self._dataset_file.class_by_label)
-
-        mask_XYZ = np.zeros(volume.values_CXYZ.shape[1:], np.uint8)
-        has_overlap = False
-        for number, file in enumerate(case.cells["label"], 1):
-            is_inside_XYZ = volume.mask(file, BINARY_LABELS).view(bool)
-            has_overlap |= bool(mask_XYZ[is_inside_XYZ].any())
-            mask_XYZ[is_inside_XYZ] = number
-        if has_overlap:
-            rule = "the masks of two classes overlap, and the later class counts", "check the order of classes"
-            problems.warnings[rule].append(case.name)
-        return mask_XYZ
-
     def _review_labels(self, examples: list[Example], problems: Problems) -> None:
         """Say what is assumed about the numbers in the masks, and about the order of the channels."""
         if not self._dataset_file.is_assumed:
             return
-        has_file_for_each_class = bool(examples) and all(isinstance(one.case.cells["label"], tuple) for one in examples)
+        has_file_for_each_class = bool(examples) and all(has_mask_for_each_class(one.case) for one in examples)
         has_assumed_labels = not (self.label_map or has_file_for_each_class)
         has_assumed_channels = not all(are_named_after(one.case.files, self.channels) for one in examples)
 

@@ -67,8 +67,11 @@ def test_masks_with_an_unusual_name_are_refused_until_it_is_stated(tmp_path: Pat
     assert case.cells["label"].name == "OT.nii.gz"
 
 
-def test_a_mask_does_not_take_the_scan_of_another_case(tmp_path: Path):
-    cases, problems = pair(tmp_path, ["set/volume-1", "set/segmentation-2", "set/segmentation-3"], ["CT"])
+@pytest.mark.parametrize(
+    "names", ["set/volume-1 set/segmentation-2 set/segmentation-3", "p10/frame01 p20/frame01_gt p30/frame01_gt"]
+)
+def test_a_mask_does_not_take_the_scan_of_another_case(tmp_path: Path, names: str):
+    cases, problems = pair(tmp_path, names.split(), ["CT"])
     assert not cases and [len(names) for names in problems.errors.values()] == [2]
 
 
