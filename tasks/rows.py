@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 from codecs import BOM_UTF8
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
 from murmur.tables.files.compressed import open_unpacked
-from murmur.tables.grid import Written
+from murmur.tables.grid import Written, find
 from murmur.tables.read import Format, column_positions, read_table
 from murmur.tables.remedies import SettingNeeded
 from murmur.tables.values import DASHES, MISSING
@@ -56,7 +58,7 @@ def read_rows(path: Path, required: Sequence[str], sheet: str = "", *, has_heade
     """
     if not path.is_file():
         raise OperatorError(f"there is no file {path}")
-    if _is_json(path):
+    if is_json(path):
         rows = _json_rows(path)
         if not rows:
             raise OperatorError(f"{path.name} is empty")
@@ -70,6 +72,16 @@ def read_rows(path: Path, required: Sequence[str], sheet: str = "", *, has_heade
     numbered_rows = zip(table.rows, *table.columns.values(), strict=True)
     rows = {number: dict(zip(table.columns, cells, strict=True)) for number, *cells in numbered_rows}
     return Rows(by_number={**rows}, columns=[*table.columns], notes=table.notes, value_labels=table.labels)
+
+
+def with_parsed_lists(rows: Rows, name: str) -> Rows:
+    """Return a table's rows with a list in the column `name` wherever its text is one, as JSON or Python writes it."""
+    columns = [rows.columns[position] for position in find(rows.columns, name)]
+    by_number: dict[int, Row] = {
+        number: {**row, **{column: _parsed(row[column]) for column in columns}}
+        for number, row in rows.by_number.items()
+    }
+    return replace(rows, by_number=by_number)
 
 
 def as_table(rows: Mapping[int, Row]) -> list[Sequence[Any]]:
@@ -115,12 +127,19 @@ def names_nobody(person: str) -> bool:
     return person.casefold() in {*MISSING, *DASHES, "none"} or is_no_value_mark(person)
 
 
+def is_json(path: Path) -> bool:
+    return Path(path.name.lower().removesuffix(".gz")).suffix in (".json", ".jsonl", ".ndjson")
+
+
+def _parsed(text: str) -> Any:
+    for parse in (json.loads, ast.literal_eval):
+        with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            return parse(text)
+    return text
+
+
 def _columns_of(rows: Iterable[Row]) -> list[str]:
     return list(dict.fromkeys(name for row in rows for name in row))
-
-
-def _is_json(path: Path) -> bool:
-    return Path(path.name.lower().removesuffix(".gz")).suffix in (".json", ".jsonl", ".ndjson")
 
 
 def _json_rows(path: Path) -> dict[int, Row]:
@@ -150,8 +169,10 @@ def _rows_in_object(content: bytes, file_name: str) -> list[Row] | None:
     """Return the rows of a file that is one object, as in {"17": ROW, …} or {"data": [ROW, …]}; otherwise None."""
     if Path(file_name.lower().removesuffix(".gz")).suffix != ".json":
         return None
+    line_numbers = [number for number, line in enumerate(content.splitlines(), 1) if line.strip()]
+    place = f"line {line_numbers[0]} of {file_name}" if len(line_numbers) == 1 else file_name
     try:
-        whole = _parse_json(content, file_name)
+        whole = _parse_json(content, place)
     except ValueError as error:
         if re.match(rb"\s*\{\s*\n", content.removeprefix(BOM_UTF8)):  # so it has no object on each line either
             raise OperatorError(f"{file_name} is not JSON in UTF-8: {error}") from None

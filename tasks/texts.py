@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import torch
-from pydantic import Field
+from pydantic import Field, model_validator
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
+from murmur.tables.files.text import decode
 
+from .class_folders import text_cases_in
 from .classifier import Classifier
 from .damaged_text import report_damage
 from .examples import Array, Case, Example, Input
+from .labelled_lines import table_or_labelled_lines
 from .problems import Problems, Unusable
-from .rows import as_table, filled_cell
+from .rows import Rows, as_table, filled_cell
 from .tokens import check_vocabulary, normalized, review_tokens
 
 PREDICTION_CODE = """\
@@ -42,6 +45,7 @@ class Texts(Classifier):
     """A task that classifies the texts in a site's table.
 
     Attributes:
+        folder: Instead of a table, a folder with a subfolder for each class, and a file for each text.
         text: Short for `columns = {text = …}`.
         length: The number of tokens that the model reads at once.
         windows: The most windows of that length into which a text is divided. The rest of a longer one is cut.
@@ -53,9 +57,16 @@ class Texts(Classifier):
     name: ClassVar[str] = "texts"
     noun: ClassVar[str] = "text"
 
+    folder: str = ""
     text: str | int = "text"
     length: int = Field(default=256, ge=4)
     windows: int = Field(default=16, ge=1)
+
+    @model_validator(mode="after")
+    def _check_folder(self) -> Self:
+        if self.folder and (self.table or self.file):
+            raise ValueError("the texts are in a folder or in a table: remove one")
+        return self
 
     @cached_property
     def tokenizer(self) -> Any:
@@ -76,6 +87,30 @@ class Texts(Classifier):
 
     def renamed_columns(self) -> dict[str, str | int]:
         return {"text": self.text} | super().renamed_columns()
+
+    def files_folder(self) -> str:
+        return self.folder
+
+    def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
+        """Return a case for each text file, with the label and the split that its path names."""
+        files = self.labelled_files(folder, partial(text_cases_in, labels=self.site_labels), problems)
+        cases = list[Case]()
+        for number, case in enumerate(files, 1):
+            with problems.reading(case.name):
+                cells = {**case.cells, "text": _read_text(*case.files)}
+                cases.append(Case(name=case.name, cells=cells, number=number, row=cells))
+        return cases
+
+    def read_rows(self, table: Path, problems: Problems) -> Rows:
+        """Return the rows of a table, or else those of a file whose lines have a label and a text."""
+        names = self.renamed_columns()
+        has_positions = (names.get("label"), names["text"]) == (1, 2)
+        if not has_positions and names != {"text": "text"}:
+            return super().read_rows(table, problems)
+
+        columns = ("1", "2") if has_positions else ("label", "text")
+        read_as_table = partial(super().read_rows, table, problems)
+        return table_or_labelled_lines(table, columns, read_as_table, problems)
 
     def read_input(self, case: Case, problems: Problems) -> Input:
         """Return the windows of a text. Each has the special tokens that the base expects around a text."""
@@ -156,3 +191,11 @@ class Texts(Classifier):
     @property
     def _tokens_in_window(self) -> int:
         return self.length - sum(map(len, self._special_tokens))
+
+
+def _read_text(file: Path) -> str:
+    try:
+        text, _ = decode(file.read_bytes())
+    except (OperatorError, OSError):
+        raise Unusable("a file can't be read as text", "save it as UTF-8, or remove it") from None
+    return text
