@@ -145,13 +145,14 @@ class Quantizer:
 
     def _quantize_chunk(self, values: Array, out: Array, position: int) -> None:
         """Clip, scale and round at most CHUNK values, which start at `position` in the update, into `out`."""
-        _count_clipped(values, self._clip, position)  # only to refuse values that are not finite
+        largest = _largest_magnitude(values, position)
 
         # In float64, the error of bound and product is far below half a unit, so nothing exceeds 2^(B-1) - 1. In
         # float32, the bound itself could exceed clip_value by several units.
         work = self._work[: len(values)]
         work[...] = values
-        np.clip(work, -self._clip, self._clip, out=work)
+        if largest > self._clip:
+            np.clip(work, -self._clip, self._clip, out=work)
         np.multiply(work, self._factor, out=work)
 
         if self._rounding is None:
@@ -314,7 +315,14 @@ def rounding_error(mean_D: Array, *, weight_sum: int, summed: int, **bounds: Unp
 
 
 def _count_clipped(values: Array, clip_value: float, start: int) -> int:
-    """Count the values beyond clip_value in one chunk, after checking its type and that all values are finite."""
+    """Count the values beyond clip_value in one chunk, which starts at `start` in the update."""
+    if _largest_magnitude(values, start) <= clip_value:
+        return 0
+    return int(np.count_nonzero(np.abs(values) > clip_value))
+
+
+def _largest_magnitude(values: Array, start: int) -> float:
+    """Return the largest magnitude in one chunk, after checking its type and that all values are finite."""
     if values.dtype not in (np.float32, np.float64) or values.ndim != 1:
         raise ValueError(f"an update is a vector of float32 or float64, not {values.ndim} dimensions of {values.dtype}")
     if not len(values):
@@ -324,6 +332,4 @@ def _count_clipped(values: Array, clip_value: float, start: int) -> int:
     if not np.isfinite(largest):
         element = start + int(np.argmin(np.isfinite(values)))
         raise BadUpdate(f"element {element} of the update is {values[element - start]}", element=element)
-    if largest <= clip_value:
-        return 0
-    return int(np.count_nonzero(np.abs(values) > clip_value))
+    return float(largest)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -72,7 +72,7 @@ class _StandIn:
         if func not in _BY_CLASS | _BY_ELEMENT:
             return NotImplemented
 
-        call = inspect.signature(func).bind(*args, **(kwargs or {}))
+        call = _signature(func).bind(*args, **(kwargs or {}))
         call.apply_defaults()
         (_, output), (_, target), *options = call.arguments.items()
         if not (isinstance(output, cls) and isinstance(target, cls) and (output.name, target.name) == _NAMES):
@@ -81,6 +81,7 @@ class _StandIn:
 
 
 _NAMES = "output", "target"
+_signature = cache(inspect.signature)  # a simulation asks for each of its clients
 
 
 class KnownLoss:

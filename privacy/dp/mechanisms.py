@@ -76,9 +76,13 @@ class Noise:
         self._stream.into(memoryview(self._random_bytes))
         words = np.frombuffer(self._random_bytes, "<u8").astype(np.float64)
         radius = np.sqrt(-2.0 * np.log((words[: _BLOCK // 2] + 1.0) * 2.0**-64))
-        angle = words[_BLOCK // 2 :] * (2 * math.pi * 2.0**-64)
-        np.multiply(radius, np.cos(angle), out=self._normals[: _BLOCK // 2])
-        np.multiply(radius, np.sin(angle), out=self._normals[_BLOCK // 2 :])
+
+        # The tangent of half the angle gives both its cosine and its sine, in a third of their time.
+        tangent = np.tan(words[_BLOCK // 2 :] * (math.pi * 2.0**-64))
+        squared = tangent * tangent
+        factor = radius / (1 + squared)
+        np.multiply(factor, 1 - squared, out=self._normals[: _BLOCK // 2])
+        np.multiply(factor, 2 * tangent, out=self._normals[_BLOCK // 2 :])
         self._unused = _BLOCK
 
 
