@@ -74,7 +74,7 @@ def main() -> None:
 def _rounds(system: str, size: str) -> int:
     """Murmur's rounds are short enough for more, and it downloads changes only from the third on."""
     if not system.startswith("murmur"):
-        return 3
+        return 2 if size == "12m" else 3  # on a limited line, one takes minutes
     return 21 if size == "tiny" else 6
 
 

@@ -38,7 +38,7 @@ _REQUIRED_OPTION = {"images": "base", "texts": "base", "chat": "base", "volumes"
 _USUAL_TUNE = {"images": "head", "texts": "head", "chat": "lora", "volumes": "all"}
 _METRICS = {  # by outcome, or by task if it has no choice of outcomes
     "class": ("loss", "accuracy", MAJORITY),
-    "findings": ("loss", "accuracy"),
+    "findings": ("loss", "accuracy", MAJORITY),
     "number": ("loss", "mae"),
     "chat": ("loss", "accuracy"),
     "volumes": ("loss", "dice"),
