@@ -73,9 +73,10 @@ def main() -> None:
 
 def _rounds(system: str, size: str) -> int:
     """Murmur's rounds are short enough for more, and it downloads changes only from the third on."""
-    if not system.startswith("murmur"):
-        return 2 if size == "12m" else 3  # on a limited line, one takes minutes
-    return 21 if size == "tiny" else 6
+    is_murmur = system.startswith("murmur")
+    if size == "12m":
+        return 6 if is_murmur else 2
+    return 21 if is_murmur and size == "tiny" else 3
 
 
 def _mbit_s() -> float:
