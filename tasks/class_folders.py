@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections import defaultdict
 from collections.abc import Iterator
@@ -13,14 +12,12 @@ from murmur.protocol.errors import OperatorError
 
 from .examples import Case
 from .file_names import IMAGE_SUFFIX, have_same_content
-from .problems import LeftOut, Problems, Unusable
+from .problems import Problems, Unusable
 from .scan_files import files_in
 from .site_labels import SiteLabels
 from .splits import SPELLINGS, closest_split, split_in
+from .stray_masks import without_masks
 
-MASK_WORD = r"(mask|seg|segmentation|gt|label|annotation|ground[-_ ]?truth)s?"
-MASK_ENDING = re.compile(rf"[-_. ]{MASK_WORD}([-_]?\d+)?$", re.IGNORECASE)
-MASK_FOLDER = re.compile(rf"(.*[-_. ])?{MASK_WORD}", re.IGNORECASE)
 # Other files count as images, because DICOM files may have any name.
 DOCUMENT = re.compile(
     r"(.*\.(txt|md|csv|tsv|xlsx?|json|xml|ya?ml|toml|pdf|docx?|html?|zip|py|ipynb)|readme|licen[cs]e)", re.IGNORECASE
@@ -64,7 +61,7 @@ def labelled_by_paths(
     """
     cases = [case for case in files if not any(map(labels.is_ignored, _folders_of(case)))]
     problems.left_out += len(files) - len(cases)
-    cases = [*_without_masks([*_without_second_copy(cases, problems)], labels, problems)]
+    cases = [*without_masks([*_without_second_copy(cases, problems)], labels, problems)]
 
     if pattern and not any(_matched_label(case, pattern) for case in cases):
         problems.notes.append(("no file's path matches the option label", "correct it or remove it"))
@@ -186,6 +183,8 @@ def _without_unlabelled_test(cases: list[Case], pattern: str, problems: Problems
         with problems.catching(case.name):
             if not cells["label"] and pattern:
                 raise Unusable("a name does not match the option label", "correct the name or the pattern")
+            if not cells["label"]:  # such as an illustration beside the classes' folders
+                raise Unusable("a file's folder and name have no class", "move it into the folder of its class")
             labelled.append(replace(case, cells=cells))
     return labelled
 
@@ -200,33 +199,6 @@ def _without_second_copy(cases: list[Case], problems: Problems) -> Iterator[Case
             problems.assume("a subfolder repeats the folders beside it, so its files are read once")
         else:
             yield case
-
-
-def _without_masks(cases: list[Case], labels: SiteLabels, problems: Problems) -> Iterator[Case]:
-    """Yield the cases apart from masks, such as a_mask.png beside a.jpg, or masks/a.png beside images/a.jpg."""
-    stems = {IMAGE_SUFFIX.sub("", case.name) for case in cases}
-    images = {key for case in cases if not _is_in_mask_folder(case, labels) for key in _image_keys(case)}
-
-    for case in cases:
-        image_stem, is_named_as_mask = MASK_ENDING.subn("", IMAGE_SUFFIX.sub("", case.name))
-        is_beside_image = is_named_as_mask and image_stem in stems
-        folder, name = os.path.split(image_stem)
-        is_apart_from_image = _is_in_mask_folder(case, labels) and (os.path.dirname(folder), name) in images
-        with problems.catching(case.name):
-            if is_beside_image or is_apart_from_image:
-                raise LeftOut("a file is named as the mask of an image, and is left out", "to use it, rename it")
-            yield case
-
-
-def _image_keys(case: Case) -> list[tuple[str, str]]:
-    """Return an image's name with each folder that may have a folder of masks: its own, and the one above."""
-    folder, name = os.path.split(IMAGE_SUFFIX.sub("", case.name))
-    return [(folder, name), (os.path.dirname(folder), name)]
-
-
-def _is_in_mask_folder(case: Case, labels: SiteLabels) -> bool:
-    """Return whether a file's own folder is named for masks, and is no class such as `with_mask`."""
-    return any(MASK_FOLDER.fullmatch(name) and not labels.is_known(name) for name in _folders_of(case)[-1:])
 
 
 def _folders_of(case: Case) -> tuple[str, ...]:

@@ -84,7 +84,7 @@ def deviations(
 
     A scan with an empty mask passes the check of the intensity.
     """
-    if np.abs(np.log2(scan.spacing / spacing)).max() > 1:
+    if np.abs(np.log2(scan.spacing / spacing)).max() > 1.01:  # headers have rounded numbers
         remedy = "unless spacing in the recipe's [model] is meant to differ so much, correct it or the header's units"
         yield "the spacing is over twice or under half the plan's", remedy
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import cached_property, partial
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, ClassVar, Self
+from typing import Annotated, Any, ClassVar, Self
 
 import numpy as np
 import torch
@@ -20,11 +21,12 @@ from murmur.tables.files.text import decode
 
 from .class_folders import text_cases_in
 from .classifier import Classifier
+from .columns import find_columns
 from .damaged_text import report_damage
 from .examples import Array, Case, Example, Input
 from .labelled_lines import table_or_labelled_lines
 from .problems import Problems, Unusable
-from .rows import Rows, as_table, filled_cell
+from .rows import Row, Rows, as_table, cell, filled_cell
 from .tokens import check_vocabulary, normalized, review_tokens
 
 PREDICTION_CODE = """\
@@ -46,7 +48,7 @@ class Texts(Classifier):
 
     Attributes:
         folder: Instead of a table, a folder with a subfolder for each class, and a file for each text.
-        text: Short for `columns = {text = …}`.
+        text: Short for `columns = {text = …}`. Several columns are joined, each on its own line.
         length: The number of tokens that the model reads at once.
         windows: The most windows of that length into which a text is divided. The rest of a longer one is cut.
     """
@@ -58,9 +60,18 @@ class Texts(Classifier):
     noun: ClassVar[str] = "text"
 
     folder: str = ""
-    text: str | int = "text"
+    text: str | int | Annotated[tuple[str | int, ...], Field(min_length=1)] = "text"
     length: int = Field(default=256, ge=4)
     windows: int = Field(default=16, ge=1)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _take_several_texts_from_columns(cls, options: Any) -> Any:
+        columns: Any = options.get("columns")
+        if not isinstance(columns, dict) or not isinstance(columns.get("text"), list | tuple):
+            return options
+        other_columns = {name: column for name, column in columns.items() if name != "text"}
+        return options | {"text": columns["text"], "columns": other_columns}
 
     @model_validator(mode="after")
     def _check_folder(self) -> Self:
@@ -86,7 +97,8 @@ class Texts(Classifier):
         return ("text",)
 
     def renamed_columns(self) -> dict[str, str | int]:
-        return {"text": self.text} | super().renamed_columns()
+        first_column = self.text[0] if isinstance(self.text, tuple) else self.text  # `read_rows` adds the others to it
+        return {"text": first_column} | super().renamed_columns()
 
     def files_folder(self) -> str:
         return self.folder
@@ -103,6 +115,9 @@ class Texts(Classifier):
 
     def read_rows(self, table: Path, problems: Problems) -> Rows:
         """Return the rows of a table, or else those of a file whose lines have a label and a text."""
+        if isinstance(self.text, tuple):
+            return _with_joined_columns(super().read_rows(table, problems), [*map(str, self.text)])
+
         names = self.renamed_columns()
         has_positions = (names.get("label"), names["text"]) == (1, 2)
         if not has_positions and names != {"text": "text"}:
@@ -191,6 +206,16 @@ class Texts(Classifier):
     @property
     def _tokens_in_window(self) -> int:
         return self.length - sum(map(len, self._special_tokens))
+
+
+def _with_joined_columns(rows: Rows, names: list[str]) -> Rows:
+    """Return a table's rows with the filled cells of these columns in the first one. The others then count as used."""
+    first, *others = find_columns(rows, names, {name: name for name in names}, ignored=()).values()
+    by_number = dict[int, Row]()
+    for number, row in rows.by_number.items():
+        texts = [cell(row, column) for column in (first, *others)]
+        by_number[number] = {**row, first: "\n".join(filter(None, texts))}
+    return replace(rows, by_number=by_number, columns=[column for column in rows.columns if column not in others])
 
 
 def _read_text(file: Path) -> str:

@@ -184,7 +184,7 @@ def test_a_window_that_would_invert_images_is_refused():
     [
         ("train/dark/miller0.png", "train/gray/miller9.png", "the same image has different labels"),
         ("train/dark/miller0.png", "train/miller9/a.png", "a class is not in the recipe"),
-        ("train/dark/miller0.png", "miller9.png", "a class is not in the recipe"),
+        ("train/dark/miller0.png", "miller9.png", "folder and name have no class"),
         (__file__, "train/dark/miller9.png", "can't be read"),
         (__file__, "train/dark/miller9.dcm", "can't be read"),
     ],

@@ -55,6 +55,17 @@ def test_a_folder_of_masks_is_left_out(tmp_path: Path):
     assert read(site) == ["train hot a.png"] and site.omitted()["left_out"] == 1
 
 
+def test_a_file_with_the_name_of_a_photo_is_left_out_only_if_it_looks_like_a_mask(tmp_path: Path):
+    folder = make(tmp_path, "hot/a.jpg", "wet/b.jpg", "wet/b.png")
+    Image.fromarray(np.tri(20, dtype=np.uint8) * 255).save(tmp_path / "hot/a.png")
+    assert read(images(folder=folder)) == ["train hot a.jpg", "train wet b.jpg", "train wet b.png"]
+
+
+def test_an_illustration_beside_the_classes_is_left_out(tmp_path: Path):
+    site = images(folder=make(tmp_path, "overview.png", *(f"hot/{number}.png" for number in range(60))))
+    assert len(read(site)) == 60 and site.omitted()["left_out"] == 1
+
+
 def test_a_repeated_folder_is_read_once_and_another_one_is_reported_until_it_is_ignored(tmp_path: Path):
     make(tmp_path / "again", "hot/a.png")
     folder = make(tmp_path, "hot/a.png", "augmented/hot/b.png")

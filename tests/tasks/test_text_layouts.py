@@ -37,6 +37,14 @@ def test_commas_do_not_split_the_lines_of_fasttext(tmp_path: Path):
     assert read(tmp_path, "__label__hot a, b\n__label__wet c, d\n", label=1, text=2) == [("a, b", 0), ("c, d", 1)]
 
 
+@pytest.mark.parametrize(
+    ("header", "options"),
+    [("Title,body,label\n", {"text": ["title", "body"]}), ("", {"columns": {"text": [1, 2], "label": 3}})],
+)
+def test_several_columns_of_text_are_joined(tmp_path: Path, header: str, options: dict[str, Any]):
+    assert read(tmp_path, f"{header}a,b c,hot\n,d,wet\ne,f,hot\n", **options) == [("a\nb c", 0), ("d", 1), ("e\nf", 0)]
+
+
 def test_a_table_with_other_names_is_not_taken_for_lines(tmp_path: Path):
     with pytest.raises(OperatorError, match="has no column 'text'; it has kind, note"):
         read(tmp_path, "kind\tnote\n" + "hot\ta b\n" * 9)
