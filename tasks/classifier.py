@@ -206,7 +206,7 @@ class Classifier(Pretrained, Cases):
         metrics = self._outcome.metrics(output, target)
         if self.outcome == "class":
             metrics[MAJORITY] = ((target == self._majority_class).sum(), len(target))
-        if self.outcome == "findings" and (self.table or self.file):
+        if self.outcome == "findings" and (self.table or self.file or self.files_folder()):
             is_right = target == self._majority_answers.to(target.device)  # never for a cell without a label
             metrics[MAJORITY] = (is_right.sum(), metrics["accuracy"][1])
         return metrics

@@ -10,7 +10,9 @@ from stored_runs import Cut, recipe
 
 import tasks
 from murmur.algorithms.power_of_choice import PowerOfChoice
-from murmur.simulation import History, Round, simulate
+from murmur.engine.task.updates import masked_upload, write_masked
+from murmur.privacy.terms import context_of
+from murmur.simulation import History, Round, masking, simulate
 from murmur.simulation.measuring import measure_version
 from murmur.simulation.run_store import RunStore
 
@@ -31,16 +33,26 @@ def work_of(history: History) -> list[tuple[bool, int, int]]:
         pytest.param({"secure": {"on": True}, "strategy": {"name": "scaffold"}}, marks=pytest.mark.integration),
     ],
 )
-def test_bytes_are_those_of_the_files(settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bytes_are_those_of_the_files(
+    settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sizes: list[int] = []
     unlink = Path.unlink
 
     def record_and_unlink(path: Path, missing_ok: bool = False) -> None:
-        if path.name == "upload.safetensors" or path.parent.name.startswith("sum-"):
+        if path.parent.name.startswith("sum-"):
             sizes.append(path.stat().st_size)
         unlink(path, missing_ok)
 
+    def record_agents_file(session: Any, assignment: Any, layout: Any, *others: Any) -> Any:
+        """A masked simulation writes no upload, so write what an agent would."""
+        no_masks = masking._NoMasks(context_of(assignment, layout, assignment.secure))
+        write_masked(tmp_path / "upload", no_masks, assignment, layout, *others)
+        sizes.append((tmp_path / "upload").stat().st_size)
+        return masked_upload(session, assignment, layout, *others)
+
     monkeypatch.setattr(Path, "unlink", record_and_unlink)
+    monkeypatch.setattr(masking, "masked_upload", record_agents_file)
     history = simulate(tasks.lines(clients=3), recipe(rounds=2, **settings), secure=None, backend="sequential")
     assert [round.sent_bytes for round in history.rounds] == [sum(sizes[:3]), sum(sizes[3:6])]
     assert {round.received_bytes for round in history.rounds} == {3 * history.model.stat().st_size}
