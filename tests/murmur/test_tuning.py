@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,6 +17,7 @@ from typing import Any
 import pytest
 import torch
 
+from murmur.privacy.dp import release
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError, Unavailable
 from murmur.protocol.recipe import Recipe, load_recipe
@@ -95,7 +97,9 @@ def test_a_search_killed_during_a_trial_continues_as_if_uninterrupted(tmp_path: 
     assert told(resumed) == told(whole) and len(whole.trials) == 6
 
 
-def test_epsilon_is_that_of_all_trials_together_pruned_ones_too(tmp_path: Path):
+def test_epsilon_is_that_of_all_trials_together_pruned_ones_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    # The noise decides which trials are pruned, and by chance it could be none.
+    monkeypatch.setattr(release, "Noise", partial(release.Noise, bytes(32)))
     found = look(tmp_path, recipe=BASE | DP, space={"train.lr": [0.1, 0.2, 0.3, 0.4]}, metric="loss")
     ran = sum(4 if t.state == "complete" else t.version + 1 for t in found.trials)
     assert 4 < ran < 16 and any(t.state == "pruned" for t in found.trials)
