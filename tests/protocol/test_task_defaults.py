@@ -33,7 +33,7 @@ def started(knows: str = FEATURES, **values: Any) -> tuple[Recipe, str]:
     [
         ("images", {"base": "b"}, "fp32", "majority_accuracy"),
         ("images", {"base": "b", "tune": "lora", "outcome": "number"}, "auto", "mae"),
-        ("images", {"base": "b", "tune": "all", "outcome": "findings"}, "auto", "accuracy"),
+        ("images", {"base": "b", "tune": "all", "outcome": "findings"}, "auto", "majority_accuracy"),
         ("texts", {"base": "b", "tune": "head"}, "fp32", "majority_accuracy"),
         ("texts", {"base": "b", "tune": "lora"}, "auto", "majority_accuracy"),
         ("texts", {"base": "b", "tune": "all"}, "auto", "majority_accuracy"),
