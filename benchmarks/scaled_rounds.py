@@ -133,7 +133,7 @@ def omniglot(path: Path) -> Workload:
         alphabets = torch.from_numpy(file["alphabet"]).long()
         writers = file["drawer"]
     images = nn.functional.avg_pool2d(torch.from_numpy(ink).float(), 5).flatten(1)
-    is_test = np.random.default_rng(0).random(len(images)) < 0.25
+    is_test = torch.from_numpy(np.random.default_rng(0).random(len(images)) < 0.25)
 
     def model() -> nn.Module:
         return nn.Sequential(
@@ -145,7 +145,7 @@ def omniglot(path: Path) -> Workload:
         model=model,
         train_data=(images[~is_test], alphabets[~is_test]),
         test_data=(images[is_test], alphabets[is_test]),
-        partition=by_group(writers[~is_test]),
+        partition=by_group(writers[~is_test.numpy()]),
         settings={"rounds": 20, "train": train},
     )
 

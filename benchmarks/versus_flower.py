@@ -50,7 +50,8 @@ def main() -> None:
     parser.add_argument("--mbit", nargs="+", type=int, default=(0,), metavar="SPEED", help="of each site's line")
     options, figures = parser.parse_args(), list[report.Figure]()
     os.environ |= {"OMP_NUM_THREADS": "1", "NO_PROXY": "127.0.0.1,localhost", "no_proxy": "127.0.0.1,localhost"}
-    for size, mode, mbit in itertools.product(options.only or ("tiny", "25m"), options.modes, options.mbit):
+    sizes: list[str] = options.only or ["tiny", "25m"]
+    for size, mode, mbit in itertools.product(sizes, options.modes, options.mbit):
         os.environ |= {"BENCH_WIDTHS": WIDTHS[size], "BENCH_MASKED": str(int(mode == "masked"))}
         os.environ["BENCH_MBIT"] = str(mbit)
         seconds: dict[str, float] = {}
