@@ -48,7 +48,8 @@ def main() -> None:
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=("murmur", "flower", "flare"))
     parser.add_argument("--modes", nargs="+", choices=("plain", "masked"), default=("plain", "masked"))
     parser.add_argument("--mbit", nargs="+", type=int, default=(0,), metavar="SPEED", help="of each site's line")
-    options, figures = parser.parse_args(), list[report.Figure]()
+    options = parser.parse_args()
+    figures = list[report.Figure]()
     os.environ |= {"OMP_NUM_THREADS": "1", "NO_PROXY": "127.0.0.1,localhost", "no_proxy": "127.0.0.1,localhost"}
     sizes: list[str] = options.only or ["tiny", "25m"]
     for size, mode, mbit in itertools.product(sizes, options.modes, options.mbit):
@@ -148,8 +149,8 @@ def flower(folder: Path, first: Weights, rounds: int) -> Measured:
         _until(lambda: _listens(port), folder)
         for site in range(CLIENTS):
             site_port = Line(port, _mbit_s()).port if _mbit_s() else port
-            about = ("--superlink", f"127.0.0.1:{site_port}", "--node-config", f"site={site}")
-            start_flower(f"node{site}", "flower-supernode", *local, free_port(), *about)
+            node_options = ("--superlink", f"127.0.0.1:{site_port}", "--node-config", f"site={site}")
+            start_flower(f"node{site}", "flower-supernode", *local, free_port(), *node_options)
         if start_flower("run", "flwr", "run", folder / "app", "here").wait():
             raise RuntimeError((folder / "run.log").read_text())
         return _marked(folder, rounds)

@@ -50,7 +50,8 @@ def array_cases(path: Path, findings: Sequence[str], problems: Problems) -> list
 
     cases = list[Case]()
     for split, arrays in by_split.items():
-        images, labels = arrays["images"], arrays["labels"]
+        images = arrays["images"]
+        labels = arrays["labels"]
         _check_shapes(images, labels, len(findings) or 1, path.name)
         for index, values in enumerate(labels.reshape(len(labels), -1).tolist()):
             name = f"{split} image {index}".strip()

@@ -365,9 +365,10 @@ class Volumes(Cases):
         """Say what is assumed about the numbers in the masks, and about the order of the channels."""
         if not self._dataset_file.is_assumed:
             return
-        has_file_for_each_class = bool(examples) and all(has_mask_for_each_class(one.case) for one in examples)
+        cases = [example.case for example in examples]
+        has_file_for_each_class = bool(cases) and all(map(has_mask_for_each_class, cases))
         has_assumed_labels = not (self.label_map or has_file_for_each_class)
-        has_assumed_channels = not all(are_named_after(one.case.files, self.channels) for one in examples)
+        has_assumed_channels = not all(are_named_after(case.files, self.channels) for case in cases)
 
         has_labels_to_confuse = has_assumed_labels and len(self.classes) > 1
         if has_labels_to_confuse or (has_assumed_channels and len(self.channels) > 1):

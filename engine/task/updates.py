@@ -141,7 +141,9 @@ def weighted_integers(update: Update, layout: Layout, weight: int) -> np.ndarray
     update_layout = layout.update()
     if isinstance(update, Path):
         check_file(update, update_layout)
-    arrays = map_file(update, update_layout) if isinstance(update, Path) else update
+        arrays = map_file(update, update_layout)
+    else:
+        arrays = update
     flat = [arrays[spec.name].reshape(-1) for spec in update_layout.tensors if spec.dtype not in FLOATS]
     values_I = np.concatenate(flat) if flat else np.zeros(0, np.int64)
 
