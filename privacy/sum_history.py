@@ -36,10 +36,10 @@ MAX_NAMED_CLIENTS = 200  # a larger first round is not remembered by its clients
 def entries_of_sum(assignment: Assignment, clients: Iterable[str]) -> dict[str, Any]:
     """Return what a site remembers of a sum over these clients, as JSON for `SumHistory.add`."""
     names = sorted(clients)
-    cohort_digest = _cohort_digest(names)
+    cohort_digest = _cohort_digest(_updates_of(assignment, names))
     entries: dict[str, Any] = {
         "summed": {_round_key(assignment): cohort_digest},
-        "computed": {_computation_key(assignment): cohort_digest},
+        "computed": {assignment.computation_sha256(): cohort_digest},
     }
 
     # Statistics and first rounds are also remembered by name, to count the clients by which sums differ.
@@ -63,7 +63,7 @@ class SumHistory:
 
     Attributes:
         summed: The digest of each sum's clients, by `_round_key`.
-        computed: The same by `_computation_key`.
+        computed: The same by `Assignment.computation_sha256`.
         statistics: The names of the clients in each sum, by `_statistic_key` or `_first_model_key`.
     """
 
@@ -101,9 +101,10 @@ class SumHistory:
             answers: The sites' verified answers about their totals.
         """
         names = [*clients]
-        self._check_same_update(assignment, _cohort_digest(names))
+        self._check_same_update(assignment, _cohort_digest(_updates_of(assignment, names)))
         self._check_statistic(assignment, names, answers or {})
         self._check_same_first_model(assignment, names)
+        _check_on_time(assignment, names)
 
     def _check_same_update(self, assignment: Assignment, cohort_digest: str) -> None:
         """Raise PrivacyRefusal if the same update of this client was in a sum over any other set of clients.
@@ -113,7 +114,7 @@ class SumHistory:
         same_round = self.summed.get(_round_key(assignment))
         same_computation = None
         if not _statistic_key(assignment):  # statistics may be repeated with other clients: see `_check_statistic`
-            same_computation = self.computed.get(_computation_key(assignment))
+            same_computation = self.computed.get(assignment.computation_sha256())
         same_in_old_format = self.computed.get(_old_computation_key(assignment))
 
         for earlier_digest, description in (
@@ -214,6 +215,27 @@ def why_statistic_reveals(sites: Collection[str], min_clients: int) -> str:
     )
 
 
+def _check_on_time(assignment: Assignment, clients: Collection[str]) -> None:
+    """Raise PrivacyRefusal if a sum is only large enough with its late updates.
+
+    They hide nobody: they have no metrics, and their age can make them as small as the coordinator likes.
+    """
+    if not assignment.late or assignment.secure is None:
+        return
+    on_time = sum(client not in assignment.late for client in clients)
+    if on_time < assignment.secure.min_clients:
+        raise PrivacyRefusal("too_few", Why.SUM_TOO_SMALL(n=on_time, asked=assignment.secure.min_clients))
+
+
+def _updates_of(assignment: Assignment, clients: Iterable[str]) -> list[str]:
+    """Return a name for each update in a sum. Two sums with different updates of one client could be subtracted too."""
+    names: list[str] = []
+    for client in clients:
+        late = assignment.late.get(client)
+        names.append(f"{client} {late.age} {late.computation}" if late else client)
+    return names
+
+
 def _round_key(assignment: Assignment) -> str:
     """Return the key of an update by its round, even if another attempt has another model or other settings."""
     return f"{assignment.run}/{assignment.round}/{assignment.kind}"
@@ -229,12 +251,6 @@ def _first_model_key(assignment: Assignment) -> str:
     """Return the key that the first rounds of a task's masked runs from one model share; "" for other rounds."""
     is_first = assignment.secure and assignment.round == 1 and not _statistic_key(assignment)
     return f"first model/{assignment.task}/{assignment.model}" if is_first else ""
-
-
-def _computation_key(assignment: Assignment) -> str:
-    """Return the key of an update by everything that affects its numbers, in any run and round."""
-    computation = [assignment.task, assignment.kind, assignment.model, assignment.deciding_settings()]
-    return sha256_hex(canonical_json(computation))
 
 
 def _old_computation_key(assignment: Assignment) -> str:

@@ -49,6 +49,16 @@ class Why(Enum):
         "this run starts from new random weights, with the seed {seed}, because a sum from the first model of run "
         "{run} with other sites could reveal the update of {clients}"
     )
+    NEW_SEED = (
+        "this run has the seed {seed}, because with late updates it can't repeat the sums of an earlier run that had "
+        "the same seed and settings"
+    )
+    TOO_FEW_FAST = "too few sites are fast: {n} of the {needed} needed. The round waits for more of {clients}"
+    LATE_NEEDS_UPGRADE = "the round needs {clients}, because late updates need a newer agent at {outdated}"
+    SHARES_AWAITED = "the round needs {clients}, because the others hold too few shares to unmask the sum"
+    SAME_SITES_AWAITED = (
+        "the round needs {clients}, because a sum without them could be subtracted from one of run {run}"
+    )
     TOO_FEW_NAMED = "cohort.clients leaves {n} sites, {needed} are needed: name more, or lower cohort.min"
     # what helps if clients refuse a sum
     USE_NEW_MODEL = "start a run with another seed and a new first model, created by one of the sites"
@@ -98,6 +108,12 @@ class Why(Enum):
     NO_CONTACT = "no contact for {s} s while {state}"
     NO_PROGRESS = "no progress for {s} s while {state}"
     LATE = "the round had enough updates before this one arrived"
+    STILL_TRAINING = "it was still training, so its update can count in a later round"
+    SENT_LATE = "its update was late, and round {n} asked for it"
+    COUNTED_LATE = "its update was late, and counted in round {n}"
+    UPDATE_TOO_OLD = "its update was dropped, because it was later than cohort.max_late = {n} allows"
+    LATE_UPDATE_UNUSED = "its update was late, and no later round used it"
+    LATE_UPDATE_LOST = "its agent no longer has the late update, as after a restart"
     UNSIGNED = "its update counts; enough other sites signed the list of participants first"
     GROUP_LOST = "its group {n} was {why}"
     DROPPED = "dropped: {why}"
@@ -308,8 +324,10 @@ class Why(Enum):
 EXCUSES = frozenset(
     {Why.AWAITS_APPROVAL, Why.DENIED_AT_SITE, Why.STOPPED_BY_STAFF, Why.AGENT_SHUT_DOWN, Why.SUSPENDED}
     | {Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING, Why.SITE_BEHIND, Why.KEY_TO_CONFIRM}
-    | {Why.AWAITS_CODE, Why.CODE_DENIED}
+    | {Why.AWAITS_CODE, Why.CODE_DENIED, Why.LATE_UPDATE_LOST}
 )
+# A client that misses a round for one of these reasons was only slower than the others.
+SLOWNESS = frozenset({Why.LATE, Why.STILL_TRAINING, Why.COUNTED_LATE, Why.UPDATE_TOO_OLD, Why.LATE_UPDATE_UNUSED})
 # Why a site can't run a run's offered code.
 OFFER_WAITS = frozenset(
     {Why.AWAITS_CODE, Why.CODE_DENIED, Why.CHECKING_CODE, Why.PACKAGES_MISSING, Why.CODE_UNFIT, Why.CANNOT_CONFINE}

@@ -46,6 +46,13 @@ class Cohort(Section):
         le=10,
         description="Invite this many times `size`; the round ends when `size` sites have delivered",
     )
+    max_late: int = Field(
+        default=0,
+        ge=0,
+        le=1000,
+        exclude_if=lambda rounds: not rounds,  # earlier releases refuse unknown keys
+        description="Slow sites keep training, and their updates count up to this many rounds late; 0: wait for them",
+    )
     patience_s: float = Field(
         default=60.0, gt=0, le=86_400, description="Sites are dropped after this many seconds without contact"
     )

@@ -9,13 +9,14 @@ from tempfile import TemporaryDirectory
 
 from murmur.aggregation.weighted_sum import Contribution, HeldContribution, check_finite
 from murmur.engine.task.job import Result
+from murmur.engine.task.late_result import late_result
 from murmur.engine.task.task import optional
 from murmur.engine.task.updates import clip_held_update, clip_update, weight_of
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.messages import Assignment
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.tensors import Layout, write_chunks
+from murmur.protocol.tensors import Layout, read_layout, write_chunks
 from murmur.protocol.wire import write_bf16_update
 from murmur.rounds.algorithms import VisibleResults
 from murmur.rounds.steps import (
@@ -70,7 +71,7 @@ class CohortRunner:
         """Run a job without masks, and return the mean of its updates.
 
         The backend computes the mean itself where it can, which is faster. Individual updates are needed if they are
-        clipped, rounded or compared, if they are not differences between models, or if the algorithm looks at them.
+        clipped, rounded, compared or late, if they are not differences between models, or if the algorithm sees them.
 
         Args:
             job: The clients and their assignment.
@@ -79,7 +80,8 @@ class CohortRunner:
         """
         algorithm = self._federation.algorithm
         algorithm_sees_clients = algorithm is not None and algorithm.sees != "sum"
-        if algorithm_sees_clients or job.assignment.custom or not has_plain_rounds(self._recipe, model_layout):
+        has_special_updates = job.assignment.custom or job.late or not has_plain_rounds(self._recipe, model_layout)
+        if algorithm_sees_clients or has_special_updates:
             layout = job.assignment.sent_layout(model_layout)
             with TemporaryDirectory(prefix=SUM_FOLDER_PREFIX, dir=self._folder) as folder:
                 uploads = self._plain_uploads(job, model_layout, partial_work, Path(folder))
@@ -164,6 +166,10 @@ class CohortRunner:
 
         `partial_work` has the epochs or steps of each client that does fewer than the recipe says.
         """
+        if job.late:
+            yield from self._run_with_late_clients(job, partial_work)
+            return
+
         dp = self._recipe.dp
         parts = split_where_work_changes(job, partial_work) if partial_work else (job,)
         for part in parts:
@@ -172,6 +178,24 @@ class CohortRunner:
                     events = self.spent.setdefault(client, [])
                     events.append(training_event(part.assignment.train, dp, result.examples))
                 yield client, result
+
+    def _run_with_late_clients(
+        self, job: CohortJob, partial_work: Mapping[str, int] | None
+    ) -> Iterator[tuple[str, Result]]:
+        """Yield the results of the clients that are on time, then the late ones as agents would send them."""
+        on_time = [client for client in job.cohort if client not in job.late]
+        yield from self._run_clients(replace(job, cohort=on_time, late={}), partial_work)
+
+        for client, earlier_job in job.late.items():
+            age = job.assignment.round - earlier_job.assignment.round
+            with TemporaryDirectory(prefix=SUM_FOLDER_PREFIX, dir=self._folder) as folder:
+                for _, result in self._run_clients(earlier_job, partial_work):
+                    trained = _with_file(result, read_layout(job.version), Path(folder))
+                    out = Path(folder, "late")
+                    sent = late_result(trained, age=age, trained_from=earlier_job.version, newest=job.version, out=out)
+                    assert trained.update is not None
+                    trained.update.unlink()
+                    yield client, sent
 
 
 def _clipped_in_memory(client: str, result: Result, assignment: Assignment, layout: Layout) -> ClientUpdate:

@@ -33,6 +33,7 @@ from ..site.steward import Steward
 from ..site.stop_switch import Switch, refusal
 from .availability import Reporter
 from .coordinator_api import Link
+from .late_updates import LateUpdates
 from .model_cache import ModelCache
 from .peer_journal import PeerJournal
 from .studies import SiteStudies
@@ -82,6 +83,7 @@ class AgentState:
         self.journal = PeerJournal(settings.workdir, settings.policy.min_clients, settings.policy.totals_agreed)
         self.models = ModelCache(settings.workdir / "models")
         self.work_store = WorkStore(settings.workdir, resume=settings.policy.resume)
+        self.late_updates = LateUpdates()
         self.local_state = LocalState(settings.workdir / "own", spare_bytes=SPARE_BYTES)
         self.local_state.delete_expired()
         self.ledger = SiteLedger(settings.directory / LEDGER)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
 
 from murmur.privacy.fixed_point import weight_bound
 from murmur.privacy.scaled import fits_scaled_ring
@@ -28,6 +29,7 @@ log = logging.getLogger(__name__)
 def assign_cohort(store: Store, hub: Hub, attempt: Attempt, cohort: Cohort) -> bool:
     """Store an attempt's cohort with the terms of its masks, and wake the clients; False if it has moved on."""
     key = attempt.key
+    attempt = replace(attempt, late=cohort.late)
     clients = list(cohort.asked)
     is_masked = attempt.recipe.secure.on
     event = SecureCohortChosen() if is_masked else PlainCohortChosen()
@@ -46,6 +48,7 @@ def assign_cohort(store: Store, hub: Hub, attempt: Attempt, cohort: Cohort) -> b
         wide=wide,
         long_block=long_block,
         scaled=_is_scaled(store, attempt, clients),
+        late=cohort.late,
         note=cohort.note,
     )
     if not is_chosen:
@@ -86,17 +89,25 @@ def possible_creators(store: Store, attempt: Attempt) -> dict[str, int]:
 
 
 def _is_scaled(store: Store, attempt: Attempt, asked: Sequence[str]) -> bool:
-    """Return whether an attempt is masked in 16 bits. A second one never is, so that it can't outgrow its scales."""
-    is_first_training = attempt.kind == Kind.TRAIN and attempt.key.attempt == 1
+    """Return whether an attempt is masked in 16 bits."""
     has_scales = bool(attempt.shifts) and fits_scaled_ring(len(asked))
-    return is_first_training and has_scales and store.clients.all_have_feature(asked, SCALED)
+    may_be_scaled = attempt.kind == Kind.TRAIN and not _must_not_overflow(attempt)
+    return may_be_scaled and has_scales and store.clients.all_have_feature(asked, SCALED)
+
+
+def _must_not_overflow(attempt: Attempt) -> bool:
+    """Return whether an attempt needs a format that holds any sum, instead of one that fits the previous round's.
+
+    A second attempt must not fail for the same reason as the first. A late update may weigh more than all others.
+    """
+    return attempt.key.attempt > 1 or bool(attempt.late)
 
 
 def _fixed_point_terms(store: Store, attempt: Attempt, asked: Sequence[str]) -> tuple[int, bool]:
     """Decide how a masked training attempt keeps its fixed-point sum both precise and free of overflow.
 
-    A bound on the total weight is derived from the previous round. Without one, a wider ring may be used instead. A
-    second attempt has no bound, so that it can't fail for this reason. All agents must support what is chosen.
+    A bound on the total weight is derived from the previous round. Without one, a wider ring may be used instead. All
+    agents must support what is chosen.
 
     Returns:
         The bound on the total weight (0: none), and whether to use the wide ring.
@@ -106,7 +117,7 @@ def _fixed_point_terms(store: Store, attempt: Attempt, asked: Sequence[str]) -> 
         return 0, False
 
     previous_weight, previous_clients = store.rounds.previous_weight(attempt.key)
-    if not previous_weight or attempt.key.attempt > 1:
+    if not previous_weight or _must_not_overflow(attempt):
         wide = may_widen(recipe) and store.clients.all_have_feature(asked, WIDE_RING)
         return 0, wide
 

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from murmur.protocol.messages import LateUpdate
 from murmur.protocol.reasons import Reason, Why, read
 from murmur.protocol.thresholds import min_remaining_clients
 from murmur.rounds.steps import select
@@ -29,15 +30,19 @@ class Cohort(NamedTuple):
         asked: Each client with the number of its group; 0 without groups.
         threshold: The number of shares that unmask a masked attempt; 0 for a plain one.
         note: Why these are not the clients that the recipe would draw; empty if they are.
+        late: The updates that some of them send instead of training.
     """
 
     asked: dict[str, int]
     threshold: int
     note: str = ""
+    late: Mapping[str, LateUpdate] = {}
 
 
 class CohortDraw:
     """The draw for one attempt. All lists of sites are sorted.
+
+    Sites with one of the attempt's `late` updates are added to the draw, and don't count towards its size.
 
     Attributes:
         needed: The minimum number of clients.
@@ -164,8 +169,10 @@ class CohortDraw:
         yield self._draw([name for name in sites if name not in bound], ())
 
     def _can_repeat(self, earlier: UnmaskedSum, sites: Collection[str]) -> bool:
-        """Return whether the members of a sum are among the sites, and the recipe lets them be summed together."""
+        """Return whether the members of a sum are among the sites, have the same updates, and may be summed."""
         if not earlier.members.issubset(sites):
+            return False
+        if any(earlier.attempt.late.get(name) != self._attempt.late.get(name) for name in earlier.members):
             return False
         if earlier in self._earlier.of_this_round:
             return True
@@ -196,10 +203,13 @@ class CohortDraw:
                 blocked |= earlier.members
 
         eligible = [name for name in sites if name not in blocked]
-        if len(eligible) < self.needed:
-            return Why.TOO_FEW_ONLINE(n=len(eligible), needed=self.needed)
+        on_time = [name for name in eligible if name not in self._attempt.late]
+        if len(on_time) < self.needed:
+            return Why.TOO_FEW_ONLINE(n=len(on_time), needed=self.needed)
 
-        asked = self._select(eligible, repeated_groups, redraw)
+        asked = self._select(on_time, repeated_groups, redraw)
+        if not repeated_groups:
+            asked |= {name: 0 for name in eligible if name in self._attempt.late}
         group_sizes = Counter(asked.values())  # without groups, all clients are in group 0
         if secure.groups:
             # A group may have lost members to a repeated one.
@@ -217,7 +227,8 @@ class CohortDraw:
             count = len(asked) if repeated_groups else len(eligible)
             if count < needed:
                 return Why.TOO_FEW_ONLINE(n=count, needed=needed)
-        return Cohort(asked, threshold=max((graph.threshold for graph in graphs), default=0))
+        late = {name: update for name, update in self._attempt.late.items() if name in asked}
+        return Cohort(asked, threshold=max((graph.threshold for graph in graphs), default=0), late=late)
 
     def _select(
         self, eligible: Sequence[str], repeated_groups: Mapping[int, frozenset[str]], redraw: int
@@ -236,7 +247,9 @@ class CohortDraw:
 
 def _with_revealed(refusal: Refusal, cohort: Cohort) -> Refusal:
     """Return a refusal that names the sites which it protects, also if a single earlier sum causes it."""
-    return refusal._replace(revealed=refusal.revealed or refusal.earlier.members.symmetric_difference(cohort.asked))
+    earlier = refusal.earlier
+    differing = earlier.members.symmetric_difference(cohort.asked) or earlier.members.intersection(earlier.attempt.late)
+    return refusal._replace(revealed=refusal.revealed or differing)
 
 
 def listed(clients: Iterable[str]) -> str:

@@ -10,6 +10,7 @@ from ..store import Store
 from ..store.attempts import Attempt
 from .cohort_draw import Cohort, CohortDraw
 from .endless_waits import why_named_are_too_few
+from .slow_sites import draw_with_late_updates
 from .waits import LACKS, LATER, before_round, why_absent
 
 CHECK_S = 20 * 60.0  # a site's check of accepted code delays a run for at most this long
@@ -65,7 +66,7 @@ class Candidates:
 
     def cohort(self, *, ready_only: bool = False) -> Cohort | Reason:
         """Return a cohort of ready sites, or else one that includes sites that work later; or why there is none."""
-        cohort = self._choose_from(self.ready)
+        cohort = draw_with_late_updates(self._store, self._attempt, self.ready) or self._choose_from(self.ready)
         if isinstance(cohort, Cohort) or ready_only or not self.later:
             return cohort
         with_later = self._choose_from(sorted([*self.ready, *self.later]))

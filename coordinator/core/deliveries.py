@@ -28,6 +28,7 @@ from .rounds import (
     State,
     UpdatesIn,
 )
+from .slow_sites import allows_late_updates, close_or_explain
 from .unresponsive_clients import why_lost
 from .waits import during_round
 from .wakeups import Hub
@@ -85,6 +86,8 @@ class DeliveryWatch:
         counts = self._store.rounds.waiting(key)
         goal = attempt.recipe.cohort.goal  # if set, this many updates are enough
         if not counts.missing or (goal and counts.uploaded >= goal):
+            return False
+        if counts.uploaded and allows_late_updates(attempt):
             return False
         self._hub.expect(min(counts.missing, goal - counts.uploaded) if goal else counts.missing)
 
@@ -215,12 +218,25 @@ class DeliveryWatch:
         if unrecoverable := _lost_secrets(attempt, remaining):
             names = listed(unrecoverable)
             return Abandoned(Why.SHARES_LEFT(clients=names, state=attempt.state.value, threshold=attempt.threshold))
-        if still_expected:
+        on_time = sum(name not in attempt.late for name in remaining)
+        min_updates = attempt.recipe.min_updates_per_sum
+        if attempt.late and on_time < min_updates and not attempt.state.after(State.COLLECTING):
+            return Abandoned(Why.CLIENTS_LEFT(n=on_time, state=attempt.state.value, needed=min_updates))
+        if still_expected and not self._leaves_behind(attempt, still_expected):
             return None
 
         summed = [part.client for part in attempt.uploaded] if attempt.state == State.AGREEING else delivered
         why_refused = why_sums_refused(self._store, attempt, summed)
         return Abandoned(why_refused) if why_refused else completion
+
+    def _leaves_behind(self, attempt: Attempt, slow: list[str]) -> bool:
+        """Let an attempt continue without its slow clients if the recipe and the time allow it; return whether so."""
+        if attempt.state != State.COLLECTING or not allows_late_updates(attempt):
+            return False
+        if not close_or_explain(self._store, attempt, slow, self._now):
+            return False
+        log.info("clients keep training for a later round", extra={"run": attempt.key.run, "clients": slow})
+        return True
 
     def _clients_to_drop(self, attempt: Attempt, missing: list[Participation], delivered: list[str]) -> dict[str, str]:
         """Return the clients that an attempt should stop waiting for, each with the reason.

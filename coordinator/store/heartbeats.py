@@ -16,6 +16,7 @@ from murmur.protocol.errors import MurmurError, NotFound
 from murmur.protocol.messages import Progress
 
 from .attempts import HELD, phases_with, refusal, same_attempt
+from .late_work import LATE, LATE_PHASES, TRAINED
 from .sql.database import Database, Transaction
 from .sql.times import ONLINE_S
 from .tables import assignment, attempt, client, event
@@ -74,6 +75,10 @@ class HeartbeatStore:
             error = _refusal(row, beat)
             refusals.append(error)
             if row is None or error is not None:
+                continue
+            if row.phase in LATE_PHASES:  # nobody waits for it, so only its end matters
+                if row.phase == LATE and beat.progress.phase == TRAINED:
+                    transaction.execute(_RECORD_TRAINED, {"_id": row.id})
                 continue
 
             position = _position_of(beat.progress)
@@ -140,6 +145,9 @@ _RECORD_PROGRESS = _RECORD_ALIVE.values(
     gap_s=bindparam("_gap_s"),
 )
 _RECORD_NEW_PHASE = _RECORD_PROGRESS.values(phases=bindparam("_phases"))  # started another phase
+_RECORD_TRAINED = (
+    update(assignment).where(assignment.c.id == bindparam("_id"), assignment.c.phase == LATE).values(phase=TRAINED)
+)
 
 
 class _Position(NamedTuple):
@@ -162,6 +170,8 @@ def _position_of(progress: Progress) -> _Position:
 def _refusal(row: Any, beat: Heartbeat) -> MurmurError | None:
     if row is None or row.client != beat.client:
         return NotFound(f"no assignment {beat.assignment!r} of this client")
+    if row.phase in LATE_PHASES:
+        return None
     return refusal(row._mapping, beat.fence)
 
 

@@ -147,9 +147,9 @@ class RunSites:
             transaction.execute(update(run).where(run.c.id == run_id).values(task_code=changed))
 
 
-def note_random_first_model(transaction: Transaction, run_id: str, why_replaced: str) -> None:
-    """Record that a new run's first model is drawn from its seed, and why it replaces another one, if it does."""
-    task_code = _NOTHING_RECORDED | {"model_is_random": True, "why_model_replaced": str(why_replaced)}
+def note_first_model(transaction: Transaction, run_id: str, *, is_random: bool, why_replaced: str) -> None:
+    """Record whether a new run's first model is drawn from its seed, and why either replaces another, if it does."""
+    task_code = _NOTHING_RECORDED | {"model_is_random": is_random, "why_model_replaced": str(why_replaced)}
     transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
 
 

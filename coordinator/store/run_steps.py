@@ -25,9 +25,10 @@ from murmur.protocol.recipe import Recipe
 from .access.audit import append_audit_entry
 from .attempts import Outcome, erase_inline_updates, same_attempt
 from .deletion import delete_intermediate_versions
+from .late_work import end_late_work
 from .results import add_version
 from .sql.database import Transaction
-from .tables import attempt, evaluation, lost_attempt, round_, run
+from .tables import assignment, attempt, evaluation, lost_attempt, round_, run
 
 
 def start_run(
@@ -195,6 +196,7 @@ def close_run(transaction: Transaction, run_id: str, reason: str) -> None:
     """Record the end of a run, delete the versions that its kind must not keep, and cancel its open attempt."""
     transaction.execute(update(run).where(run.c.id == run_id).values(finished_at=transaction.now))
     delete_intermediate_versions(transaction, run_id)
+    end_late_work(transaction, Why.LATE_UPDATE_UNUSED(), assignment.c.run == run_id)
 
     is_open = (attempt.c.run == run_id, attempt.c.closed_at.is_(None))
     erase_inline_updates(transaction, same_attempt(), *is_open)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Literal, cast
 
-from ..reasons import EXCUSES, Why, reason_fields
+from ..reasons import EXCUSES, SLOWNESS, Why, reason_fields
 from .base import Explained, View
 
 LATE = Why.LATE()
@@ -55,7 +55,12 @@ class AssignmentView(Explained):
     @property
     def late(self) -> bool:
         """Whether the round closed with enough updates before this one came, which is no failure."""
-        return self.state == "dropped" and self.why.code is Why.LATE
+        return self.state == "dropped" and self.why.code in SLOWNESS
+
+    @property
+    def kept_training(self) -> bool:
+        """Whether it continued to train for a later round after this one had closed."""
+        return self.late and self.why.code is not Why.LATE
 
     @property
     def excused(self) -> bool:

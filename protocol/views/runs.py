@@ -148,7 +148,7 @@ class RunView(Explained):
         code_changes: When each site began to run other code than before, or than `code`; oldest first.
         model_code: The SHA-256 of the task that made the first model; empty if it is unknown.
         model_is_random: Whether the first model is known to be drawn from the recipe's seed.
-        why_model_replaced: Why the run has another first model than the user asked for; empty if it has not.
+        why_model_replaced: Why the run has another first model or seed than the user asked for; empty if it has not.
         without_offer: The sites that the newest round could not ask to run offered code, each with the reason.
         other_names: The sites whose data has other columns or classes than that of most sites.
         lost_state: The sites that continued without their local state, each with the round that had made it.

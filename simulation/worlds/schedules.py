@@ -1,4 +1,4 @@
-"""Determines which updates create which version, and when, for synchronous and buffered asynchronous rounds.
+"""Determines which updates create which version, and when, for synchronous rounds and asynchronous ones.
 
 Times depend only on devices, bytes and numbers of examples, so schedules can be computed before training.
 """
@@ -9,12 +9,14 @@ import heapq
 import math
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol
 
 from murmur.aggregation.selection import select
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.late_updates import end_of_grace, needed_on_time
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.thresholds import min_remaining_clients
 
 from .client_timing import ClientTiming, Load, simulate_client_timing
 from .devices import HOUR_S, TOLERANCE_S, Devices
@@ -63,6 +65,11 @@ class Plan:
             clients_by_version[version] = tuple(sorted(clients))
         return clients_by_version
 
+    @property
+    def late(self) -> dict[str, int]:
+        """The version that each client trained from whose update counts, if that is not the newest."""
+        return {timing.client: timing.version for timing in self.counted if self.staleness(timing.version)}
+
     def staleness(self, version: int) -> int:
         """Return the number of versions that were created since this one."""
         return self.n - 1 - version
@@ -84,13 +91,13 @@ def schedule(world: World, recipe: Recipe, devices: Devices, loads: Loads) -> Ro
     world.check(recipe)
     if world.buffered:
         return _Asynchronous(world, world.buffered, recipe, devices, loads)
+    if recipe.cohort.max_late:
+        return _WithLateUpdates(world, recipe, devices, loads)
     return _Synchronous(world, recipe, devices, loads)
 
 
 class _Synchronous:
     """Synchronous rounds: each selects online clients, and closes when enough have delivered or others time out."""
-
-    oldest_version = None
 
     def __init__(self, world: World, recipe: Recipe, devices: Devices, loads: Loads) -> None:
         self._world = world
@@ -99,18 +106,20 @@ class _Synchronous:
         self._loads = loads
         self._now_s = world.starts_h * HOUR_S
 
+    @property
+    def oldest_version(self) -> int | None:
+        return None
+
     def plan(self, n: int, attempt: int) -> Plan:
         """Plan the next attempt at round n, and advance the clock to its end.
 
         It starts as soon as enough clients are online. With over-selection (`cohort.goal`), only the first updates
         count. If fewer than `cohort.min` arrive in time, the plan has a `reason`.
         """
-        recipe = self._recipe
-        cohort = recipe.cohort
+        cohort = self._recipe.cohort
         begins_s, online = self._wait_for_clients(cohort.min)
-        selected = select(online, recipe.asked, seed=recipe.seed, round=n, attempt=attempt)
-        straggler_units = self._draw_stragglers(n, attempt, selected)
-        timings = [self._time_client(client, n, attempt, begins_s, straggler_units.get(client)) for client in selected]
+        timings = self._start_clients(n, attempt, begins_s, online)
+        selected = tuple(sorted(timing.client for timing in timings))
 
         usable = [timing for timing in timings if not timing.lost and (self._keeps_partial or not timing.partial)]
         ends_s = self._closing_time(begins_s, timings, usable)
@@ -120,8 +129,9 @@ class _Synchronous:
             delivered = delivered[: cohort.goal]
 
         reason = ""
-        if len(delivered) < cohort.min:
-            reason = f"{len(delivered)} of {len(selected)} clients delivered, {cohort.min} are needed"
+        on_time = sum(timing.version == n - 1 for timing in delivered)
+        if on_time < cohort.min:
+            reason = f"{on_time} of {len(selected)} clients delivered, {cohort.min} are needed"
         self._now_s = ends_s
         return Plan(
             n=n,
@@ -133,6 +143,13 @@ class _Synchronous:
             timings=tuple(timings),
             reason=reason,
         )
+
+    def _start_clients(self, n: int, attempt: int, begins_s: float, available: Sequence[str]) -> list[ClientTiming]:
+        """Select the clients of an attempt at round n, and return their timings."""
+        recipe = self._recipe
+        selected = select(available, recipe.asked, seed=recipe.seed, round=n, attempt=attempt)
+        straggler_units = self._draw_stragglers(n, attempt, selected)
+        return [self._time_client(client, n, attempt, begins_s, straggler_units.get(client)) for client in selected]
 
     def _wait_for_clients(self, minimum: int) -> tuple[float, list[str]]:
         """Return the first time from now on at which at least `minimum` clients are online, and those clients."""
@@ -200,6 +217,88 @@ class _Synchronous:
 
         deadline_s = self._world.deadline_s
         return min(ends_s, begins_s + deadline_s) if deadline_s else ends_s
+
+
+class _WithLateUpdates(_Synchronous):
+    """Rounds that close without their slow clients, whose updates count later: see `protocol.late_updates`."""
+
+    def __init__(self, world: World, recipe: Recipe, devices: Devices, loads: Loads) -> None:
+        super().__init__(world, recipe, devices, loads)
+        self._late_work: dict[str, ClientTiming] = {}  # by client; as if its round had waited for it
+
+    @property
+    def oldest_version(self) -> int | None:
+        return min((timing.version for timing in self._late_work.values()), default=None)
+
+    def plan(self, n: int, attempt: int) -> Plan:
+        plan = super().plan(n, attempt)
+        for timing in plan.timings:
+            self._late_work.pop(timing.client, None)
+            is_still_training = plan.ends_s < min(timing.trained_s, timing.lost_s)
+            if is_still_training and (self._keeps_partial or not timing.partial):
+                self._late_work[timing.client] = timing
+
+        oldest_usable = n - self._recipe.cohort.max_late  # by round n + 1, which starts from version n
+        self._late_work = {name: work for name, work in self._late_work.items() if work.version >= oldest_usable}
+        return plan
+
+    def _start_clients(self, n: int, attempt: int, begins_s: float, available: Sequence[str]) -> list[ClientTiming]:
+        """Select clients without late work, and add those that have finished theirs. If too few are free, all train."""
+        self._late_work = {name: work for name, work in self._late_work.items() if not _is_lost_by(work, begins_s)}
+        free = [client for client in available if client not in self._late_work]
+        if len(free) < self._recipe.cohort.min:
+            return super()._start_clients(n, attempt, begins_s, available)
+
+        timings = super()._start_clients(n, attempt, begins_s, free)
+        for client in sorted(self._late_work.keys() & available):
+            work = self._late_work[client]
+            if work.trained_s <= begins_s + TOLERANCE_S and work.version < n - 1:
+                timings.append(_sent_later(work, begins_s))
+        return timings
+
+    def _closing_time(self, begins_s: float, timings: Sequence[ClientTiming], usable: Sequence[ClientTiming]) -> float:
+        """Return when the round closes: after the grace time, unless it has nothing to wait for before that."""
+        with_all_s = super()._closing_time(begins_s, timings, usable)
+        newest_version = max(timing.version for timing in timings)
+        arrivals_s = sorted(timing.uploaded_s for timing in usable if timing.version == newest_version)
+        late_arrivals_s = [timing.uploaded_s for timing in usable if timing.version < newest_version]
+        needed = needed_on_time(
+            training=sum(timing.version == newest_version for timing in timings),
+            late=len(late_arrivals_s),
+            min_updates=self._recipe.cohort.min,
+            needed_in_sum=self._needed_in_sum(len(timings)),
+        )
+        if len(arrivals_s) < needed:
+            return with_all_s
+
+        # Late updates and uploads in progress are waited for.
+        ends_s = max([end_of_grace(begins_s, arrivals_s[needed - 1]), *late_arrivals_s])
+        for timing in sorted(usable, key=lambda timing: timing.trained_s):
+            if timing.trained_s <= ends_s:
+                ends_s = max(ends_s, timing.uploaded_s)
+        return min(ends_s, with_all_s)
+
+    def _needed_in_sum(self, asked: int) -> int:
+        recipe = self._recipe
+        if not recipe.secure.on:
+            return recipe.cohort.min
+        graph = recipe.mask_graph(asked)
+        return min_remaining_clients(asked, graph.degree, graph.threshold, recipe.cohort.min)
+
+
+def _is_lost_by(work: ClientTiming, at_s: float) -> bool:
+    """Return whether a client has dropped out of this work by then."""
+    return work.lost and work.lost_s <= at_s
+
+
+def _sent_later(work: ClientTiming, begins_s: float) -> ClientTiming:
+    """Return the timing of finished work in a later round: the client downloads its version, and uploads at once."""
+    downloaded_s = begins_s + (work.downloaded_s - work.begins_s)
+    uploaded_s = downloaded_s + (work.uploaded_s - work.trained_s)
+    lost_s = work.lost_s if work.lost_s > begins_s else math.inf
+    return replace(
+        work, begins_s=begins_s, downloaded_s=downloaded_s, trained_s=downloaded_s, uploaded_s=uploaded_s, lost_s=lost_s
+    )
 
 
 class _BusySlot(NamedTuple):

@@ -29,7 +29,7 @@ class Member:
 
     def start(self) -> None:
         agent, self.refused = self.agent, ""
-        assert agent.poll() is not None, agent.name
+        assert agent.poll(busy=agent.work is not None) is not None, agent.name
         work, layout = agent.assignment, read_layout(agent.world.blobs.path(agent.assignment.model))
         self.layout = layout = work.sent_layout(layout)
         assert work.secure is not None

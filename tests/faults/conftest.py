@@ -40,7 +40,7 @@ def federation(agents: Federation, request: pytest.FixtureRequest) -> Iterator[F
     agents.rest()
     yield agents
     agents.rest()
-    for name in SITES:
+    for name in agents.doors:
         print(f"== {name}\n{agents.log(name)[-2500:]}")
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from murmur.protocol.reasons import EXCUSES, Why
+from murmur.protocol.reasons import EXCUSES, SLOWNESS
 from murmur.protocol.views import ClientView, EventView, RoundView, RunDetail, RunView
 
 from ..run import attention
@@ -258,4 +258,4 @@ def _select_failures(events: Sequence[EventView]) -> Iterable[EventView]:
 def _is_unexcused_loss(event: EventView) -> bool:
     """Return whether an event reports a client that failed or was dropped, and was neither late nor excused."""
     is_loss = event.kind == "client" and event.data.get("state") in ("failed", "dropped")
-    return is_loss and event.why.code not in {Why.LATE, *EXCUSES}
+    return is_loss and event.why.code not in SLOWNESS | EXCUSES

@@ -61,6 +61,7 @@ FIELD_TITLES = {  # labels of settings with abbreviated names
     "min": "Minimum sites",
     "size": "Sites per round",
     "patience_s": "Site timeout (seconds)",
+    "max_late": "Rounds that updates may be late",
     "over_select": "Over-selection",
     "steps": "Steps instead of epochs",
     "qat": "Quantization-aware",

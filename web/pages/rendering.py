@@ -23,6 +23,7 @@ from murmur.protocol.studies import SiteStatus
 from ..console import Console
 from ..run import attention, summary
 from ..run.fairness import fairness
+from ..run.late_sites import late_lines
 from ..run.participation import participation_table
 from ..run.site_warnings import site_warnings
 from ..run.timeline import timeline
@@ -127,6 +128,7 @@ def environment() -> Environment:
         is_step=is_step,
         attention=attention,
         site_warnings=site_warnings,
+        late_lines=late_lines,
         client_reason_text=client_reason_text,
         wait_lines=wait_lines,
         brief_wait_lines=brief_wait_lines,

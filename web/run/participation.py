@@ -71,7 +71,7 @@ def participation_table(detail: RunDetail) -> Participation:
     rows: list[ClientParticipation] = []
     for client in clients:
         history = [(round.n, cohort.get(client)) for round, cohort in zip(rounds, cohorts, strict=True)]
-        rows.append(_summarize_client(client, history, asks_everyone))
+        rows.append(_summarize_client(client, _with_late_work(history), asks_everyone))
     if len(rows) > ROWS:
         rows.sort(key=lambda row: (row.counted - row.asked, row.client))
 
@@ -109,6 +109,17 @@ def left_out(detail: RunDetail) -> dict[int, set[str]]:
 def _asks_everyone(detail: RunDetail) -> bool:
     """Return whether this is a real run whose rounds invite all available clients instead of a sample."""
     return not detail.run.recipe.cohort.size and not detail.run.simulation
+
+
+def _with_late_work(history: list[tuple[int, AssignmentView | None]]) -> list[tuple[int, AssignmentView | None]]:
+    """Return a client's rounds with a late assignment also in the following rounds that did not invite it."""
+    filled: list[tuple[int, AssignmentView | None]] = []
+    late_work = None
+    for n, assignment in history:
+        if assignment is not None:
+            late_work = assignment if assignment.kept_training else None
+        filled.append((n, assignment or late_work))
+    return filled
 
 
 def _summarize_client(
@@ -150,6 +161,8 @@ def _explain_miss(assignment: AssignmentView | None) -> str:
     """Say briefly why a client missed a round. If no reason is known, name the state of its assignment."""
     if assignment is None:
         return _("not available")
+    if assignment.kept_training:
+        return _("still training")
     if assignment.late:
         return _("too late")
     return client_reason_text(assignment.why, brief=True) or labels.ASSIGNMENT[assignment.state][0].lower()
@@ -160,6 +173,8 @@ def _round_cell(n: int, assignment: AssignmentView | None) -> svg.Cell:
         return svg.Cell(tone="todo", title=_("Round {n}: not asked", n=n))
     if assignment.state == "counted":
         return svg.Cell(tone="ok", title=_("Round {n}: in version {n}", n=n))
+    if assignment.kept_training:
+        return svg.Cell(tone="now", title=_("Round {n}: still training", n=n))
     if assignment.late:
         return svg.Cell(tone="now", title=_("Round {n}: too late", n=n))
     return svg.Cell(tone="bad", title=_("Round {n}: missing", n=n))

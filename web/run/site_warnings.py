@@ -13,6 +13,7 @@ from ..text.language import _
 from ..text.reasons import translate_reason
 from ..text.refusals import names
 from .attention import majority_warning
+from .late_sites import slow_site_warnings
 
 
 def site_warnings(detail: RunDetail) -> Iterator[str]:
@@ -62,6 +63,7 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
 
     yield from map(name_warning, run.other_names)
     yield from omitted_warnings(run)
+    yield from slow_site_warnings(detail)
 
     for site, round_n in sorted(run.lost_state.items()):
         yield _(

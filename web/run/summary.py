@@ -172,8 +172,8 @@ def groups(round: RoundView) -> list[tuple[str, str]]:
 
 
 def waits_for(round: RoundView | None) -> str:
-    """Say why a round waits for clients to come online, before it begins or to unmask its sum; otherwise return ""."""
-    return translate_reason(round.why) if round and round.state in ("selecting", "revealing") else ""
+    """Say why a round waits for clients: before it begins, for slow ones, or to unmask its sum; otherwise return ""."""
+    return translate_reason(round.why) if round and round.state in ("selecting", "collecting", "revealing") else ""
 
 
 def absent(round: RoundView) -> list[str]:

@@ -117,6 +117,8 @@ def assignment(view: AssignmentView, *, secure: bool, evaluate: bool = False) ->
         return _activity(view, secure=secure, evaluate=evaluate) or label, tone
     if view.state == "uploaded" and secure:
         return _("Masked update sent"), tone
+    if view.kept_training:
+        return _("Late"), "warn"
     if view.late:
         return _("Too late"), "warn"
     if view.excused:

@@ -20,6 +20,7 @@ from murmur.protocol.system.commands import command_line
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, RunView, VersionView
 from murmur.protocol.views.registry import LineageView
 from murmur.web.run.attention import describe_failure
+from murmur.web.run.late_sites import late_lines
 from murmur.web.run.site_warnings import site_warnings
 from murmur.web.text.labels import format_duration, headline, many, size
 from murmur.web.text.reasons import translate_reason
@@ -106,6 +107,8 @@ def show(detail: RunDetail, newest: VersionView | None, data: Path | None = None
     if cause := describe_failure(run):
         out.print(plain(cause), soft_wrap=True)
     _show_best_version(run)
+    for line in late_lines(detail):
+        out.print(plain(line), soft_wrap=True)
     if run.simulation:
         out.print(f"simulated: {many(run.simulation.clients, 'virtual client')}, {run.simulation.backend}")
     if run.privacy:

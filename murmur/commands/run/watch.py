@@ -301,8 +301,9 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
 
 
 def _describe_phase(current: RoundView) -> str:
-    """Return the state of the current round, or the reason why it is still selecting clients."""
-    phase = translate_reason(current.why) if current.state == "selecting" and current.reason else current.state
+    """Return the state of the current round, or the reason why it waits for clients."""
+    is_waiting = current.state in ("selecting", "collecting") and current.reason
+    phase = translate_reason(current.why) if is_waiting else current.state
     if current.n == 0:
         return f"first model: {plain(phase)}"
     if current.kind == "evaluate":

@@ -177,6 +177,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "rounds.choose": lambda s: s.rounds.choose(OPEN, {"a": 0}, State.COLLECTING, 0),
     "rounds.move": lambda s: s.rounds.move(WORKING, State.COLLECTING, State.AGGREGATING),
     "rounds.drop": lambda s: s.rounds.drop(WORKING, ["a"], "silent"),
+    "rounds.leave_behind": lambda s: s.rounds.leave_behind(WORKING, ["a"]),
     "rounds.drop_group": lambda s: s.rounds.drop_group(WORKING, 0, "too few"),
     "rounds.fail": lambda s: s.rounds.fail(WORKING, State.COLLECTING, "too few", retry=True),
     "rounds.publish": lambda s: s.rounds.publish(READY, "0" * 64, ["a"], MADE),

@@ -91,6 +91,38 @@ def test_buffered_asynchronous_rounds_equal_the_loop_written_by_hand(
     assert [p.name for p in history.model.parent.iterdir()] == ["version-3.safetensors"]
 
 
+@pytest.mark.parametrize(
+    ("backend", "secure"), [("sequential", False), ("vectorized", False), ("sequential", "real"), ("auto", "ideal")]
+)
+def test_late_updates_equal_the_loop_written_by_hand(start: Array, tmp_path: Path, backend: Any, secure: Any) -> None:
+    """Three clients take 10 s, and site-3 takes 30 s.
+
+    Round 1 closes after 15 s. site-3 finishes during round 3, and its update counts in round 4. FedProx and the
+    server's momentum apply as in any round.
+    """
+    world = traced(tmp_path, "site-0,1.8,always", "site-1,2.1,always", "site-2,2.4,always", "site-3,0.6,always")
+    strategy = {"name": "fedprox", "mu": 0.5, "max_weight": 8, "server_options": {"momentum": 0.5}}
+    late = recipe(rounds=4, cohort={"max_late": 3}, strategy=strategy)
+    history = simulate(tasks.lines(), late, backend=backend, secure=secure, world=world)
+
+    sizes = {"site-0": 6, "site-1": 7, "site-2": 8}
+    expected, velocity = start, 0.0
+    for n in range(1, 5):
+        total = sum(size * delta(client, expected, mu=0.5) for client, size in sizes.items())
+        mean = total / 21 if n < 4 else (total + 6 * delta("site-3", start, mu=0.5) / 2) / 27
+        velocity = 0.5 * velocity + mean
+        expected = expected + velocity
+    assert weights(history) == pytest.approx(expected, abs=2e-5)
+    assert history.world is not None
+    assert [attempt.ends_s for attempt in history.world.attempts] == pytest.approx([15, 25, 35, 45], abs=0.01)
+    assert [len(round.cohort) for round in history.rounds] == [3, 3, 3, 4]
+    assert [round.measured["loss"][1] for round in history.rounds] == [6] * 4
+    assert [path.name for path in history.model.parent.iterdir()] == ["version-4.safetensors"]
+
+    sooner = recipe(rounds=4, cohort={"max_late": 2})
+    assert {len(round.cohort) for round in simulate(tasks.lines(), sooner, world=world).rounds} == {3}
+
+
 @pytest.mark.parametrize(("backend", "secure"), [("sequential", False), ("vectorized", False), ("auto", "ideal")])
 def test_fedprox_keeps_what_stragglers_did_and_fedavg_drops_it(start: Array, backend: Any, secure: Any) -> None:
     world, sizes = {"stragglers": 0.5}, {"site-0": 6, "site-1": 7, "site-2": 8, "site-3": 6}

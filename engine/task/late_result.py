@@ -1,0 +1,82 @@
+"""Turns the result of an earlier round's training into what a site sends late. Simulated clients do the same."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from murmur.protocol.late_updates import discount
+from murmur.protocol.tensors import DTYPES, FLOATS, check_file, map_file, read_layout, write_chunks
+from murmur.protocol.wire import from_bf16
+
+from .job import Result
+
+Array = np.ndarray[Any, Any]
+
+
+def late_result(result: Result, *, age: int, trained_from: Path, newest: Path, out: Path) -> Result:
+    """Return a result for the newest version: its update is discounted for its age, and it has no metrics.
+
+    The weight stays, so a round with late updates takes a smaller step. Each buffer ends between the newest version's
+    value and the sites' values.
+
+    Args:
+        result: The result of the training, with its update in a file.
+        age: The number of versions that were created since the training began.
+        trained_from: The version that the training began with.
+        newest: The version that the update will be added to.
+        out: Where to write the update.
+
+    Raises:
+        BadUpdate: The update or the older version does not fit the newest version.
+    """
+    assert result.update is not None, "only a training can be late"
+    update_layout = read_layout(newest).update()
+    check_file(result.update, update_layout)
+    changes = map_file(result.update, update_layout)
+    offsets = buffer_offsets(trained_from, newest)
+
+    def late_tensors() -> Iterator[bytes]:
+        for spec in update_layout.tensors:
+            change = (changes[spec.name] + offsets.get(spec.name, 0)) * discount(age)
+            if spec.dtype not in FLOATS:
+                change = np.rint(change)
+            yield np.asarray(change, DTYPES[spec.dtype]).tobytes()
+
+    with out.open("wb") as file:
+        write_chunks(file, update_layout, late_tensors())
+    return replace(result, update=out, metrics={})
+
+
+def buffer_offsets(trained_from: Path, newest: Path) -> dict[str, Array]:
+    """Return what to add to a buffer's change from an older version, to reach the same value from the newest.
+
+    A buffer, such as a running variance, is an estimate and not a step. Newer versions have already moved it the same
+    way, so adding the old change would overshoot, and could make a variance negative.
+    """
+    old_buffers = _read_buffers(trained_from)
+    new_buffers = _read_buffers(newest)
+    offsets: dict[str, Array] = {}
+    for name, old in old_buffers.items():
+        new = new_buffers[name]
+        # Unchanged elements are left out, because the -inf of a mask would give NaN.
+        offsets[name] = np.subtract(old, new, out=np.zeros_like(old), where=old != new)
+    return offsets
+
+
+def _read_buffers(version: Path) -> dict[str, Array]:
+    """Return the buffers of a version that sites send, in the dtypes of an update."""
+    layout = read_layout(version)
+    arrays = map_file(version, layout)
+    is_bf16 = {spec.name: spec.dtype == "BF16" for spec in layout.tensors}
+
+    buffers: dict[str, Array] = {}
+    for spec in layout.update().tensors:
+        if spec.name in layout.buffers:
+            values = from_bf16(arrays[spec.name]) if is_bf16[spec.name] else arrays[spec.name]
+            buffers[spec.name] = np.asarray(values, DTYPES[spec.dtype])
+    return buffers
