@@ -195,7 +195,11 @@ class Cases(Caching):
 
     @cached_property
     def site(self) -> Site:
-        """The site's cases, read once. Unusable ones are recorded as problems, not raised."""
+        """The site's cases, read once."""
+        return self.read_site()
+
+    def read_site(self) -> Site:
+        """Read the site's cases. Unusable ones are recorded as problems, not raised."""
         problems = Problems()
         cases = self._listed_cases(problems)
         examples = self._read_examples(self.read_targets(cases, problems), problems, is_labelled=True)

@@ -19,7 +19,7 @@ from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
 
-from .cases import Cases
+from .cases import Cases, Site
 from .chat_replies import Replies
 from .chat_template import ChatTemplate
 from .conversations import MESSAGE_COLUMNS, PROMPT_COLUMNS, REASONING_KEYS, Turn, conversation, prompt, unused_columns
@@ -37,6 +37,8 @@ from .tokens import check_vocabulary, normalized, review_tokens
 IGNORE = -100  # the target of tokens that are not trained
 # Types of models that keep only keys and values in a cache, and give the same logits with one that stays empty.
 ATTENTION_ONLY = ("gemma2", "gemma3_text", "gpt2", "llama", "mistral", "phi3", "qwen2", "qwen3")
+
+MOST_TOKENS_BY_DEFAULT = 4096  # a base may read 100,000, for which few sites have the memory
 
 RAISE_LENGTH = "raise length in the recipe's [model]"
 IGNORE_KEY = 'list it in the option ignore; to leave an answer out of training, give it "weight": 0'
@@ -67,7 +69,7 @@ class Chat(Pretrained, Cases):
     Attributes:
         question_column: The question, in rows without messages. Several columns are joined.
         answer_column: The answer, in rows without messages.
-        length: The maximum number of tokens in a conversation.
+        length: The maximum number of tokens in a conversation. If it is not set, `read_site` may raise it.
         system: The system prompt of conversations that have none.
     """
 
@@ -140,6 +142,28 @@ class Chat(Pretrained, Cases):
     def label_columns(self) -> tuple[str, ...]:
         return self.answer_column, *MESSAGE_COLUMNS
 
+    def read_site(self) -> Site:
+        """Read the conversations, with a higher limit if the default `length` would leave out most of them.
+
+        `length` itself doesn't change, so the site's model still fits those of the others.
+        """
+        site = super().read_site()
+        too_long = site.problems.warnings.get(self._too_long, ())
+        if "length" in self.model_fields_set or len(too_long) <= len(site.examples):
+            return site
+
+        config = self.from_base("AutoConfig").get_text_config()
+        length = min(getattr(config, "max_position_embeddings", MOST_TOKENS_BY_DEFAULT), MOST_TOKENS_BY_DEFAULT)
+        if length <= self.length:
+            return site
+
+        site = self.model_copy(update={"length": length}).read_site()
+        site.problems.assume(
+            f"most conversations have over {self.length} tokens, so up to {length} are used; "
+            "if memory runs out, set micro_batch = 1 in the recipe's [train]"
+        )
+        return site
+
     def read_input(self, case: Case, problems: Problems) -> Input:
         """Return a conversation as one or more (2, T) arrays of tokens and targets. A target is its token, or IGNORE.
 
@@ -152,7 +176,7 @@ class Chat(Pretrained, Cases):
         sequences, losses = self._encode(turns)
         fitting = [sequence for sequence in sequences if sequence.shape[1] <= self.length]
         if not fitting:
-            raise LeftOut(f"a conversation has over {self.length} tokens and is left out", RAISE_LENGTH)
+            raise LeftOut(*self._too_long)
         if len(fitting) < len(sequences):
             rule = f"the answers after a conversation's first {self.length} tokens are left out", RAISE_LENGTH
             losses.append(rule)
@@ -168,7 +192,7 @@ class Chat(Pretrained, Cases):
         _report_losses(losses, case.name, problems)
         tokens_T = np.array(tokens)
         if len(tokens_T) >= self.length:
-            rule = "a question is longer than any conversation in training", "check its answer"
+            rule = f"a question has {self.length} tokens or more, which training may not have had", "check its answer"
             problems.warnings[rule].append(case.name)
         return Input(arrays=[tokens_T], original=_questions_in(turns))
 
@@ -257,6 +281,10 @@ class Chat(Pretrained, Cases):
     def prediction_code(self) -> str:
         system = f'{{"role": "system", "content": {self.system!r}}}, ' if self.system else ""
         return PREDICTION_CODE.format(reply_code=self.replies.code(), system=system, length=self.length)
+
+    @property
+    def _too_long(self) -> Rule:
+        return f"a conversation has over {self.length} tokens and is left out", RAISE_LENGTH
 
     def _report_unused(self, case: Case, turns: Sequence[Turn], problems: Problems) -> None:
         """Add a note for each key and column of a conversation that is neither used nor ignored."""

@@ -132,6 +132,24 @@ def test_a_template_that_changes_earlier_answers_gives_an_example_for_each(tmp_p
     ]
 
 
+@pytest.mark.parametrize(
+    ("words", "options", "kept"),
+    [
+        ((1, 1500, 1600, 3000), {}, [1, 1500, 1600]),  # the base reads 2048 tokens
+        ((1, 1500, 1600), {"length": 1024}, [1]),
+        ((1, 2, 1500), {}, [1, 2]),
+    ],
+)
+def test_the_default_length_does_not_leave_out_most_conversations(
+    bases: str, tmp_path: Path, words: tuple[int, ...], options: dict[str, Any], kept: list[int]
+):
+    file = write_lines(tmp_path / "a.jsonl", [{"question": "1 " * count, "answer": "yes"} for count in words])
+    task = Chat(bases=bases, **CHAT, file=file, test_share=0, **options)
+    assert [int((tokens == WORDS.index("1")).sum()) for tokens, _ in task.data("train")] == kept
+    assert ("up to 2048 are used" in str(task.site.problems.assumptions)) == (1500 in kept)
+    assert task.agreed() == Chat(bases=bases, **CHAT, length=1024).agreed()
+
+
 def test_the_check_shows_a_conversation_and_counts_long_ones(bases: str, tmp_path: Path):
     rows = [{"question": "1", "answer": "yes"}, {"question": "2", "answer": "no " * 9}]
     options = {"bases": bases, "file": write_lines(tmp_path / "a.jsonl", rows), "test_share": 0}
