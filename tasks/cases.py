@@ -6,7 +6,6 @@ predictions all read through this class, so they apply the same rules.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -25,10 +24,11 @@ from .caching import Caching
 from .columns import find_columns, report_columns
 from .examples import Case, Example, Input, digest
 from .file_names import FileNames
+from .people import named_person, review_people
 from .preparation import Preparation, Source
 from .problems import Problems, Unusable
 from .repeats import Repeats
-from .rows import Row, Rows, cell, filled_cell, names_nobody, read_rows
+from .rows import Row, Rows, cell, read_rows
 from .splits import SPLITS, named_split, position_of, split_in
 from .stored_arrays import ArrayFile, StoredArrays
 
@@ -211,7 +211,7 @@ class Cases(Caching):
                 cause, remedy = max(problems.warnings, key=lambda rule: len(problems.warnings[rule]))
                 rule = f"no case can be used, because {cause}", remedy
             problems.errors[rule].append(f"{len(cases):,} were found")
-        _review_people(examples, problems)
+        review_people(examples, problems)
         return Site(examples, problems)
 
     def new_cases(self, table: Path, problems: Problems) -> list[Case]:
@@ -320,7 +320,7 @@ class Cases(Caching):
                 read = read_input(case, problems)
                 example = Example(case=case, arrays=read.arrays, details=read.details, target=target)
                 if is_labelled:
-                    person = self._named_person(case) or read.person
+                    person = named_person(case, self.person) or read.person
                     example = replace(example, person=person, split=self._split(case, person, read))
                 repeats.add(example, read)
                 examples.append(example)
@@ -346,28 +346,6 @@ class Cases(Caching):
         preparation.prepare([*sources.values()])
         return lambda case, problems: preparation.input_of(sources[id(case)], problems)
 
-    def _named_person(self, case: Case) -> str:
-        """Return the person from the case's column, or from the part of its file's name that `person` matches."""
-        if "person" in case.cells:
-            person = filled_cell(case.cells, "person")
-            if names_nobody(person):
-                raise Unusable("a row's person is a missing value, such as NA", "fill it in, or remove the row")
-            return person
-        if not self.person:
-            return ""
-
-        try:
-            match = re.search(self.person, cell(case.cells, "file"))
-        except re.error as error:
-            raise OperatorError(f"the option person is no column and no regular expression: {error}") from None
-        person = match and match[match.lastindex or 0]
-        if not match or not person:
-            raise Unusable("a name does not match the option person", "correct the name or the pattern")
-        if any(group not in person for group in match.groups("")):
-            remedy = "keep (…) around the person, and write the others as (?:…)"
-            raise Unusable("the option person has several groups", remedy)
-        return person
-
     def _split(self, case: Case, person: str, read: Input) -> str:
         key = person or cell(case.cells, "file") or read.original
         position = position_of(key, has_files=self.has_files)
@@ -391,20 +369,3 @@ def _read_to_disk(
     read = read_input(case, problems)
     places = [file.append(array) for array in read.arrays]
     return replace(read, arrays=StoredArrays(file, places, digest(*read.arrays)))
-
-
-def _review_people(examples: list[Example], problems: Problems) -> None:
-    """Warn if only some examples have a person, or if one has most of them, as a placeholder such as "Anonymous"."""
-    counts = Counter(example.person for example in examples if example.person)
-    if not counts:
-        return
-    remedy = "name the people with the column or the option person"
-
-    for example in examples:
-        if names_nobody(example.person):
-            problems.warnings["no person is known for some cases", remedy].append(example.case.name)
-
-    person, count = counts.most_common(1)[0]
-    if count > max(1, len(examples) / 2):
-        rule = "most cases have the same person, which may be a placeholder", remedy
-        problems.warnings[rule] += [example.case.name for example in examples if example.person == person]
