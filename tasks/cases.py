@@ -26,16 +26,11 @@ from .examples import Case, Example, Input, digest
 from .file_names import FileNames
 from .people import named_person, review_people
 from .preparation import Preparation, Source
-from .problems import Problems, Unusable
+from .problems import UNREADABLE_TABLE, Problems, Unusable
 from .repeats import Repeats
 from .rows import Row, Rows, cell, read_rows
 from .splits import SPLITS, named_split, position_of, split_in
 from .stored_arrays import ArrayFile, StoredArrays
-
-UNREADABLE_TABLE = (
-    "the table can't be read",
-    "check its path, its content, and the option columns, which takes positions such as 1 if there is no header",
-)
 
 
 class Site(NamedTuple):

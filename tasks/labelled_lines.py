@@ -52,11 +52,21 @@ def table_or_labelled_lines(
     return _read_lines(path, columns, problems) or rows
 
 
+def lines_of(path: Path) -> list[str]:
+    """Return the lines of a text file, which may be compressed."""
+    check_bytes(path.name, path.stat().st_size)
+    check_unpacked_bytes(path)
+    check_lines(path)
+    with open_unpacked(path) as file:
+        text, _ = decode(file.read())
+    return re.split(r"\r\n|\r|\n", text)
+
+
 def _read_lines(path: Path, columns: tuple[str, str], problems: Problems) -> Rows | None:
     """Return a row for each line that is no comment, or None unless all of them have a label and a text."""
     if not path.is_file() or is_json(path) or format_of(path):
         return None
-    lines = {number: line for number, line in enumerate(_lines_of(path), 1) if line.strip()}
+    lines = {number: line for number, line in enumerate(lines_of(path), 1) if line.strip()}
     content = {number: line for number, line in lines.items() if not COMMENT.fullmatch(line)}
 
     patterns = MARKED_LINE, TABBED_LINE, SPACED_LINE
@@ -84,12 +94,3 @@ def _read_lines(path: Path, columns: tuple[str, str], problems: Problems) -> Row
     if len(content) < len(lines):
         problems.assume("lines that begin with #, and separators such as ---, are read as comments")
     return Rows(by_number=rows, columns=[*columns])
-
-
-def _lines_of(path: Path) -> list[str]:
-    check_bytes(path.name, path.stat().st_size)
-    check_unpacked_bytes(path)
-    check_lines(path)
-    with open_unpacked(path) as file:
-        text, _ = decode(file.read())
-    return re.split(r"\r\n|\r|\n", text)

@@ -25,6 +25,10 @@ MAX_NAMES = 5  # cases in one line of a check
 MOST_UNUSABLE = 0.02  # the share of a site's cases that may break a rule; more suggest a wrong option or export
 Rule = tuple[str, str]  # what is wrong and the remedy, without anything from the data
 NO_LABEL = "a case has no label and is left out", "label it if you can"
+UNREADABLE_TABLE = (
+    "the table can't be read",
+    "check its path, its content, and the option columns, which takes positions such as 1 if there is no header",
+)
 
 
 class Unusable(Exception):
@@ -144,15 +148,15 @@ class Problems:
         Args:
             once_for: Identifies the data. A simulation reads the same data for each share, and should warn only once.
         """
+        assumptions = tuple(self.assumptions)
         messages = (
-            *((assumption, 0) for assumption in self.assumptions),
             *((f"{note}: {remedy}" if remedy else note, 0) for note, remedy in self.notes),
             *((f"{rule}: {remedy}", len(names)) for (rule, remedy), names in self.warnings.items()),
         )
         if once_for:
-            _log_unless_repeated(once_for, messages)
+            _log_unless_repeated(once_for, assumptions, messages)
         else:
-            _log(messages)
+            _log(assumptions, messages)
 
     def with_warnings(self, summary: str) -> str:
         """Return a command's summary, followed by a line for each warning with its cases."""
@@ -171,7 +175,10 @@ class Problems:
             return
         if not with_names:
             rules = "; ".join(f"{rule} ({remedy})" for rule, remedy in self.errors)
-            raise OperatorError(f"{rules}: murmur client check has the details at the site").without_data()
+            error = OperatorError(f"{rules}: murmur client check has the details at the site").without_data()
+            for cause in self.errors.get(UNREADABLE_TABLE, ()):
+                error.add_note(f"the cause: {cause}")  # a simulation prints notes, and an agent doesn't send them
+            raise error
 
         message = "; ".join(f"{line} ({remedy})" for line, remedy in _lines(self.errors))
         if work_done:
@@ -179,14 +186,18 @@ class Problems:
         raise OperatorError(message)
 
 
-def _log(messages: tuple[tuple[str, int], ...]) -> None:
+def _log(assumptions: tuple[str, ...], messages: tuple[tuple[str, int], ...]) -> None:
+    # Without a configured log, as in a simulation, Python prints only warnings, and doesn't name their level.
+    level = logging.INFO if log.isEnabledFor(logging.INFO) else logging.WARNING
+    for assumption in assumptions:
+        log.log(level, "Note: %s", assumption)
     for message, case_count in messages:
         log.warning("%s", message, extra={"cases": case_count} if case_count else None)
 
 
 @lru_cache(maxsize=1)
-def _log_unless_repeated(data: str, messages: tuple[tuple[str, int], ...]) -> None:
-    _log(messages)
+def _log_unless_repeated(data: str, assumptions: tuple[str, ...], messages: tuple[tuple[str, int], ...]) -> None:
+    _log(assumptions, messages)
 
 
 def _lines(names_by_rule: Mapping[Rule, list[str]]) -> Iterator[tuple[str, str]]:

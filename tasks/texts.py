@@ -25,6 +25,7 @@ from .columns import find_columns
 from .damaged_text import report_damage
 from .examples import Array, Case, Example, Input
 from .labelled_lines import table_or_labelled_lines
+from .parallel_lines import find_label_file, label_file_of_test, read_parallel_lines
 from .problems import Problems, Unusable
 from .rows import Row, Rows, as_table, cell, filled_cell
 from .tokens import check_vocabulary, normalized, review_tokens
@@ -114,7 +115,9 @@ class Texts(Classifier):
         return cases
 
     def read_rows(self, table: Path, problems: Problems) -> Rows:
-        """Return the rows of a table, or else those of a file whose lines have a label and a text."""
+        """Return the rows of a table, or else a file's lines, whose labels are in them or in the file `label`."""
+        if label_file := self._label_file_of(table):
+            return read_parallel_lines(table, label_file, str(self.label))
         if isinstance(self.text, tuple):
             return _with_joined_columns(super().read_rows(table, problems), [*map(str, self.text)])
 
@@ -192,6 +195,18 @@ class Texts(Classifier):
         tokens = np.arange(self._tokens_in_window) % len(self.tokenizer)
         windows = [np.array([*opening, *words, *closing]) for words in (tokens, tokens[:1])]
         return self.for_export(model), self.batch(windows)
+
+    def _label_file_of(self, text_file: Path) -> Path | None:
+        """Return the file with the labels of the site's training or test texts, if the option `label` names a file."""
+        if not isinstance(self.label, str) or self.text != "text" or self.columns:
+            return None
+        training_file = Path(self.table or self.file).expanduser()
+        label_file = find_label_file(training_file, self.label)
+        if not label_file or text_file == training_file:
+            return label_file
+        if text_file == Path(self.test_file).expanduser():
+            return label_file_of_test(text_file, training_file, label_file)
+        return None
 
     @cached_property
     def _special_tokens(self) -> tuple[list[int], list[int]]:

@@ -1,12 +1,14 @@
 """Texts as they are published: in labelled lines, in a folder for each class, and as messages in a table."""
 
 import json
+import logging
 from pathlib import Path
 from typing import Any
 
 import duckdb
 import pytest
 
+from murmur.clients.agent.failure_report import describe
 from murmur.protocol.errors import OperatorError
 from murmur.tables.read import read_table
 from murmur.tasks.chat import Chat
@@ -79,3 +81,55 @@ def test_a_table_can_have_a_column_of_messages(tmp_path: Path, name: str):
         connection.execute(f"COPY (SELECT 1 AS id, ? AS messages) TO '{tmp_path / name}'", [value])
     (case,) = Chat().table_cases(str(tmp_path / name), Problems(), "")
     assert case.cells["messages"] == messages
+
+
+@pytest.mark.parametrize(("texts", "labels"), [("{}_text.txt", "{}_labels.txt"), ("{}/seq.in", "{}/label")])
+@pytest.mark.parametrize("is_whole_path", [True, False])
+def test_labels_are_read_from_a_parallel_file(tmp_path: Path, texts: str, labels: str, is_whole_path: bool):
+    for split, own_texts, own_labels in (("train", "# a, b\nc\td\n", "hot\nwet"), ("test", "e\r\n\r\n", "wet\r\n")):
+        (tmp_path / split).mkdir()
+        (tmp_path / texts.format(split)).write_text(own_texts)
+        (tmp_path / labels.format(split)).write_text(own_labels)
+    label_file = tmp_path / labels.format("train")
+    task = Texts(
+        file=str(tmp_path / texts.format("train")),
+        test_file=str(tmp_path / texts.format("test")),
+        label=str(label_file) if is_whole_path else label_file.name,
+        classes=["hot", "wet"],
+    )
+    cases = [case for file in (task.file, task.test_file) for case in task.table_cases(file, Problems(), "")]
+    assert [(case.cells["text"], case.cells["label"]) for case in cases] == [
+        ("# a, b", "hot"),
+        ("c\td", "wet"),
+        ("e", "wet"),
+    ]
+
+
+def test_a_parallel_file_of_another_length_is_refused(tmp_path: Path):
+    (tmp_path / "labels.txt").write_text("hot\nwet\n")
+    with pytest.raises(OperatorError, match=r"a\.txt has 3 lines, but labels\.txt has 2"):
+        read(tmp_path, "a\nb\nc\n", label="labels.txt")
+
+
+def test_test_texts_never_get_the_labels_of_the_training_texts(tmp_path: Path):
+    (tmp_path / "labels.txt").write_text("hot\nwet\n")
+    (tmp_path / "b.txt").write_text("c\nd\n")
+    with pytest.raises(OperatorError, match=r"b\.txt has no file of labels"):
+        read(tmp_path, "a\nb\n", label="labels.txt", test_file=str(tmp_path / "b.txt"))
+
+
+def test_the_cause_of_an_unreadable_table_is_printed_but_not_sent(tmp_path: Path):
+    (tmp_path / "a.csv").write_text("text,Miller\na,hot\n")
+    with pytest.raises(OperatorError) as caught:
+        Texts(file=str(tmp_path / "a.csv"), classes=["hot", "wet"]).examples_of("train")
+    assert "has no column label, only text, Miller" in caught.value.detail_with_notes
+    assert "Miller" not in str([caught.value.problem(), describe(caught.value, share=True)])
+
+
+@pytest.mark.parametrize("level", [logging.INFO, logging.WARNING])
+def test_a_guess_is_logged_as_a_note_and_never_hidden(caplog: pytest.LogCaptureFixture, level: int):
+    problems = Problems()
+    problems.assume("each line is a text")
+    with caplog.at_level(level):
+        problems.log_warnings()
+    assert [(record.levelno, record.message) for record in caplog.records] == [(level, "Note: each line is a text")]
