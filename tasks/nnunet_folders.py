@@ -15,10 +15,11 @@ from murmur.protocol.errors import OperatorError
 
 from .examples import Case
 from .problems import Problems, Unusable
-from .scan_files import files_in
+from .scan_files import VOLUME_SUFFIX, files_in
 from .segmentation import IGNORED
 
-NIFTI_SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
+# dcm2niix writes a .json next to each volume, and the headers .mhd and .nhdr have their voxels in another file.
+COMPANION_SUFFIX = re.compile(r"\.(json|z?raw(\.gz)?)$", re.IGNORECASE)
 SPLIT_BY_SUFFIX = {"Tr": "train", "Va": "validation", "Ts": "test"}
 IGNORE_LABEL = "ignore"  # nnU-Net's name for voxels that nobody has drawn
 USED_KEYS = {"labels", "channel_names", "modality"}
@@ -81,8 +82,8 @@ def labelled_cases(folder: Path, problems: Problems) -> list[Case]:
                 problems.notes.append((note, "add the masks if you have them"))
             continue
 
-        masks = _nifti_files(mask_folder, problems)
-        images = _group_channels(_nifti_files(image_folder, problems), whole_cases=masks)
+        masks = _volume_files(mask_folder, problems)
+        images = _group_channels(_volume_files(image_folder, problems), whole_cases=masks)
         stated_split = {} if suffix == "Tr" and not has_test_data else {"split": split}
         for name in sorted({*images, *masks}):
             case = Case(name=f"{image_folder.name}/{name}", cells={})
@@ -101,7 +102,7 @@ def labelled_cases(folder: Path, problems: Problems) -> list[Case]:
 
 def image_cases(source: Path, problems: Problems, channel_count: int) -> list[Case]:
     """Return the cases of a folder, or the one of a file, for a prediction."""
-    files = _nifti_files(source, problems)
+    files = _volume_files(source, problems)
     images = _group_channels(files, whole_cases=())
 
     cases = list[Case]()
@@ -111,13 +112,13 @@ def image_cases(source: Path, problems: Problems, channel_count: int) -> list[Ca
             continue
         rule = "the model has one channel, so numbered files count as cases", "remove those that are other channels"
         problems.warnings[rule].append(name)
-        cases += [Case(name=NIFTI_SUFFIX.sub("", file.name), cells={}, files=(file,)) for file in channels]
+        cases += [Case(name=VOLUME_SUFFIX.sub("", file.name), cells={}, files=(file,)) for file in channels]
     return cases
 
 
 def channel_files(file: Path, channels: Sequence[str]) -> tuple[Path, ...]:
     """Return the files of all channels if this one is NAME_0000 or has the first one's name, or else the file alone."""
-    if numbered := re.fullmatch(r"(.*)_0000(\.nii(\.gz)?)", file.name, re.IGNORECASE):
+    if numbered := re.fullmatch(rf"(.*)_0000({VOLUME_SUFFIX.pattern})", file.name, re.IGNORECASE):
         return tuple(file.with_name(f"{numbered[1]}_{number:04}{numbered[2]}") for number in range(len(channels)))
     if len(channels) < 2:
         return (file,)
@@ -143,7 +144,7 @@ def are_named_after(files: Sequence[Path], channels: Sequence[str]) -> bool:
 def case_name(path: str) -> str:
     """Return the name of a scan's file without its folders, its suffix and the number of a first channel."""
     file_name = re.split(r"[/\\]", path)[-1]
-    return NIFTI_SUFFIX.sub("", file_name).removesuffix("_0000")
+    return VOLUME_SUFFIX.sub("", file_name).removesuffix("_0000")
 
 
 def read_dataset_file(
@@ -243,15 +244,16 @@ def _group_channels(files: dict[str, Path], whole_cases: Collection[str]) -> dic
     return dict(cases)
 
 
-def _nifti_files(folder: Path, problems: Problems) -> dict[str, Path]:
-    """Return the NIfTI files of a folder, or the one file given, by name without the suffix. Others are problems."""
+def _volume_files(folder: Path, problems: Problems) -> dict[str, Path]:
+    """Return the volumes of a folder, or the one file given, by name without the suffix. Others are problems."""
     files: dict[str, Path] = {}
     paths = [folder] if folder.is_file() else files_in(folder)
     for file in paths:
         with problems.catching(file.name):
-            name, is_nifti = NIFTI_SUFFIX.subn("", file.name)
-            if file.suffix != ".json" and not is_nifti:  # dcm2niix writes a .json next to each volume
-                raise Unusable("a file is not NIfTI", "remove it, or convert a DICOM series with dcm2niix")
-            if is_nifti and files.setdefault(name, file) != file:
+            name, is_volume = VOLUME_SUFFIX.subn("", file.name)
+            if not is_volume and not COMPANION_SUFFIX.search(file.name):
+                remedy = "remove it, or convert a DICOM series with dcm2niix"
+                raise Unusable("a file is not NIfTI, NRRD or MetaImage", remedy)
+            if is_volume and files.setdefault(name, file) != file:
                 raise Unusable("two files have the same name", "remove or rename one")
     return files

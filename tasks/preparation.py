@@ -17,8 +17,8 @@ from murmur.protocol.system.threads import in_order, processors
 
 from .cache import Cache
 from .examples import Case, Input, digest
-from .pictures import is_scan
 from .problems import Problems, Unusable
+from .scan_files import VOLUME_SUFFIX
 
 IMAGE_BYTES = 1 << 29  # the memory for one thread that reads large radiographs
 SCAN_BYTES = 4 << 30  # the same for CTs of 512 x 512 x 300 voxels, with those that wait to be stored
@@ -111,7 +111,7 @@ def _size_and_time(file: Path) -> str:
 
 def _count_threads(cases: Sequence[Case]) -> int:
     """Return one for each core, as far as half of the memory allows. Decoders run without Python's global lock."""
-    has_scans = any(is_scan(file) for case in cases for file in case.files)
+    has_scans = any(VOLUME_SUFFIX.search(file.name) for case in cases for file in case.files)
     thread_bytes = SCAN_BYTES if has_scans else IMAGE_BYTES
     fitting = (installed_bytes() or 0) // 2 // thread_bytes
     return max(1, min(processors(), fitting, len(cases)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import io
 import math
+import re
 import warnings
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
@@ -18,6 +19,8 @@ from .options import missing_library
 from .pictures import UnusableFile
 from .problems import Unusable
 
+NIFTI_SUFFIX = re.compile(r"\.nii(\.gz)?$", re.IGNORECASE)
+VOLUME_SUFFIX = re.compile(r"\.(?:nii(?:\.gz)?|nrrd|nhdr|mha|mhd)$", re.IGNORECASE)  # what `volumes` reads
 TILE = 192  # pixels of one picture in a preview
 MAX_CAPTION = 28  # characters below it
 WINDOWS_FILES = ("thumbs.db", "desktop.ini")  # Windows hides these, although their names begin with no dot

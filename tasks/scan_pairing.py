@@ -14,9 +14,8 @@ from murmur.protocol.errors import OperatorError
 
 from .examples import Case
 from .masks import has_mask_for_each_class, mask_files
-from .nnunet_folders import NIFTI_SUFFIX
 from .problems import Problems, Unusable
-from .scan_files import files_in
+from .scan_files import NIFTI_SUFFIX, VOLUME_SUFFIX, files_in
 from .splits import closest_split
 
 Words = tuple[str, ...]
@@ -27,7 +26,7 @@ BIDS_DETAIL = re.compile(r"_(label|desc)-[a-z\d]+", re.IGNORECASE)  # says what 
 CONTRAST = re.compile(r"t[12](w|c|ce|gd|n|f|star|starw)?|flair|dwi|adc|pdw?|mts")  # of MRI
 USE_TABLE = "set the option table to a table with each case's scan and mask in the columns file and label"
 NO_CASES = (
-    "the task's option folder must name a folder with imagesTr and labelsTr, or with NIfTI scans and masks that have "
+    "the task's option folder must name a folder with imagesTr and labelsTr, or with scans and masks that have "
     "a word such as seg, mask or label in their paths. If they have another word, set the option label to it. "
     f"For another layout, {USE_TABLE}"
 )
@@ -45,7 +44,7 @@ UNCLEAR_CHANNELS = (
 
 @dataclass(frozen=True, slots=True)
 class _File:
-    """A NIfTI file, with its path from the site's folder, and the words of its name and of each of its folders."""
+    """A scan or a mask, with its path from the site's folder, and the words of its name and of each of its folders."""
 
     path: Path
     name: str
@@ -81,12 +80,13 @@ class ScanPairing:
         Raises:
             OperatorError: The folder has no scan or no mask.
         """
-        files = [_parse(path, folder) for path in files_in(folder) if NIFTI_SUFFIX.search(path.name)]
+        files = [_parse(path, folder) for path in files_in(folder) if VOLUME_SUFFIX.search(path.name)]
         files = [file for file in files if not any(map(file.mentions, self._ignore))]
-        shared_depth = _count_shared_folders(files)  # a folder above all files says nothing about masks
-        masks = [file for file in files if self._is_mask(file, shared_depth)]
-        scans = [file for file in files if not self._is_mask(file, shared_depth)]
-        masks = [mask for mask in masks if self._is_wanted(mask)]
+
+        # Beside scans and masks in NIfTI, other formats are usually the originals of the same cases.
+        scans, masks = self._scans_and_masks([file for file in files if NIFTI_SUFFIX.search(file.name)])
+        if not masks or not scans:
+            scans, masks = self._scans_and_masks(files)
         if not masks or not scans:
             raise OperatorError(NO_CASES).without_data()
 
@@ -100,6 +100,12 @@ class ScanPairing:
         cases = _without_incomplete_masks(cases, problems) if len(self._classes) > 1 else cases
         _report(cases, files, problems)
         return _with_splits(cases)
+
+    def _scans_and_masks(self, files: list[_File]) -> tuple[list[_File], list[_File]]:
+        shared_depth = _count_shared_folders(files)  # a folder above all files says nothing about masks
+        scans = [file for file in files if not self._is_mask(file, shared_depth)]
+        masks = [file for file in files if self._is_mask(file, shared_depth) and self._is_wanted(file)]
+        return scans, masks
 
     def _is_mask(self, file: _File, shared_depth: int) -> bool:
         words = [word for words in (*file.folders[shared_depth:], file.words) for word in words]
@@ -208,7 +214,7 @@ def _report(cases: list[Case], files: list[_File], problems: Problems) -> None:
     used = {path for case in cases for path in (*case.files, *mask_files(case))}
     pairing = "scans and masks are paired by their names and folders"
     if unused := [name for path, name in names.items() if path not in used]:
-        pairing += f"; NIfTI files that are not used: {len(unused):,}"
+        pairing += f"; files that are not used: {len(unused):,}"
         problems.remarks.append(f"the first file that is not used: {unused[0]}")
     problems.assume(pairing)
 
@@ -227,7 +233,7 @@ def _with_splits(cases: list[Case]) -> list[Case]:
 
 def _parse(path: Path, folder: Path) -> _File:
     relative = path.relative_to(folder)
-    stem = NIFTI_SUFFIX.sub("", relative.name)
+    stem = VOLUME_SUFFIX.sub("", relative.name)
     has_label_entity = "_label-" in stem
     words = _words_of(BIDS_DETAIL.sub("", stem)) + (("label",) if has_label_entity else ())
     return _File(path, relative.as_posix(), words, tuple(map(_words_of, relative.parent.parts)))

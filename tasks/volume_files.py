@@ -1,4 +1,4 @@
-"""NIfTI files and their geometry. In memory, axes point right, anterior and superior (RAS).
+"""Files of 3D scans and their geometry. In memory, axes point right, anterior and superior (RAS).
 
 C = channels, K = classes with the background, X, Y, Z = voxels
 """
@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from .examples import Array
+from .itk_files import is_itk_file, load_as_nifti
 from .pictures import real_voxels, viewed_slice
 from .problems import Unusable
 from .scan_files import TILE, reading
@@ -55,7 +56,7 @@ class Volume:
     @staticmethod
     def read(files: Sequence[Path]) -> Volume:
         """Read the files as the channels of one volume. Raises Unusable if one can't be used or they don't align."""
-        first, *others = map(_read_nifti, files)
+        first, *others = map(_read_volume, files)
         if not others:
             return first
         for other in others:
@@ -107,7 +108,7 @@ class Volume:
         Raises:
             Unusable: The mask can't be read, is on another grid, or has a value that is not one of the labels.
         """
-        mask = _read_nifti(file, _mask_voxels)
+        mask = _read_volume(file, _mask_voxels)
         self.require_fit(mask, "a mask differs from its image in size, spacing or position")
 
         if len(mask.values_CXYZ) > 1:
@@ -215,20 +216,20 @@ def _labels_in(labels_YZ: Array) -> list[int]:
 
 def _mask_voxels(image: Any) -> Array:
     """Return a mask's voxels. Most masks are whole numbers of one byte, which need no conversion."""
-    is_scaled = (image.dataobj.slope, image.dataobj.inter) != (1, 0)
+    is_scaled = nib.is_proxy(image.dataobj) and (image.dataobj.slope, image.dataobj.inter) != (1, 0)
     if image.get_data_dtype().kind in "iu" and not is_scaled:
         return np.asarray(image.dataobj)
     return real_voxels(image)
 
 
-def _read_nifti(file: Path, voxels: Callable[[Any], Array] = real_voxels) -> Volume:
-    """Read a NIfTI file in RAS order, with its affine in millimeters. A fourth axis becomes the channels.
+def _read_volume(file: Path, voxels: Callable[[Any], Array] = real_voxels) -> Volume:
+    """Read a file in RAS order, with its affine in millimeters. A fourth axis becomes the channels.
 
     Raises Unusable if the file can't be read, has no clear geometry, or is not a volume of finite real numbers.
     """
     # `reading` turns a library's errors into `Unusable` with this remedy, because they may quote paths and tags.
     with reading("export it again as NIfTI"):
-        image: Any = nib.load(file)
+        image: Any = load_as_nifti(file) if is_itk_file(file) else nib.load(file)
         header = image.header
         values = voxels(image)
 

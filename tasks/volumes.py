@@ -29,6 +29,7 @@ from .cards import usage_section
 from .cases import Cases
 from .devices import on_best_device
 from .examples import Array, Case, Example, Input, fingerprint
+from .itk_files import data_files
 from .masks import has_mask_for_each_class, mask_files, read_mask
 from .nnunet_folders import (
     IGNORE_LABEL,
@@ -44,10 +45,9 @@ from .nnunet_folders import (
     read_dataset_file,
 )
 from .options import check_class_weights, check_flips, check_label_map, library
-from .pictures import is_scan
 from .problems import NO_LABEL, LeftOut, Problems, Unusable
 from .rows import cell, filled_cell
-from .scan_files import contact_sheet
+from .scan_files import VOLUME_SUFFIX, contact_sheet
 from .scan_measures import OTHER_SCALE, Scan, describe_people, deviations, measure_scan, on_other_scale
 from .scan_pairing import NO_CASES, ScanPairing
 from .segmentation import (
@@ -173,7 +173,8 @@ class Volumes(Cases):
                 yield case, None
 
     def input_files(self, case: Case) -> tuple[Path, ...]:
-        return (*case.files, *mask_files(case))
+        files = (*case.files, *mask_files(case))
+        return (*files, *(data_file for file in files for data_file in data_files(file)))
 
     def input_settings(self) -> dict[str, Any]:
         options = self.model_dump(include={"channels", "spacing", "size", "intensity"})
@@ -276,10 +277,10 @@ class Volumes(Cases):
                 other cases' masks have been written.
         """
         problems = Problems()
-        is_table = source.is_file() and not is_scan(source)
+        is_table = source.is_file() and not VOLUME_SUFFIX.search(source.name)
         cases = self.new_cases(source, problems) if is_table else image_cases(source, problems, len(self.channels))
         if not cases or not _is_new_or_empty(out):
-            raise OperatorError(f"{source} must have NIfTI files, and --out must be a new or empty folder")
+            raise OperatorError(f"{source} must have scans, and --out must be a new or empty folder")
         out.mkdir(parents=True, exist_ok=True)
 
         written = 0
