@@ -16,6 +16,7 @@ from torch import Tensor
 
 from .examples import Array, Example
 from .problems import Rule
+from .scan_inputs import is_ct
 from .segmentation import IGNORED
 from .volume_files import SHEARED, Volume
 
@@ -77,12 +78,28 @@ def describe_people(examples: list[Example]) -> Tensor:
     return torch.tensor([[*scan.spacing, *scan.size, *scan.intensity.flat] for scan in last_scan_by_person.values()])
 
 
+def describe_site(examples: list[Example]) -> str:
+    """Return the medians of a site's scans, as keys of a recipe's [model]."""
+    scans = [Scan.of(example) for example in examples]
+    measures = {
+        "spacing": [scan.spacing for scan in scans],
+        "size": [scan.size for scan in scans],
+        "intensity": [scan.intensity.ravel() for scan in scans if scan.classes.any()],
+    }
+    keys = list[str]()
+    for name, rows in measures.items():
+        if rows:
+            medians = ", ".join(f"{median:.4g}" for median in np.median(rows, axis=0))
+            keys.append(f"{name} = [{medians}]")
+    return f"this site's medians: {', '.join(keys)}"
+
+
 def deviations(
     scan: Scan, spacing: Sequence[float], size: Sequence[float] | None, intensity: Sequence[float]
 ) -> Iterator[Rule]:
     """Yield how a scan's spacing, size, axes or intensity is far from the plan's, which suggests a mistake.
 
-    A scan with an empty mask passes the check of the intensity.
+    A scan with an empty mask passes the check of the intensity, and so does a channel whose range is NaN.
     """
     if np.abs(np.log2(scan.spacing / spacing)).max() > 1.01:  # headers have rounded numbers
         remedy = "unless spacing in the recipe's [model] is meant to differ so much, correct it or the header's units"
@@ -104,7 +121,8 @@ def deviations(
     low_C, high_C = np.reshape(intensity, (-1, 2)).T
     offset_C = np.abs(scan.intensity.mean(1) - (low_C + high_C) / 2)
     if (offset_C > (high_C - low_C) / 2).any():
-        yield "the intensity under the mask is far from the plan's", "check the sequence, or the units of CT"
+        remedy = "check the sequence or the units of CT, or set intensity as murmur client check measures it"
+        yield "the intensity under the mask is far from the plan's", remedy
 
 
 def on_other_scale(examples: list[Example], channels: Sequence[str], intensity: Sequence[float]) -> list[Example]:
@@ -112,7 +130,7 @@ def on_other_scale(examples: list[Example], channels: Sequence[str], intensity: 
 
     Single cases may differ by their anatomy. Other channels are normalized, so their scale doesn't matter.
     """
-    is_ct_C = np.array([name.upper() == "CT" for name in channels])
+    is_ct_C = np.array([is_ct(name) for name in channels])
     middle_C = np.reshape(intensity, (-1, 2)).mean(1)
 
     measured = [example for example in examples if Scan.of(example).classes.any()]

@@ -6,17 +6,14 @@ B = examples, C = channels, K = classes with the background, X, Y, Z = voxels, N
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property
-from itertools import combinations
 from pathlib import Path
-from typing import Any, ClassVar, Literal, NamedTuple, Self
+from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
 import torch
-from PIL import Image
 from pydantic import Field, PositiveFloat, PositiveInt, model_validator
 from safetensors.torch import save_file
 from torch import Tensor, nn
@@ -28,7 +25,7 @@ from murmur.protocol.errors import OperatorError
 from .cards import usage_section
 from .cases import Cases
 from .devices import on_best_device
-from .examples import Array, Case, Example, Input, fingerprint
+from .examples import Case, Example, Input, fingerprint
 from .itk_files import data_files
 from .masks import has_mask_for_each_class, mask_files, read_mask
 from .nnunet_folders import (
@@ -47,8 +44,9 @@ from .nnunet_folders import (
 from .options import check_class_weights, check_flips, check_label_map, library
 from .problems import NO_LABEL, LeftOut, Problems, Unusable
 from .rows import cell, filled_cell
-from .scan_files import VOLUME_SUFFIX, contact_sheet
-from .scan_measures import OTHER_SCALE, Scan, describe_people, deviations, measure_scan, on_other_scale
+from .scan_files import VOLUME_SUFFIX
+from .scan_inputs import DEFAULT_CT_WINDOW, Plan, is_ct, model_input, normalize, preview, warn_of_equal_channels
+from .scan_measures import OTHER_SCALE, Scan, describe_people, describe_site, deviations, measure_scan, on_other_scale
 from .scan_pairing import NO_CASES, ScanPairing
 from .segmentation import (
     AXES,
@@ -62,19 +60,10 @@ from .segmentation import (
     dice_terms,
 )
 from .volume_card import PREDICTION_CODE
-from .volume_files import Volume, draw_slices
+from .volume_files import Volume
 
 PLAN = ("spacing", "size", "intensity", "patch", "widths")
-PREVIEW_CASES = 4  # cases in the picture of a check
 MAX_FOREGROUND_VOXELS = 1000  # positions in a case's mask that are kept, as centers of patches
-BLANK_RANGE = 1 / 16  # a CT whose values span less of the model's range from -1 to 1 looks blank
-
-
-class _Plan(NamedTuple):
-    """The millimeters between voxels, and the voxels of a patch, along X, Y and Z."""
-
-    spacing: tuple[float, ...]
-    patch: tuple[int, ...]
 
 
 class Volumes(Cases):
@@ -87,7 +76,7 @@ class Volumes(Cases):
         channels: The name of each channel. A channel called CT keeps its units.
         spacing: The millimeters between voxels, to which scans are resampled.
         size: The usual extent of a scan in millimeters.
-        intensity: A low and a high value under the masks, for each channel in turn.
+        intensity: A low and a high value under the masks, for each channel in turn. CT has a default.
         patch: The voxels of a training patch along each axis.
         widths: The number of features at each level of the U-Net.
         class_weights: The weight of each class in the cross entropy. That of the background is 1.
@@ -186,8 +175,8 @@ class Volumes(Cases):
     def read_input(self, case: Case, problems: Problems) -> Input:
         """Return a case's measures. With a plan, also its image, its mask and some positions in that, resampled."""
         volume = Volume.read(case.files)
-        values_CXYZ = self._normalize(volume)
-        _warn_of_equal_channels(volume, case, problems)
+        values_CXYZ = normalize(volume, self.channels)
+        warn_of_equal_channels(volume, case, problems)
         mask_XYZ = read_mask(volume, case, self._dataset_file.class_by_label, problems)
         if (mask_XYZ == IGNORED).all():
             raise Unusable("a mask has only the label ignore", "draw a part of it, or remove the case")
@@ -206,7 +195,7 @@ class Volumes(Cases):
 
         step = 1 + len(foreground_N) // MAX_FOREGROUND_VOXELS
         centers_N3 = np.column_stack(np.unravel_index(foreground_N[::step], mask_XYZ.shape))
-        arrays = self._model_input(volume, values_CXYZ), mask_XYZ, centers_N3
+        arrays = model_input(volume, values_CXYZ, self.channels, self._plan), mask_XYZ, centers_N3
         return Input(arrays=arrays, original=original, details=scan.to_json())
 
     def review(self, examples: list[Example], problems: Problems) -> None:
@@ -219,9 +208,11 @@ class Volumes(Cases):
         for name, count in self._count_cases(examples).items():
             if not count:
                 problems.notes.append((f"no mask has {name}", "if it was not drawn, draw it before you train"))
-        if self.spacing:
+        if self.spacing and self.intensity:
             for example in on_other_scale(examples, self.channels, self.intensity):
                 problems.warnings[OTHER_SCALE].append(example.case.name)
+        elif self.spacing and any(map(is_ct, self.channels)):
+            problems.assume(f"the recipe's [model] has no intensity, so CT is clipped to {[*DEFAULT_CT_WINDOW]}")
 
     def data(self, split: str) -> Dataset[Any] | None:
         """Return random patches for training, whole scans for `final_split`, and fixed patches otherwise.
@@ -256,12 +247,14 @@ class Volumes(Cases):
         """Yield the lines of `murmur client check`, with the cases of each class and a picture of some."""
         yield from super().findings(show)
         examples = self.site.examples
+        if examples:
+            yield CheckResult("scans", "green", describe_site(examples))
         if examples and (others := self._dataset_file.other_structures):
             yield CheckResult("labels", "green", f"not in the recipe, and so background: {', '.join(others)}")
         if examples and self.spacing:  # without a plan, the next line of the check says so
             listed = ", ".join(f"{name} {count}" for name, count in self._count_cases(examples).items())
             yield CheckResult(
-                "cases", "green", f"{len(examples)} cases; with {listed}", picture=self._preview(examples)
+                "cases", "green", f"{len(examples)} cases; with {listed}", picture=preview(examples, self._plan.spacing)
             )
 
     def predict(self, model: nn.Module, source: Path, out: Path) -> str:
@@ -293,9 +286,9 @@ class Volumes(Cases):
                         raise Unusable("two files have the same name", "remove or rename one")
 
                     volume = Volume.read(case.files)
-                    values_CXYZ = self._normalize(volume)
-                    _warn_of_equal_channels(volume, case, problems)
-                    image_CXYZ = torch.from_numpy(self._model_input(volume, values_CXYZ))
+                    values_CXYZ = normalize(volume, self.channels)
+                    warn_of_equal_channels(volume, case, problems)
+                    image_CXYZ = torch.from_numpy(model_input(volume, values_CXYZ, self.channels, self._plan))
                     mask_XYZ = volume.write_mask(model(image_CXYZ[None].to(device))[0].cpu(), mask_file)
                     self._warn_of_deviations(measure_scan(volume, values_CXYZ, mask_XYZ), case, problems)
                     written += 1
@@ -309,6 +302,7 @@ class Volumes(Cases):
         """Write the weights and arguments of `monai.networks.nets.UNet`, and the plan. Return the card's section."""
         save_file(model.network.state_dict(), folder / "model.safetensors")
         config = {"network": self._unet_arguments, "orientation": "RAS"} | self.agreed()
+        config["intensity"] = self._plan.windows
         (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
         return usage_section(
             "config.json has the arguments of MONAI's UNet, and the recipe's [model].", PREDICTION_CODE
@@ -318,32 +312,27 @@ class Volumes(Cases):
         return model.network, torch.randn(2, len(self.channels), *self._plan.patch)
 
     @property
-    def _plan(self) -> _Plan:
-        """The recipe's spacing and patch. Reading it raises OperatorError if the plan is incomplete or invalid."""
-        has_intensities = bool(self.channels) and len(self.intensity) == 2 * len(self.channels)
+    def _plan(self) -> Plan:
+        """The recipe's plan. Reading it raises OperatorError if the plan is incomplete or invalid."""
+        windows = self.intensity or DEFAULT_CT_WINDOW * len(self.channels)
+        has_intensities = bool(self.channels) and len(windows) == 2 * len(self.channels)
         if not (self.spacing and self.patch and self.classes and has_intensities):
             keys = {"classes": self.classes, "spacing": self.spacing, "intensity": has_intensities, "patch": self.patch}
             missing = ", ".join(key for key, is_set in keys.items() if not is_set)
-            problem = "the recipe's [model] has no complete plan"
-            raise OperatorError(f"{problem}: run murmur images describe, or set {missing}").without_data()
-        if not all(low < high for low, high in np.reshape(self.intensity, (-1, 2))):
+            problem = f"the recipe's [model] has no complete plan: run murmur images describe, or set {missing}"
+            raise OperatorError(f"{problem}; murmur client check measures a site's scans").without_data()
+        if not all(low < high for low, high in np.reshape(windows, (-1, 2))):
             raise OperatorError("intensity needs a lower and a higher value for each channel").without_data()
-        return _Plan(self.spacing, self.patch)
+        return Plan(self.spacing, self.patch, windows)
 
     @property
     def _unet_arguments(self) -> dict[str, Any]:
-        """The arguments of MONAI's UNet. Each level halves the axes that stay whole and keep 4 voxels or more."""
-        strides = list[list[int]]()
-        for level in range(1, len(self.widths)):
-            reduction = 2**level
-            can_halve = [voxels % reduction == 0 and voxels >= 4 * reduction for voxels in self._plan.patch]
-            strides.append([2 if is_halved else 1 for is_halved in can_halve])
         return {
             "spatial_dims": 3,
             "in_channels": len(self.channels),
             "out_channels": 1 + len(self.classes),
             "channels": self.widths,
-            "strides": strides,
+            "strides": self._plan.strides(len(self.widths)),
             "num_res_units": 2,
         }
 
@@ -381,36 +370,11 @@ class Volumes(Cases):
             only_class = "".join(self.classes)
             problems.assume(f"there is no dataset.json, so the label 1 of the masks is taken for {only_class}")
 
-    def _normalize(self, volume: Volume) -> Array:
-        """Scale each channel to mean 0 and standard deviation 1, except CT, which alone has fixed units."""
-        if len(volume.values_CXYZ) != len(self.channels):
-            remedy = "name its files NAME_0000, NAME_0001 and so on, or with a table, after the recipe's channels"
-            raise Unusable("a case has other channels than the recipe", remedy)
-        if not all(values.max() > values.min() for values in volume.values_CXYZ):
-            raise Unusable("all voxels of an image are equal", "export it again, or remove it")
-
-        channels = list[Array]()
-        for name, values_XYZ in zip(self.channels, volume.values_CXYZ, strict=True):
-            if name.upper() == "CT":
-                channels.append(values_XYZ)
-            else:
-                channels.append((values_XYZ - values_XYZ.mean()) / values_XYZ.std())
-        return np.stack(channels) if len(channels) > 1 else channels[0][None]  # a copy of a CT takes 300 MB
-
-    def _model_input(self, volume: Volume, values_CXYZ: Array) -> Array:
-        """Resample normalized values to the plan's spacing, and map CT from the plan's window to -1 to 1."""
-        image_CXYZ = volume.resampled(values_CXYZ, self._plan.spacing)
-        for channel, (low, high) in enumerate(np.reshape(self.intensity, (-1, 2))):
-            if self.channels[channel].upper() != "CT":
-                continue
-            for plane_YZ in image_CXYZ[channel]:  # each step on a whole CT would need 600 MB
-                plane_YZ[:] = 2 * (plane_YZ.clip(low, high) - low) / (high - low) - 1
-            if np.ptp(image_CXYZ[channel]) < BLANK_RANGE:
-                raise Unusable("a CT is blank within the plan's intensity", "export it in Hounsfield units")
-        return image_CXYZ
-
     def _warn_of_deviations(self, scan: Scan, case: Case, problems: Problems) -> None:
-        for rule in deviations(scan, self._plan.spacing, self.size, self.intensity):
+        ranges_C2 = np.reshape(self._plan.windows, (-1, 2))
+        if not self.intensity:  # only CT then has an expected range
+            ranges_C2[[not is_ct(name) for name in self.channels]] = np.nan
+        for rule in deviations(scan, self._plan.spacing, self.size, ranges_C2.ravel().tolist()):
             problems.warnings[rule].append(case.name)
 
     def _count_cases(self, examples: list[Example]) -> dict[str, int]:
@@ -420,21 +384,6 @@ class Volumes(Cases):
             counts[name] = sum(number in Scan.of(example).classes for example in examples)
         return counts
 
-    def _preview(self, examples: list[Example]) -> str:
-        """Return three slices of the first channel of a few evenly spaced cases, as a PNG file in base64."""
-        tiles = list[tuple[str, Image.Image]]()
-        for example in examples[:: math.ceil(len(examples) / PREVIEW_CASES)]:
-            image_CXYZ, mask_XYZ, _ = example.arrays
-            slices = draw_slices(image_CXYZ[0], mask_XYZ * (mask_XYZ != IGNORED), self._plan.spacing)
-            tiles += [(example.case.name, tile) for tile in slices]
-        return contact_sheet(tiles, columns=6)
-
 
 def _is_new_or_empty(folder: Path) -> bool:
     return not folder.exists() or (folder.is_dir() and not any(folder.iterdir()))
-
-
-def _warn_of_equal_channels(volume: Volume, case: Case, problems: Problems) -> None:
-    if any(np.array_equal(first, second) for first, second in combinations(volume.values_CXYZ, 2)):
-        rule = "two channels of a scan are equal", "export the missing channel, or remove the case"
-        problems.warnings[rule].append(case.name)
