@@ -26,7 +26,7 @@ class Case:
         name: Its name in messages, which must stay at the site.
         cells: The values that the task uses, by their standard names, such as file, label, person and split.
         files: The image, or one file for each channel.
-        pixels: The image itself, if its file has many.
+        pixels: The image itself, if its file has many: its values, or its encoded bytes.
         number: The number of its row, if it has one.
         row: That row, as it is in the file.
     """

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
+from murmur.tables.grid import find
 
 from . import pictures as pictures_module
 from .class_folders import cases_in
@@ -32,10 +33,19 @@ from .image_arrays import array_cases, is_array_file, pictures_of
 from .image_files import OTHER_WINDOW, is_faint, person_in, read_image_file, refuse_blank, study_in
 from .normalization import Normalization, measure_normalization, stated_normalization
 from .options import check_flips, library
+from .parquet_images import (
+    PackedImage,
+    cases_of_tables,
+    is_one_of_several,
+    is_parquet,
+    read_image_rows,
+    unpack_pictures,
+    with_packed_image,
+)
 from .parts import Parts
 from .pictures import PLANES, Pictures, UnusableFile, is_scan, slices_of
-from .problems import Problems, Unusable
-from .rows import filled_cell
+from .problems import UNREADABLE_TABLE, Problems, Unusable
+from .rows import Rows, filled_cell, with_renamed_column
 from .scan_files import TILE, contact_sheet
 from .stored_arrays import FlippedArrays
 
@@ -67,7 +77,7 @@ class Images(Classifier):
     """A task that classifies a site's images or scans.
 
     Attributes:
-        folder: A folder with a subfolder for each class. With `table`, the folder at which the table's paths start.
+        folder: A folder with a subfolder for each class, or with Parquet files. With `table`, where its paths start.
         size: The pixels of each side, to which images are resized.
         window: The values that become black and white. See `read_pictures`.
         slices: The most slices that the model sees of a 3D scan.
@@ -115,19 +125,48 @@ class Images(Classifier):
     def files_folder(self) -> str:
         return self.folder
 
+    def read_rows(self, table: Path, problems: Problems) -> Rows:
+        """Return the rows of a table that names its images, or of a Parquet file that contains them."""
+        if not is_parquet(table):
+            return super().read_rows(table, problems)
+        file_column = str(self.columns.get("file", "file"))
+        rows = read_image_rows(table, file_column, self.site_labels.is_known, problems)
+        return rows or super().read_rows(table, problems)
+
+    def with_label_column(self, rows: Rows, problems: Problems) -> Rows:
+        """Also accept the column `labels`, as many data sets of Hugging Face call it."""
+        rows = super().with_label_column(rows, problems)
+        has_label = "label" in self.renamed_columns() or find(rows.columns, "label")
+        if has_label or self.outcome != "class" or "labels" not in rows.columns:
+            return rows
+        return with_renamed_column(rows, "labels", "label")
+
     def with_files(self, case: Case, find_file: Callable[[str], Path]) -> Case:
+        if isinstance(case.cells.get("file"), PackedImage):
+            return with_packed_image(case)
         name = filled_cell(case.cells, "file")
         return replace(case, name=name, files=(find_file(name),))
 
     def table_cases(self, path: str, problems: Problems, split: str) -> list[Case]:
         file = Path(path).expanduser()
+        if (self.table or self.file) and is_one_of_several(file):
+            problems.notes.append((f"{file.name} is one of several parts", "to use all, set only the option folder"))
         if not is_array_file(file):
             return super().table_cases(path, problems, split)
         return array_cases(file, self.classes if self.outcome == "findings" else (), problems)
 
     def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
         """Return a case for each image, with the label and the split that its path names."""
-        return self.labelled_files(folder, cases_in, problems)
+        path = Path(folder).expanduser()
+        files = [case.files[0] for case in cases_in(path)] if folder else []
+        if not files or not all(map(is_parquet, files)):
+            return self.labelled_files(folder, cases_in, problems)
+
+        try:
+            return cases_of_tables(path, files, lambda table: self.table_cases(str(table), problems, ""))
+        except (OperatorError, OSError) as error:  # it may quote a table, so it stays at the site like a name
+            problems.errors[UNREADABLE_TABLE].append(str(error))
+            return []
 
     def input_settings(self) -> dict[str, Any]:
         return self.model_dump(include={"size", "window", "slices", "plane"})
@@ -236,7 +275,7 @@ class Images(Classifier):
     def _read_pictures(self, case: Case, problems: Problems) -> Pictures:
         (file,) = case.files
         if case.pixels is not None:
-            return pictures_of(case.pixels)
+            return pictures_of(case.pixels) if is_array_file(file) else unpack_pictures(case.pixels, self.window)
         return self._read_scan(case, problems) if is_scan(file) else read_image_file(file, self.window)
 
     def _read_scan(self, case: Case, problems: Problems) -> Pictures:
