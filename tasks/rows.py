@@ -86,9 +86,8 @@ def with_parsed_lists(rows: Rows, name: str) -> Rows:
 
 def with_renamed_column(rows: Rows, name: str, new_name: str) -> Rows:
     by_number: dict[int, Row] = {number: {**row, new_name: row.get(name)} for number, row in rows.by_number.items()}
-    return replace(
-        rows, by_number=by_number, columns=[new_name if column == name else column for column in rows.columns]
-    )
+    columns = [new_name if column == name else column for column in rows.columns]
+    return replace(rows, by_number=by_number, columns=columns)
 
 
 def as_table(rows: Mapping[int, Row]) -> list[Sequence[Any]]:
