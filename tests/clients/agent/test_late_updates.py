@@ -22,7 +22,7 @@ LAYOUT = Layout(
     (TensorSpec("count", "I64", ()), TensorSpec("variance", "F32", (2,)), TensorSpec("w", "F32", (2,))),
     buffers=frozenset({"count", "variance"}),
 )
-FIELDS = parse_recipe({"name": "t", "task": "t"}).assignment_fields | {"secure": None, "model_bytes": 1}
+FIELDS = parse_recipe({"name": "t", "task": "t"}).assignment_fields
 FIRST = Assignment(
     id="r.1",
     fence=1,
