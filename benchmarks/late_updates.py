@@ -1,7 +1,7 @@
 """Five real masked agents, one of them four times slower: wait for it, drop it, or let its updates count late.
 
 The sites have Fashion-MNIST with skewed classes, and train a dense network for 30 steps in a round. Each step pauses,
-which stands for hardware of that speed. All rules get the same wall time.
+which stands for hardware of that speed. All rules get the same seed and the same wall time.
 """
 
 from __future__ import annotations
@@ -72,36 +72,40 @@ def main() -> None:
     parser = report.options("late_updates", __doc__)
     parser.add_argument("--data", type=Path, required=True, help="fashion_mnist.npz")
     parser.add_argument("--seconds", type=float, default=130.0, help="for each rule [%(default)s]")
+    parser.add_argument("--seed", type=int, default=0, help="of the first model and the batches [%(default)s]")
     options = parser.parse_args()
     os.environ[DATA] = str(options.data.resolve())
     torch.set_num_threads(1)
 
     figures = list[report.Figure]()
-    with (
-        tempfile.TemporaryDirectory(dir=options.dir) as folder,
-        federation(Path(folder), SITES, task="benchmarks.late_updates:Site") as coordinator,
-    ):
-        train(coordinator, {}, seed=len(RULES), seconds=0.0)  # loads the data, which no rule should pay for
-        for rule, cohort in RULES.items():
-            curve = train(coordinator, cohort, seed=[*RULES].index(rule), seconds=options.seconds)
-            last_quarter = [point for point in curve if point.at_s >= 0.75 * curve[-1].at_s]
-            reached_s = next((point.at_s for point in curve if point.accuracy >= TARGET), None)
-            overall = statistics.mean(point.accuracy for point in last_quarter)
-            at_slow_site = statistics.mean(point.slow_site_accuracy for point in last_quarter)
-            figures += [
-                report.Figure(name=f"{rule}_to_target", value=reached_s, unit="s"),
-                report.Figure(name=f"{rule}_rounds", value=len(curve), unit=""),
-                report.Figure(name=f"{rule}_accuracy", value=100 * overall, unit="%"),
-                report.Figure(name=f"{rule}_at_slow_site", value=100 * at_slow_site, unit="%"),
-            ]
+    for rule, cohort in RULES.items():
+        # Each rule gets new sites, because they refuse to sum updates to one model with different sites.
+        with (
+            tempfile.TemporaryDirectory(dir=options.dir) as folder,
+            federation(Path(folder), SITES, task="benchmarks.late_updates:Site") as coordinator,
+        ):
+            train(coordinator, {}, seed=options.seed + 1, seconds=0.0)  # loads the data, which no rule should pay for
+            curve = train(coordinator, cohort, seed=options.seed, seconds=options.seconds)
+        figures += figures_of(rule, curve)
     report.print_report(report.document(figures, folder=Path(options.dir), quick=options.quick), options.form)
 
 
-def train(coordinator: Coordinator, cohort: dict[str, Any], *, seed: int, seconds: float) -> list[Point]:
-    """Run rounds for this long, but at least one, and measure their versions.
+def figures_of(rule: str, curve: list[Point]) -> list[report.Figure]:
+    """Return when a run reached the target, and its accuracies in the last quarter of its time."""
+    last_quarter = [point for point in curve if point.at_s >= 0.75 * curve[-1].at_s]
+    reached_s = next((point.at_s for point in curve if point.accuracy >= TARGET), None)
+    overall = statistics.mean(point.accuracy for point in last_quarter)
+    at_slow_site = statistics.mean(point.slow_site_accuracy for point in last_quarter)
+    return [
+        report.Figure(name=f"{rule}_to_target", value=reached_s, unit="s"),
+        report.Figure(name=f"{rule}_rounds", value=len(curve), unit=""),
+        report.Figure(name=f"{rule}_accuracy", value=100 * overall, unit="%"),
+        report.Figure(name=f"{rule}_at_slow_site", value=100 * at_slow_site, unit="%"),
+    ]
 
-    Each run has its own seed, because sites refuse to sum updates to one model with different sites.
-    """
+
+def train(coordinator: Coordinator, cohort: dict[str, Any], *, seed: int, seconds: float) -> list[Point]:
+    """Run rounds for this long, but at least one, and measure their versions."""
     settings = {"name": "late", "task": "bench", "rounds": 10_000, "seed": seed, "metrics": [], "cohort": cohort}
     recipe = parse_recipe(settings | {"train": {"steps": 30, "batch_size": 32, "lr": 0.05}})
     model_file = coordinator.data.parent / "model.safetensors"

@@ -51,6 +51,19 @@ class Policy:
         if smallest_sum < needed:
             raise refusal("policy_min_clients", Why.SUM_TOO_SMALL(n=smallest_sum, asked=needed))
 
+    def check_on_time(self, on_time: int, min_clients: int) -> None:
+        """Raise PrivacyRefusal if a sum is only large enough with its late updates.
+
+        They hide nobody: they have no metrics, and their age can make them as small as the coordinator likes.
+
+        Args:
+            on_time: The number of the sum's updates that are not late.
+            min_clients: The round's own minimum for a sum.
+        """
+        needed = max(min_clients, self.min_clients, self.colluders + MIN_HONEST)
+        if on_time < needed:
+            raise refusal("policy_min_clients", Why.SUM_TOO_SMALL(n=on_time, asked=needed))
+
     def _check_threshold(self, n: int, degree: int, threshold: int) -> None:
         """Refuse a threshold with which a coordinator could get both secrets of a client.
 

@@ -21,7 +21,7 @@ from typing import Any, assert_never
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.evaluation.question import evaluation_question
-from murmur.protocol.messages import Assignment
+from murmur.protocol.messages import Assignment, LateUpdate
 from murmur.protocol.reasons import Why
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import MIN_SITES
@@ -36,7 +36,7 @@ MAX_NAMED_CLIENTS = 200  # a larger first round is not remembered by its clients
 def entries_of_sum(assignment: Assignment, clients: Iterable[str]) -> dict[str, Any]:
     """Return what a site remembers of a sum over these clients, as JSON for `SumHistory.add`."""
     names = sorted(clients)
-    cohort_digest = _cohort_digest(_updates_of(assignment, names))
+    cohort_digest = _cohort_digest(update_names(names, assignment.late))
     entries: dict[str, Any] = {
         "summed": {_round_key(assignment): cohort_digest},
         "computed": {assignment.computation_sha256(): cohort_digest},
@@ -101,10 +101,13 @@ class SumHistory:
             answers: The sites' verified answers about their totals.
         """
         names = [*clients]
-        self._check_same_update(assignment, _cohort_digest(_updates_of(assignment, names)))
+        self._check_same_update(assignment, _cohort_digest(update_names(names, assignment.late)))
         self._check_statistic(assignment, names, answers or {})
         self._check_same_first_model(assignment, names)
-        _check_on_time(assignment, names)
+
+    def has_summed(self, assignment: Assignment) -> bool:
+        """Return whether the site has helped to unmask any sum with this update."""
+        return _round_key(assignment) in self.summed or assignment.computation_sha256() in self.computed
 
     def _check_same_update(self, assignment: Assignment, cohort_digest: str) -> None:
         """Raise PrivacyRefusal if the same update of this client was in a sum over any other set of clients.
@@ -215,25 +218,18 @@ def why_statistic_reveals(sites: Collection[str], min_clients: int) -> str:
     )
 
 
-def _check_on_time(assignment: Assignment, clients: Collection[str]) -> None:
-    """Raise PrivacyRefusal if a sum is only large enough with its late updates.
-
-    They hide nobody: they have no metrics, and their age can make them as small as the coordinator likes.
-    """
-    if not assignment.late or assignment.secure is None:
-        return
-    on_time = sum(client not in assignment.late for client in clients)
-    if on_time < assignment.secure.min_clients:
-        raise PrivacyRefusal("too_few", Why.SUM_TOO_SMALL(n=on_time, asked=assignment.secure.min_clients))
-
-
-def _updates_of(assignment: Assignment, clients: Iterable[str]) -> list[str]:
-    """Return a name for each update in a sum. Two sums with different updates of one client could be subtracted too."""
+def update_names(clients: Iterable[str], late_updates: Mapping[str, LateUpdate]) -> list[str]:
+    """Return a name for each update in a sum. A late one is not its client's usual update, and has a longer name."""
     names: list[str] = []
     for client in clients:
-        late = assignment.late.get(client)
+        late = late_updates.get(client)
         names.append(f"{client} {late.age} {late.computation}" if late else client)
     return names
+
+
+def client_of(update_name: str) -> str:
+    """Return the client of one of the `update_names`."""
+    return update_name.partition(" ")[0]
 
 
 def _round_key(assignment: Assignment) -> str:

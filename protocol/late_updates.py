@@ -9,9 +9,14 @@ the next round, and sends the update that it has instead of training.
 
 from __future__ import annotations
 
+from statistics import fmean
+
+from .messages import Assignment
+
 AGE_EXPONENT = 0.5
 GRACE_SHARE = 0.5  # of the time until a round had enough updates; it waits this much longer for the others
 MIN_GRACE_S = 1.0  # below this, sites differ by chance
+RATE_SAMPLES = 100  # of a schedule within one round; sites differ in their numbers of steps
 
 
 def discount(age: int, exponent: float = AGE_EXPONENT) -> float:
@@ -20,6 +25,22 @@ def discount(age: int, exponent: float = AGE_EXPONENT) -> float:
     Source: Nguyen et al. 2022, "Federated Learning with Buffered Asynchronous Aggregation", arXiv:2106.06639.
     """
     return (1 + age) ** -exponent
+
+
+def rate_ratio(trained_for: Assignment, sent_in: Assignment) -> float:
+    """Return the share of an earlier round's learning rate that is left in a later one, at most 1.
+
+    Without this factor, a late update would be most of a sum at the end of a schedule, where the others hardly move.
+    """
+    return min(1.0, _mean_rate(sent_in) / _mean_rate(trained_for))
+
+
+def _mean_rate(assignment: Assignment) -> float:
+    """Return the recipe's mean learning rate over the steps of a round."""
+    train = assignment.train
+    total = max(assignment.rounds, assignment.round) * RATE_SAMPLES
+    steps = range((assignment.round - 1) * RATE_SAMPLES, assignment.round * RATE_SAMPLES)
+    return train.lr * fmean(train.schedule_factor(done, total) for done in steps)
 
 
 def needed_on_time(*, training: int, late: int, min_updates: int, needed_in_sum: int) -> int:

@@ -187,12 +187,17 @@ class CohortRunner:
         yield from self._run_clients(replace(job, cohort=on_time, late={}), partial_work)
 
         for client, earlier_job in job.late.items():
-            age = job.assignment.round - earlier_job.assignment.round
             with TemporaryDirectory(prefix=SUM_FOLDER_PREFIX, dir=self._folder) as folder:
                 for _, result in self._run_clients(earlier_job, partial_work):
                     trained = _with_file(result, read_layout(job.version), Path(folder))
-                    out = Path(folder, "late")
-                    sent = late_result(trained, age=age, trained_from=earlier_job.version, newest=job.version, out=out)
+                    sent = late_result(
+                        trained,
+                        trained_for=earlier_job.assignment,
+                        trained_from=earlier_job.version,
+                        sent_in=job.assignment,
+                        newest=job.version,
+                        out=Path(folder, "late"),
+                    )
                     assert trained.update is not None
                     trained.update.unlink()
                     yield client, sent

@@ -65,7 +65,14 @@ class LateUpdates:
         kept = self._take(assignment, asked)
         if kept.local_state.exists():
             shutil.copyfile(kept.local_state, work.local_state)
-        return late_result(kept.result, age=asked.age, trained_from=kept.model, newest=model, out=work.update)
+        return late_result(
+            kept.result,
+            trained_for=kept.assignment,
+            trained_from=kept.model,
+            sent_in=assignment,
+            newest=model,
+            out=work.update,
+        )
 
     def _take(self, assignment: Assignment, asked: LateUpdate) -> KeptUpdate:
         """Return the update, and bind it to this round. Each attempt at the round must get the same."""

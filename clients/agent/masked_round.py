@@ -100,6 +100,9 @@ class MaskedPart:
             case StepKind.SURVIVORS:  # the clients whose updates are in the sum
                 self.survivors = bodies.load_survivors(step.body, len(self._terms.cohort)).clients
                 self._journal.check_sum(self._assignment, self.survivors, self._read_answers())
+                if late := self._assignment.late:
+                    on_time = set(self.survivors).difference(late)
+                    self._policy.masking.check_on_time(len(on_time), self._terms.min_clients)
                 return AnswerKind.AGREE, self._session.agree(step.body)
             case StepKind.REVEAL:  # the request for the shares that unmask the sum
                 unmasking_shares = self._session.reveal(step.body)

@@ -66,7 +66,10 @@ class Candidates:
 
     def cohort(self, *, ready_only: bool = False) -> Cohort | Reason:
         """Return a cohort of ready sites, or else one that includes sites that work later; or why there is none."""
-        cohort = draw_with_late_updates(self._store, self._attempt, self.ready) or self._choose_from(self.ready)
+        if with_late_updates := draw_with_late_updates(self._store, self._attempt, self.ready, self._possible):
+            return with_late_updates
+
+        cohort = self._choose_from(self.ready)
         if isinstance(cohort, Cohort) or ready_only or not self.later:
             return cohort
         with_later = self._choose_from(sorted([*self.ready, *self.later]))

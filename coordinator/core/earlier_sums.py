@@ -11,8 +11,10 @@ from murmur.privacy.sum_history import (
     MAX_NAMED_CLIENTS,
     SUMMED_BEFORE,
     SumHistory,
+    client_of,
     contributors,
     entries_of_sum,
+    update_names,
     why_statistic_reveals,
 )
 from murmur.protocol.errors import PrivacyRefusal
@@ -125,7 +127,9 @@ class EarlierSums:
             for earlier in self.all
             if _is_version_of_other_run(earlier, self._attempt) and len(earlier.members) <= MAX_NAMED_CLIENTS
         ]
-        sites = revealed([earlier.members for earlier in published], groups, agreed=self._agreed_by_all(clients))
+        earlier_sums = [update_names(earlier.members, earlier.attempt.late) for earlier in published]
+        new_sums = [update_names(members, self._attempt.late) for members in groups]
+        sites = set(map(client_of, revealed(earlier_sums, new_sums))) - self._agreed_by_all(clients)
         return _refusal_for(sites, published) if sites else None
 
     def _refusal_of_combined_statistics(self, groups: Sequence[frozenset[str]]) -> Refusal | None:

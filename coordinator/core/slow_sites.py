@@ -22,10 +22,20 @@ def allows_late_updates(attempt: Attempt) -> bool:
     return bool(attempt.recipe.cohort.max_late) and attempt.kind == Kind.TRAIN
 
 
-def draw_with_late_updates(store: Store, attempt: Attempt, ready: Sequence[str]) -> Cohort | None:
+def draw_with_late_updates(
+    store: Store, attempt: Attempt, ready: Sequence[str], possible: Sequence[str]
+) -> Cohort | Reason | None:
     """Return a cohort that loses no site's late work: it has the finished updates, and not the sites that still train.
 
-    The result is None if there is no late work, or no such cohort. Late sites are then asked like any other.
+    Args:
+        store: The coordinator's database.
+        attempt: The attempt that needs a cohort.
+        ready: The sites that can start now.
+        possible: These, and those that may follow.
+
+    Returns:
+        The cohort, or why the attempt must wait to repeat a sum with late updates. None if there is no late work, or
+        no such cohort: late sites are then asked like any other.
     """
     if not allows_late_updates(attempt):
         return None
@@ -36,15 +46,15 @@ def draw_with_late_updates(store: Store, attempt: Attempt, ready: Sequence[str])
     late: dict[str, LateUpdate] = {}
     for site, work in sorted(work_by_site.items()):
         age = attempt.key.round - work.key.round  # 0 if an earlier attempt at this round left the site behind
-        if work.is_trained and age and site in ready:
+        if work.is_trained and age:
             trained_for = replace(store.rounds.head_of(work.key), threshold=0)  # masks don't change what is computed
             computation = masked_round.assignment(trained_for, site, fence=1).computation_sha256()
             late[site] = LateUpdate(age=age, computation=computation)
 
     available = [site for site in ready if site in late or site not in work_by_site]
-    cohort = CohortDraw(store, replace(attempt, late=late)).among(available, available)
+    cohort = CohortDraw(store, replace(attempt, late=late)).among(available, possible)
     if not isinstance(cohort, Cohort):
-        return None
+        return cohort if late and cohort.code is Why.REPEATERS_OFFLINE else None
     if cohort.late and not store.clients.all_have_feature([*cohort.asked], LATE_UPDATES):
         return None
     return cohort

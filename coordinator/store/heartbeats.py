@@ -16,7 +16,7 @@ from murmur.protocol.errors import MurmurError, NotFound
 from murmur.protocol.messages import Progress
 
 from .attempts import HELD, phases_with, refusal, same_attempt
-from .late_work import LATE, LATE_PHASES, TRAINED
+from .late_work import LATE, TRAINED, is_late
 from .sql.database import Database, Transaction
 from .sql.times import ONLINE_S
 from .tables import assignment, attempt, client, event
@@ -76,7 +76,7 @@ class HeartbeatStore:
             refusals.append(error)
             if row is None or error is not None:
                 continue
-            if row.phase in LATE_PHASES:  # nobody waits for it, so only its end matters
+            if is_late(row.state, row.phase):  # nobody waits for it, so only its end matters
                 if row.phase == LATE and beat.progress.phase == TRAINED:
                     transaction.execute(_RECORD_TRAINED, {"_id": row.id})
                 continue
@@ -170,7 +170,7 @@ def _position_of(progress: Progress) -> _Position:
 def _refusal(row: Any, beat: Heartbeat) -> MurmurError | None:
     if row is None or row.client != beat.client:
         return NotFound(f"no assignment {beat.assignment!r} of this client")
-    if row.phase in LATE_PHASES:
+    if is_late(row.state, row.phase):
         return None
     return refusal(row._mapping, beat.fence)
 

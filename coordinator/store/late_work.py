@@ -35,6 +35,11 @@ class LateWork(NamedTuple):
     is_trained: bool
 
 
+def is_late(state: str, phase: str) -> bool:
+    """Return whether an assignment meets the conditions `IS_LATE`."""
+    return state == "dropped" and phase in LATE_PHASES
+
+
 def read_late_work(connection: Connection, key: Key, max_late: int) -> dict[str, LateWork]:
     """Return the late work that may still count in an attempt's round, by client."""
     query = select(*assignment.c["client", "round", "attempt", "phase"])

@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from murmur.protocol.late_updates import discount
+from murmur.protocol.late_updates import discount, rate_ratio
+from murmur.protocol.messages import Assignment
 from murmur.protocol.tensors import DTYPES, FLOATS, check_file, map_file, read_layout, write_chunks
 from murmur.protocol.wire import from_bf16
 
@@ -18,7 +19,9 @@ from .job import Result
 Array = np.ndarray[Any, Any]
 
 
-def late_result(result: Result, *, age: int, trained_from: Path, newest: Path, out: Path) -> Result:
+def late_result(
+    result: Result, *, trained_for: Assignment, trained_from: Path, sent_in: Assignment, newest: Path, out: Path
+) -> Result:
     """Return a result for the newest version: its update is discounted for its age, and it has no metrics.
 
     The weight stays, so a round with late updates takes a smaller step. Each buffer ends between the newest version's
@@ -26,9 +29,10 @@ def late_result(result: Result, *, age: int, trained_from: Path, newest: Path, o
 
     Args:
         result: The result of the training, with its update in a file.
-        age: The number of versions that were created since the training began.
-        trained_from: The version that the training began with.
-        newest: The version that the update will be added to.
+        trained_for: The assignment of the training.
+        trained_from: Its version.
+        sent_in: The assignment of the later round.
+        newest: Its version, to which the update will be added.
         out: Where to write the update.
 
     Raises:
@@ -39,10 +43,15 @@ def late_result(result: Result, *, age: int, trained_from: Path, newest: Path, o
     check_file(result.update, update_layout)
     changes = map_file(result.update, update_layout)
     offsets = buffer_offsets(trained_from, newest)
+    buffer_factor = discount(sent_in.round - trained_for.round)
+    parameter_factor = buffer_factor * rate_ratio(trained_for, sent_in)
 
     def late_tensors() -> Iterator[bytes]:
         for spec in update_layout.tensors:
-            change = (changes[spec.name] + offsets.get(spec.name, 0)) * discount(age)
+            if spec.name in offsets:
+                change = (changes[spec.name] + offsets[spec.name]) * buffer_factor
+            else:
+                change = changes[spec.name] * parameter_factor
             if spec.dtype not in FLOATS:
                 change = np.rint(change)
             yield np.asarray(change, DTYPES[spec.dtype]).tobytes()

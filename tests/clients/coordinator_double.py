@@ -108,6 +108,7 @@ class Part:
     code: list[str] = field(default_factory=list)
     left: bool = False
     gone: str = ""
+    late_after: str | None = None  # the step after which the round has closed without it
 
 
 class CoordinatorDouble:
@@ -230,6 +231,8 @@ class CoordinatorDouble:
         part = self.parts[name]
         if part.gone:
             return Step(kind=StepKind.GONE, reason=part.gone)
+        if after == part.late_after:
+            return Step(kind=StepKind.LATE)
         if self.assignments[name].secure is None:
             return Step(kind=StepKind.DONE) if part.complete else None
         session, adverts, shares = self.session(), self.said(AnswerKind.ADVERT), self.said(AnswerKind.SHARES)

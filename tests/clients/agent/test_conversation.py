@@ -14,6 +14,7 @@ from murmur.protocol.errors import OperatorError, TooLate, Unavailable
 from murmur.protocol.messages import AnswerKind, Kind, Total
 from murmur.protocol.tensors import FLOATS, Layout, check_file, map_file
 
+from ...waiting import wait_until
 from ..conftest import NAMES, FakeTrainer, examples_of, update_of
 from ..coordinator_double import MODEL, CoordinatorDouble
 
@@ -474,3 +475,40 @@ def test_a_task_frees_the_gpu_when_another_one_trains(double, party):
     party.site("alpha").last_trainer = before
     party.talk(coordinator)
     assert (before.freed, party.trainers["alpha"].freed) == (1, 0)
+
+
+# Late updates
+
+
+def leave_behind(party, coordinator, *, after="inbox"):
+    """Run a round whose step LATE reaches the first client while it trains, and return that client's thread."""
+    slow = NAMES[0]
+    party.trainers[slow].hold.clear()
+    coordinator.parts[slow].late_after = after
+    return party.start(coordinator)[slow]
+
+
+def test_a_late_client_finishes_its_training_and_sends_nothing(double, party, caplog):
+    caplog.set_level("INFO")
+    coordinator = double()
+    part = coordinator.parts[NAMES[0]]
+    thread = leave_behind(party, coordinator)
+    wait_until(lambda: "training for a later round" in caplog.text, 60, "the step")
+    party.trainers[NAMES[0]].hold.set()
+    wait_until(lambda: any(progress.phase == "trained" for _, progress in part.progress), 60, "the result")
+    assert (part.offer, part.complete) == (None, None) and left_of(party, NAMES[0])
+
+    coordinator.end(NAMES[0], "too old")
+    thread.join(60)
+    assert left_of(party, NAMES[0]) == []
+
+
+@pytest.mark.parametrize("case", ["evaluation", "before the others' shares", "summed before"])
+def test_work_that_no_later_round_may_have_ends_with_its_round(double, party, case):
+    if case == "summed before":
+        party.talk(double())
+    coordinator = double(attempt=2, kind=Kind.EVALUATE if case == "evaluation" else Kind.TRAIN)
+    thread = leave_behind(party, coordinator, after="roster" if case == "before the others' shares" else "inbox")
+    thread.join(60)
+    assert not thread.is_alive()
+    assert (coordinator.parts[NAMES[0]].failure, left_of(party, NAMES[0])) == (None, [])

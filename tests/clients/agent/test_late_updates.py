@@ -13,6 +13,7 @@ from murmur.clients.agent.late_updates import KeptUpdate, LateUpdates
 from murmur.clients.agent.work_folders import WorkStore
 from murmur.engine.task.job import Result
 from murmur.protocol.errors import PeerError
+from murmur.protocol.late_updates import rate_ratio
 from murmur.protocol.messages import Assignment, Kind, LateUpdate
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
@@ -69,6 +70,20 @@ def test_the_update_is_discounted_and_leads_buffers_towards_the_sites_values(tmp
     assert sent["count"] == (30 - 10) / 2
     assert (result.examples, result.metrics) == (7, {})
     assert site.work.local_state.read_text() == "state"
+
+
+def test_parameters_follow_a_falling_learning_rate_and_buffers_do_not(tmp_path: Path):
+    site = Site(tmp_path)
+    for lr_factor, expected in ((0.1, [0.1, -0.2]), (10, [1, -2])):
+        train = FIRST.train.model_copy(update={"lr": FIRST.train.lr * lr_factor})
+        sent = map_file(site.ask(round=4, train=train).update, LAYOUT.update())
+        assert sent["w"].tolist() == pytest.approx(expected)
+        assert sent["count"] == 10
+
+
+def test_a_schedule_counts_with_its_mean_over_each_round():
+    linear = FIRST.model_copy(update={"train": FIRST.train.model_copy(update={"schedule": "linear"}), "rounds": 4})
+    assert rate_ratio(linear, linear.model_copy(update={"round": 4})) == pytest.approx((1 / 8) / (7 / 8), rel=0.02)
 
 
 def test_all_attempts_at_one_round_get_the_update_and_no_other_round(tmp_path: Path):

@@ -8,11 +8,14 @@ from typing import Any
 
 import pytest
 
+from murmur.clients.settings import SitePolicy
 from murmur.coordinator.service.agents import heartbeats_of
+from murmur.privacy import bodies
 from murmur.privacy.verification import verify
-from murmur.protocol.errors import PrivacyRefusal, TooLate
-from murmur.protocol.messages import FEATURES, TOTAL_WEIGHT, Failure, Kind, Poll, Progress, StepKind, UploadOffer
+from murmur.protocol.errors import OperatorError, PrivacyRefusal, TooLate
+from murmur.protocol.messages import FEATURES, TOTAL_WEIGHT, Failure, Kind, Poll, Progress, Step, StepKind, UploadOffer
 from murmur.protocol.reasons import Reason, Why
+from murmur.protocol.recipe import parse_recipe
 from murmur.web.run.late_sites import late_lines, slow_site_warnings
 from murmur.web.run.participation import participation_table
 from murmur.web.run.summary import waits_for
@@ -293,12 +296,40 @@ class TestSecrecy:
                 with pytest.raises(PrivacyRefusal, match="already summed"):
                     journal.check_sum(work.model_copy(update=where | {"late": updates}), clients)
 
-    def test_late_updates_hide_nobody(self, world: World, members: list[Member]):
-        members[0].start()
-        work = members[0].agent.assignment
-        members[0].memory.check_sum(work, "abcs")
-        with pytest.raises(PrivacyRefusal, match="a sum of 2 updates"):
-            members[0].memory.check_sum(work, "abs")
+    @pytest.mark.parametrize(("summed", "colluders", "needed"), [("abs", 0, 3), ("abcs", 2, 4)])
+    def test_late_updates_hide_nobody(self, members: list[Member], summed: str, colluders: int, needed: int):
+        member = members[0]
+        member.start()
+        member.part._policy = SitePolicy(colluders=colluders)
+        survivors = bodies.dump("survivors", {"session": "0" * 64, "shared": "0" * 64, "survivors": [*summed]})
+        with pytest.raises(PrivacyRefusal, match=f"a sum of {needed - 1} updates .* requires {needed}"):
+            member.part.answer(Step(kind=StepKind.SURVIVORS, body=survivors))
+
+    def test_no_run_starts_from_the_version_that_a_late_update_was_added_to(self, world: World, members: list[Member]):
+        self.play(world, members)
+        world.store.runs.stop(self.run, by="ada")
+        newest, before, *_ = world.store.runs.versions(self.run)
+        recipe = parse_recipe({"name": "t", "task": "t", "seed": 5})
+        with pytest.raises(OperatorError, match=f"could reveal s, .* the newest version of {self.run}"):
+            service(world).start_run(recipe, before.sha256, by="ada")
+        service(world).start_run(recipe, newest.sha256, by="ada")
+
+    def test_the_repetition_of_a_sum_waits_for_its_late_site(
+        self, world: World, members: list[Member], monkeypatch: pytest.MonkeyPatch
+    ):
+        def fail_while_the_site_is_away(*_: Any) -> None:
+            service(world).suspend("s", "ada")
+            raise ValueError
+
+        monkeypatch.setattr("tests.coordinator.harness.aggregate", fail_while_the_site_is_away)
+        self.play(world, members)
+        monkeypatch.undo()
+        world.tick()
+        assert world.store.runs.detail(self.run).current.why == Why.REPEATERS_OFFLINE(clients="s")
+
+        service(world).suspend("s", "ada", suspended=False)
+        world.tick()
+        assert "s" in members[0].agent.poll().late
 
     def test_a_lost_late_update_makes_the_repetition_of_its_sum_impossible(
         self, world: World, members: list[Member], monkeypatch: pytest.MonkeyPatch
