@@ -32,6 +32,7 @@ SLOWER = 4
 STEP_S = 0.1
 TARGET = 0.70
 DATA = "MURMUR_BENCHMARK_DATA"  # the variable that tells the agents' tasks where the images are
+SEED = "MURMUR_BENCHMARK_SEED"  # and the one that tells them how to divide these
 RULES: dict[str, dict[str, Any]] = {
     "wait": {},
     "drop": {"size": SITES - 1, "over_select": SITES / (SITES - 1)},
@@ -72,9 +73,10 @@ def main() -> None:
     parser = report.options("late_updates", __doc__)
     parser.add_argument("--data", type=Path, required=True, help="fashion_mnist.npz")
     parser.add_argument("--seconds", type=float, default=130.0, help="for each rule [%(default)s]")
-    parser.add_argument("--seed", type=int, default=0, help="of the first model and the batches [%(default)s]")
+    parser.add_argument("--seed", type=int, default=0, help="of the sites' data, the model and the batches [%(default)s]")
     options = parser.parse_args()
     os.environ[DATA] = str(options.data.resolve())
+    os.environ[SEED] = str(options.seed)
     torch.set_num_threads(1)
 
     figures = list[report.Figure]()
@@ -149,7 +151,7 @@ def read(split: str) -> tuple[Tensor, Tensor]:
 
 def rows_of_sites(classes: Tensor) -> list[Tensor]:
     """Divide each class among the sites, with shares from a Dirichlet distribution."""
-    rng = np.random.default_rng(0)
+    rng = np.random.default_rng(int(os.environ[SEED]))
     rows_by_site: list[list[int]] = [[] for _ in range(SITES)]
     for label in range(10):
         rows = rng.permutation(np.flatnonzero(classes.numpy() == label))
