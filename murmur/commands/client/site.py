@@ -82,6 +82,8 @@ def show_policy(directory: Path, *, as_json: bool) -> None:
 def _format_setting(value: Any) -> str:
     if isinstance(value, dict):
         return ", ".join(sorted(value)) or "none"
+    if isinstance(value, tuple):
+        return ", ".join(value) or "none"
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 

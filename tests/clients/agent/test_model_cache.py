@@ -11,7 +11,7 @@ import pytest
 
 from murmur.clients.agent.model_cache import ModelCache
 from murmur.protocol.changes import write_change
-from murmur.protocol.errors import NotAllowed, NotFound
+from murmur.protocol.errors import NotAllowed, NotFound, TooLate
 from murmur.protocol.messages import ModelChange
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
@@ -74,3 +74,13 @@ def test_the_model_is_right_in_any_case(case: str, downloads: list[str], tmp_pat
     assert cache.fetch(coordinator.second, coordinator).read_bytes() == coordinator.files["new"]
     assert coordinator.downloads == ["old", *downloads]
     assert {path.suffix for path in (tmp_path / "cache").iterdir()} == {".safetensors"}
+
+
+def test_a_cancelled_download_of_a_change_starts_no_other(tmp_path: Path) -> None:
+    coordinator = Coordinator(tmp_path)
+    cache = ModelCache(tmp_path / "cache")
+    cache.fetch(coordinator.first, coordinator)
+    coordinator.refusal = TooLate("the round has ended")
+    with pytest.raises(TooLate):
+        cache.fetch(coordinator.second, coordinator)
+    assert coordinator.downloads == ["old", "change"]

@@ -40,6 +40,7 @@ def test_the_policy_is_shown_whole_with_what_was_set_here(client: Path):
     rows = murmur("client", "policy", "--dir", client).out.splitlines()
     assert next(r for r in rows if r.startswith("min_clients")).split()[1:3] == ["5", "Minimum"]
     assert next(r for r in rows if r.startswith("min_degree")).split()[1:3] == ["2", "default"]
+    assert next(r for r in rows if r.startswith("algorithms")).split()[1] == "*"
 
 
 def test_the_agent_of_a_folder_is_found_by_its_lock(client: Path):
