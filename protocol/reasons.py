@@ -53,7 +53,7 @@ class Why(Enum):
         "this run has the seed {seed}, because with late updates it can't repeat the sums of an earlier run that had "
         "the same seed and settings"
     )
-    TOO_FEW_FAST = "too few sites are fast: {n} of the {needed} needed. The round waits for more of {clients}"
+    TOO_FEW_FAST = "too few sites are fast: {n} of the {needed} needed. Not finished: {clients}"
     LATE_NEEDS_UPGRADE = "the round needs {clients}, because late updates need a newer agent at {outdated}"
     SHARES_AWAITED = "the round needs {clients}, because the others hold too few shares to unmask the sum"
     SAME_SITES_AWAITED = (

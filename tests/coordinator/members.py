@@ -27,9 +27,9 @@ class Member:
         self.memory = PeerJournal(folder)
         self.refused = ""
 
-    def start(self) -> None:
+    def start(self, *, busy: bool = False) -> None:
         agent, self.refused = self.agent, ""
-        assert agent.poll(busy=agent.work is not None) is not None, agent.name
+        assert agent.poll(busy=busy) is not None, agent.name
         work, layout = agent.assignment, read_layout(agent.world.blobs.path(agent.assignment.model))
         self.layout = layout = work.sent_layout(layout)
         assert work.secure is not None

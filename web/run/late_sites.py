@@ -30,7 +30,8 @@ def late_lines(detail: RunDetail) -> Iterator[str]:
 
     for site, ages in sorted(ages_by_site.items()):
         yield _(
-            "{updates} of {client} counted late, by at most {rounds}.",
+            "Since round {n}, {updates} of {client} counted late, by at most {rounds}.",
+            n=detail.rounds[0].n,  # a page reads only the newest rounds
             updates=many(len(ages), "update"),
             client=site,
             rounds=many(max(ages), "round"),

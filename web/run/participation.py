@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from markupsafe import Markup
 
+from murmur.protocol.reasons import Why
 from murmur.protocol.views import AssignmentView, RunDetail
 
 from .. import svg
@@ -92,7 +93,7 @@ def participation_table(detail: RunDetail) -> Participation:
 
 
 def left_out(detail: RunDetail) -> dict[int, set[str]]:
-    """Return, by committed round, the run's clients that did not contribute to it.
+    """Return, by committed round, the run's clients that have no part in its metrics: absent and late ones.
 
     The result is empty for simulations, and if rounds draw a cohort, because every round is then a sample.
     """
@@ -103,6 +104,11 @@ def left_out(detail: RunDetail) -> dict[int, set[str]]:
     for round in rounds:
         contributors = {assignment.client for assignment in round.assignments if assignment.state == "counted"}
         missing[round.n] = all_clients - contributors
+
+    for round in rounds:
+        for assignment in round.assignments:
+            if assignment.why.code is Why.COUNTED_LATE:
+                missing.setdefault(int(assignment.why.values["n"]), set()).add(assignment.client)
     return missing
 
 

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from murmur.protocol.recipe import Recipe
     from murmur.protocol.views import RunView
 
+WARNING_ROUNDS = 12  # read at the end of a run; few, because each comes with all its clients
+
 run = typer.Typer(help="Start, follow and stop training runs.", no_args_is_help=True, suggest_commands=False)
 
 RunId = Annotated[
@@ -175,7 +177,8 @@ def _report_new_run(
     if watch_:
         exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=True, data=data)
         if exit_code == 0:
-            warn(client.run(run_id, rounds=0), already_printed=printed_warnings)  # those that arose during the run
+            # These are the warnings that arose during the run. Its last rounds show whether a site is too slow.
+            warn(client.run(run_id, rounds=WARNING_ROUNDS), already_printed=printed_warnings)
         raise typer.Exit(exit_code)
 
 

@@ -17,7 +17,7 @@ from murmur.protocol.messages import FEATURES, TOTAL_WEIGHT, Failure, Kind, Poll
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.web.run.late_sites import late_lines, slow_site_warnings
-from murmur.web.run.participation import participation_table
+from murmur.web.run.participation import left_out, participation_table
 from murmur.web.run.summary import waits_for
 
 from ..harness import INFO, MODEL, PLAIN, SLOW_ON_POSTGRES, Agent, World, masked_up_to, plain_file, service, start
@@ -113,7 +113,8 @@ def test_a_round_closes_after_half_as_long_again_and_the_slow_site_joins_a_later
 
     detail = world.store.runs.detail(run)
     assert ["".join(point.sites) for point in detail.metrics if point.name == "loss"] == ["abcd"] * 3 + ["abcds"]
-    assert [*late_lines(detail)] == ["1 update of s counted late, by at most 2 rounds."]
+    assert [*late_lines(detail)] == ["Since round 1, 1 update of s counted late, by at most 2 rounds."]
+    assert left_out(detail) == {1: {"s"}, 2: {"s"}, 3: {"s"}, 4: set()}
     assert participation_table(detail).rows[-1].missed == "round 2: still training"
 
 
@@ -264,7 +265,7 @@ class TestSecrecy:
     def play(self, world: World, members: list[Member], *, slow: str = "") -> None:
         world.tick()
         for member in members:
-            member.start()
+            member.start(busy=member.agent.work is not None)
         for step in range(4):  # roster, inbox, survivors, reveal
             pass_time(world, [member.agent for member in members], GRACE_S)
             for member in members:
