@@ -73,9 +73,7 @@ def main() -> None:
     parser = report.options("late_updates", __doc__)
     parser.add_argument("--data", type=Path, required=True, help="fashion_mnist.npz")
     parser.add_argument("--seconds", type=float, default=130.0, help="for each rule [%(default)s]")
-    parser.add_argument(
-        "--seed", type=int, default=0, help="of the sites' data, the model and the batches [%(default)s]"
-    )
+    parser.add_argument("--seed", type=int, default=0, help="of the division, the model and the batches [%(default)s]")
     options = parser.parse_args()
     os.environ[DATA] = str(options.data.resolve())
     os.environ[SEED] = str(options.seed)

@@ -17,6 +17,7 @@ from murmur.engine.model.files import initial_model
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 
+from .door import Weather
 from .federation import Coordinator, Federation, facts, wait_until
 from .slow_task import Held
 
@@ -160,6 +161,23 @@ def test_random_kills_of_the_coordinator_while_a_site_is_often_late(
         run.coordinator.kill()
         run.hold.touch()
         run.coordinator.start()
+        run.wait_for_versions(len(run.contributors()) + 3)
+    run.release()
+    run.check_model()
+
+
+@pytest.mark.slow
+def test_lost_and_repeated_requests_while_a_site_is_often_late(
+    coordinator: Callable[..., Coordinator], federation: Federation, draw
+):
+    run = LateRun(coordinator(), federation)
+    for door in federation.doors.values():
+        door.weather = Weather(reset=lambda: draw.random() < 0.2, again=lambda _: draw.random() < 0.3)
+        door.drop_all()
+    for _ in range(4):
+        run.hold.unlink()
+        run.wait_for_versions(len(run.contributors()) + 2)
+        run.hold.touch()
         run.wait_for_versions(len(run.contributors()) + 3)
     run.release()
     run.check_model()

@@ -20,11 +20,11 @@ from murmur.privacy.terms import context_of
 from murmur.privacy.verification import verify
 from murmur.protocol.changes import apply_change
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
-from murmur.protocol.messages import FEATURES, SCALED
+from murmur.protocol.messages import SCALED
 from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
-from ..harness import SLOW_ON_POSTGRES, Agent, World, masked_up_to, service, start
+from ..harness import SLOW_ON_POSTGRES, Agent, World, masked_up_to, new_site, service, start
 
 pytestmark = SLOW_ON_POSTGRES
 
@@ -44,13 +44,6 @@ Tensors = dict[str, np.ndarray[Any, Any]]
 @pytest.fixture
 def sites(world: World) -> list[Agent]:
     return [new_site(world, name) for name in "abc"]
-
-
-def new_site(world: World, name: str) -> Agent:
-    agent = world.agent(name)
-    agent.knows = tuple(FEATURES.split(","))
-    agent.poll()
-    return agent
 
 
 def begin(world: World, **settings: Any) -> str:

@@ -13,14 +13,26 @@ from murmur.coordinator.service.agents import heartbeats_of
 from murmur.privacy import bodies
 from murmur.privacy.verification import verify
 from murmur.protocol.errors import OperatorError, PrivacyRefusal, TooLate
-from murmur.protocol.messages import FEATURES, TOTAL_WEIGHT, Failure, Kind, Poll, Progress, Step, StepKind, UploadOffer
+from murmur.protocol.messages import TOTAL_WEIGHT, Failure, Kind, Poll, Progress, Step, StepKind, UploadOffer
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.web.run.late_sites import late_lines, slow_site_warnings
 from murmur.web.run.participation import left_out, participation_table
 from murmur.web.run.summary import waits_for
 
-from ..harness import INFO, MODEL, PLAIN, SLOW_ON_POSTGRES, Agent, World, masked_up_to, plain_file, service, start
+from ..harness import (
+    INFO,
+    MODEL,
+    PLAIN,
+    SLOW_ON_POSTGRES,
+    Agent,
+    World,
+    masked_up_to,
+    new_site,
+    plain_file,
+    service,
+    start,
+)
 from ..members import Member
 
 pytestmark = SLOW_ON_POSTGRES
@@ -32,13 +44,6 @@ GRACE_S = 5.0
 @pytest.fixture
 def sites(world: World) -> list[Agent]:
     return [new_site(world, name) for name in "abcds"]
-
-
-def new_site(world: World, name: str) -> Agent:
-    agent = world.agent(name)
-    agent.knows = tuple(FEATURES.split(","))
-    agent.poll()
-    return agent
 
 
 def begin(world: World, max_late: int = 3, cohort: dict[str, Any] | None = None, **settings: Any) -> str:
