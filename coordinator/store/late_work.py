@@ -63,7 +63,8 @@ def leave_behind(transaction: Transaction, key: Key, clients: Collection[str]) -
 
     for client in sorted(clients):
         drop_part(transaction, key, client, Why.STILL_TRAINING())
-    transaction.execute(update(assignment).where(*of_clients).values(phase=LATE))
+    # With `lost_at`, the clients would count as offline until their next poll.
+    transaction.execute(update(assignment).where(*of_clients).values(phase=LATE, lost_at=None))
     return True
 
 

@@ -19,6 +19,7 @@ from ..core.rounds import State
 from .access.audit import append_audit_entry
 from .attempts import HELD, Key, drop_part, in_attempt, same_attempt
 from .clients import reachable
+from .late_work import end_late_work
 from .sql.database import Database, Transaction
 from .tables import assignment, attempt, client, invitation, profile, run
 
@@ -156,6 +157,7 @@ class Sites:
 
             if availability.site and availability.takes_no_work:
                 _drop_from_open_rounds(transaction, name, availability.site.why)
+                end_late_work(transaction, availability.site.why, assignment.c.client == name)
             if availability.unconfirmed:
                 _drop_from_rounds_with_new_keys(transaction, name, availability)
         return availability != before

@@ -15,7 +15,7 @@ OFTEN = 3  # rounds; a site that was dropped from so many is slow, and not unluc
 
 
 def late_lines(detail: RunDetail) -> Iterator[str]:
-    """Yield a sentence for each site that is late now, and one for each site whose updates have counted late."""
+    """Yield a sentence for each site that is late now, for each one's earlier late updates, and on the metrics."""
     ages_by_site = defaultdict[str, list[int]](list)
     for n, assignment in _assignments(detail):
         if assignment.why.code is Why.COUNTED_LATE:
@@ -36,6 +36,15 @@ def late_lines(detail: RunDetail) -> Iterator[str]:
             client=site,
             rounds=many(max(ages), "round"),
         )
+
+    run = detail.run
+    if run.recipe.cohort.max_late and run.metric and (sites_of_best := run.best[run.metric].sites):
+        all_sites = {site for point in detail.metrics for site in point.sites}
+        if missing := sorted(all_sites.difference(sites_of_best)):
+            yield _(
+                "Most versions, and the best, were measured without {clients}. The final evaluation asks all sites.",
+                clients=names(missing),
+            )
 
 
 def slow_site_warnings(detail: RunDetail) -> Iterator[str]:

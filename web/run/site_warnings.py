@@ -81,7 +81,8 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
         )
 
     sites_of_best = run.best[run.metric].sites if run.metric else ()
-    if sites_of_best and any(point.name == run.metric and point.sites != sites_of_best for point in detail.metrics):
+    has_other_sites = any(point.name == run.metric and point.sites != sites_of_best for point in detail.metrics)
+    if sites_of_best and has_other_sites and not run.recipe.cohort.max_late:  # `late_lines` says it, as it is expected
         yield _(
             "Not all versions were measured at the same sites. The best is that of {clients}.",
             clients=names(sites_of_best),

@@ -12,12 +12,14 @@ from murmur.clients.settings import SitePolicy
 from murmur.coordinator.service.agents import heartbeats_of
 from murmur.privacy import bodies
 from murmur.privacy.verification import verify
+from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.errors import OperatorError, PrivacyRefusal, TooLate
 from murmur.protocol.messages import TOTAL_WEIGHT, Failure, Kind, Poll, Progress, Step, StepKind, UploadOffer
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.web.run.late_sites import late_lines, slow_site_warnings
 from murmur.web.run.participation import left_out, participation_table
+from murmur.web.run.site_warnings import site_warnings
 from murmur.web.run.summary import waits_for
 
 from ..harness import (
@@ -75,7 +77,6 @@ def plain_round(world: World, sites: Sequence[Agent], *, slow: str = "") -> None
 def finish_training(site: Agent) -> None:
     work = site.assignment
     site.world.conversation.progress(site.name, work.id, work.fence, Progress(phase="trained"))
-    site.poll(busy=True)
 
 
 def outcome(world: World, run: str, n: int, site: str = "s") -> Reason:
@@ -100,7 +101,7 @@ def test_a_round_closes_after_half_as_long_again_and_the_slow_site_joins_a_later
 
     pass_time(world, sites, 0.1)
     assert slow.step().kind is StepKind.LATE and slow.step() is None
-    assert not world.conversation.poll("s", Poll(info=INFO, busy={slow.assignment.id: Progress(phase="training")})).void
+    assert not world.conversation.work("s", [slow.assignment.id]).void
     assert [*late_lines(world.store.runs.detail(run))] == ["s is 1 round late with its update of round 1."]
 
     world.restart()
@@ -118,7 +119,11 @@ def test_a_round_closes_after_half_as_long_again_and_the_slow_site_joins_a_later
 
     detail = world.store.runs.detail(run)
     assert ["".join(point.sites) for point in detail.metrics if point.name == "loss"] == ["abcd"] * 3 + ["abcds"]
-    assert [*late_lines(detail)] == ["Since round 1, 1 update of s counted late, by at most 2 rounds."]
+    assert [*late_lines(detail)] == [
+        "Since round 1, 1 update of s counted late, by at most 2 rounds.",
+        "Most versions, and the best, were measured without s. The final evaluation asks all sites.",
+    ]
+    assert not [*site_warnings(detail)]
     assert left_out(detail) == {1: {"s"}, 2: {"s"}, 3: {"s"}, 4: set()}
     assert participation_table(detail).rows[-1].missed == "round 2: still training"
 
@@ -235,6 +240,42 @@ def test_late_work_ends_with_the_training(world: World, sites: list[Agent], is_s
         assert slow.poll(busy=True).kind is Kind.EVALUATE
     with pytest.raises(TooLate, match="no later round used it"):
         world.conversation.progress("s", work.id, work.fence, Progress(phase="training"))
+
+
+def test_a_late_site_counts_as_online_without_another_poll(world: World, sites: list[Agent]):
+    """A real agent's poll stays open for 20 s, which may be several rounds."""
+    run = begin(world, rounds=1, **PLAIN)
+    world.tick()
+    for site in sites:
+        site.poll()
+    for site in sites[:-1]:
+        site.upload_plain(1.0, 10)
+    world.tick(GRACE_S)
+    final_evaluation = world.store.runs.detail(run).current
+    assert (final_evaluation.kind, len(final_evaluation.assignments)) == ("evaluate", 5)
+
+
+def test_an_agent_that_shuts_down_gives_up_its_late_work_without_a_failure(world: World, sites: list[Agent]):
+    run = begin(world, **PLAIN)
+    plain_round(world, sites, slow="s")
+    world.store.sites.report("s", Availability(site=Wait(code="shut_down")))
+    assert outcome(world, run, 1) == Why.AGENT_SHUT_DOWN()
+
+
+def test_a_site_that_over_selection_drops_is_not_asked_to_sign_the_sum(world: World, sites: list[Agent]):
+    *fast, slow = sites
+    run = begin(world, 0, cohort={"size": 4, "over_select": 1.25})
+    masked_up_to(world, sites, "advert", "share")
+    assert slow.step().kind is StepKind.INBOX
+    for site in fast:
+        site.upload_masked(1.0, 10)
+    for stage in ("agree", "reveal"):
+        world.tick()
+        assert slow.step() is None
+        for site in fast:
+            getattr(site, stage)()
+    world.tick()
+    assert (slow.step().kind, outcome(world, run, 1)) == (StepKind.GONE, Why.LATE())
 
 
 def test_a_run_that_keeps_dropping_a_site_suggests_the_setting(world: World, sites: list[Agent]):
