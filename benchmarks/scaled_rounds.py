@@ -65,6 +65,7 @@ def compare(name: str, workload: Workload, seeds: range) -> list[report.Figure]:
     """Return the accuracies of plain and masked runs, and what the masked ones have sent and repeated."""
     repetitions = Repetitions()
     logging.getLogger("murmur").addHandler(repetitions)
+    logging.getLogger("murmur.simulation.rounds").setLevel(logging.INFO)
     accuracies = {"plain": list[float](), "scaled": list[float]()}
     bits = list[float]()
     for seed in seeds:

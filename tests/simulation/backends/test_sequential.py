@@ -158,12 +158,13 @@ def test_a_bound_on_the_weights_that_is_too_low_costs_an_attempt_and_nothing_els
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """27 rows: with a bound of 26, every first attempt after the first round fails; second attempts have no bound."""
+    caplog.set_level("INFO", "murmur.simulation.rounds")
     found: list[History] = []
     for bound in (0, 26):
         monkeypatch.setattr("murmur.simulation.rounds.weight_bound", lambda total, *_, b=bound: b if total else 0)
         found.append(simulate(tasks.lines(), recipe(), secure="real"))
     assert found[0].model.read_bytes() == found[1].model.read_bytes()
-    assert [r.message for r in caplog.records].count("a second attempt") == 2
+    assert [r.levelname for r in caplog.records if r.message == "a second attempt"] == ["INFO", "INFO"]
 
 
 def test_clipped_values_are_counted_in_masked_rounds(caplog: pytest.LogCaptureFixture) -> None:
