@@ -15,7 +15,8 @@ from .splits import closest_split
 
 # Formats that can't be read count too. Otherwise the mask 7.png would be taken for the image 7.tif.
 IMAGE_SUFFIX = re.compile(
-    r"\.(png|jpe?g|bmp|dcm|dicom|nii|nii\.gz|tiff?|gif|webp|p[bgp]m|jp2|avif|heic|svs|mh[ad]|nrrd)$", re.IGNORECASE
+    r"\.(png|jpe?g|bmp|dcm|dicom|nii|nii\.gz|tiff?|gif|webp|p[bgnp]m|jp2|j2k|avif|pcx|qoi|tga|heic|svs|mh[ad]|nrrd)$",
+    re.IGNORECASE,
 )
 NUMBERED = re.compile(r"\D*0*(\d+)")  # a file's name without its suffix, such as 007 or image_007
 SEVERAL_FILES = (

@@ -17,15 +17,16 @@ FAINT_LEVELS = 16  # and one whose values span fewer, apart from outliers, has a
 NARROW_LEVELS = 64  # a picture that spans no more is faint if its file has many more values than it shows
 OUTLIERS = 0.01  # the share of the pixels at each end that may be markers or defects
 OTHER_WINDOW = "set window in the recipe's [model] to the values that matter, or remove the file"
+MORE_CONTRAST = "look at the file; if it shows too little, export it with more contrast or remove it"
 
 
 def read_image(file: Path, window: Window = None) -> Image.Image:
-    """Read a PNG, JPEG or DICOM file as an upright 8-bit RGB image. The arguments are those of `read_pictures`."""
+    """Read an image or a DICOM file as an upright 8-bit RGB image. The arguments are those of `read_pictures`."""
     return read_image_file(file, window).images[0].convert("RGB")
 
 
 def read_image_file(file: Path, window: Window) -> Pictures:
-    """Read a PNG, JPEG or DICOM file. Raises Unusable if it can't be read, has several frames, or becomes blank."""
+    """Read an image or a DICOM file. Raises Unusable if it can't be read, has several frames, or becomes blank."""
     # `reading` turns a library's errors into `Unusable` with this remedy, because they may quote paths and tags.
     with reading("export it again as PNG, JPEG or DICOM, or remove it"):
         pictures = decode_pictures(file, window)
@@ -37,7 +38,14 @@ def refuse_blank(pictures: Pictures) -> None:
     """Raise Unusable if a file's values vary, but its pictures are blank."""
     levels = np.flatnonzero(_histogram(pictures))
     if np.ptp(levels) < BLANK_LEVELS and len(levels) < _count_levels(pictures):
-        raise Unusable("an image's values vary, but its picture is blank", OTHER_WINDOW)
+        raise Unusable("an image's values vary, but its picture is blank", contrast_remedy(pictures))
+
+
+def contrast_remedy(pictures: Pictures) -> str:
+    """Return what helps against too little contrast. `window` has no effect on palettes and ordinary 8-bit images."""
+    color_model = "" if pictures.header is None else pictures.header.PhotometricInterpretation
+    has_more_than_8_bits = pictures.original.itemsize > 1 and color_model != "PALETTE COLOR"
+    return OTHER_WINDOW if has_more_than_8_bits or color_model.startswith("MONOCHROME") else MORE_CONTRAST
 
 
 def is_faint(pictures: Pictures) -> bool:

@@ -29,8 +29,9 @@ from . import pictures as pictures_module
 from .class_folders import cases_in
 from .classifier import Classifier
 from .examples import Array, Case, Example, Input, fingerprint
+from .file_names import IMAGE_SUFFIX
 from .image_arrays import array_cases, is_array_file, pictures_of
-from .image_files import OTHER_WINDOW, is_faint, person_in, read_image_file, refuse_blank, study_in
+from .image_files import contrast_remedy, is_faint, person_in, read_image_file, refuse_blank, study_in
 from .normalization import Normalization, measure_normalization, stated_normalization
 from .options import check_flips, library
 from .parquet_images import (
@@ -177,7 +178,7 @@ class Images(Classifier):
     def read_input(self, case: Case, problems: Problems) -> Input:
         pictures = self._read_pictures(case, problems)
         if is_faint(pictures):
-            problems.warnings["an image has almost no contrast", OTHER_WINDOW].append(case.name)
+            problems.warnings["an image has almost no contrast", contrast_remedy(pictures)].append(case.name)
 
         arrays = [
             np.asarray(image.resize((self.size, self.size), RESAMPLE).convert("RGB")) for image in pictures.images
@@ -212,7 +213,7 @@ class Images(Classifier):
         problems = Problems()
         if source.is_dir():
             cases = cases_in(source)
-        elif is_scan(source) or source.suffix.lower() in (".png", ".jpg", ".jpeg", ".bmp", ".tif", ".tiff", ".dcm", ""):
+        elif IMAGE_SUFFIX.search(source.name) or not source.suffix:
             cases = [Case(name=source.name, cells={}, files=(source,))]
         else:
             cases = self.new_cases(source, problems)

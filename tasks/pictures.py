@@ -1,4 +1,4 @@
-"""PNG, JPEG, BMP, TIFF, 2D DICOM and NIfTI files as the 8-bit pictures that a viewer shows.
+"""Ordinary images, 2D DICOM and NIfTI files as the 8-bit pictures that a viewer shows.
 
 An exported model comes with a copy of this file, so it imports nothing of Murmur. It needs numpy and Pillow, pydicom
 for DICOM, and nibabel for NIfTI.
@@ -7,6 +7,7 @@ for DICOM, and nibabel for NIfTI.
 from __future__ import annotations
 
 import importlib
+import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,11 +17,15 @@ from PIL import ExifTags, Image, ImageOps
 Array = np.ndarray[Any, Any]
 Window = tuple[float, float] | None
 
+# Pillow's names for what it decodes without running a program. PPM includes PGM and PBM.
+FORMATS = ("PNG", "JPEG", "BMP", "TIFF", "PPM", "GIF", "WEBP", "JPEG2000", "PCX", "QOI", "AVIF")
 PLANES = ("sagittal", "coronal", "axial")  # across the axes that point right, anterior and superior
 SCAN_PERCENTILES = (0.5, 99.5)  # of a scan's values, which become black and white
 MIN_SIDE = 8  # voxels: a narrower slice would be stretched to stripes
 # The SOP classes of angiography and fluoroscopy. Their modality LUT is for measurements, not for display.
 X_RAY_CLASSES = ("1.2.840.10008.5.1.4.1.1.12.1", "1.2.840.10008.5.1.4.1.1.12.2", "1.2.840.10008.5.1.4.1.1.12.3")
+JPEG_2000_START = b"\xff\x4f\xff\x51"  # the markers SOC and SIZ
+JPEG_2000_DEPTH = 42  # bytes from there to the first channel's sign and bits. Source: ITU-T T.800, A.5.1
 PALETTE_COLORS = ("Red", "Green", "Blue")
 # Pillow keeps only the high bytes of these PNG layouts. For each, the layout that makes it return the low ones, and
 # their positions among its channels.
@@ -90,13 +95,16 @@ def decode_pictures(file: Path, window: Window, slices: int = 32, plane: str = "
         if has_dicom_signature or file.suffix.lower() == ".dcm":
             return _read_dicom(file, window)
 
-        image = Image.open(stream, formats=("PNG", "JPEG", "BMP", "TIFF"))
-        if image.format in ("PNG", "TIFF") and getattr(image, "n_frames", 1) > 1:
+        # TGA has no signature, so other files could be taken for it.
+        image = Image.open(stream, formats=("TGA", *FORMATS) if file.suffix.lower() == ".tga" else FORMATS)
+        if image.format != "MPO" and getattr(image, "n_frames", 1) > 1:  # cameras add previews to JPEG files
             raise UnusableFile("a file has several frames", "export one")
         if image.format == "TIFF" and not _is_plain_tiff(image):
             raise UnusableFile("a TIFF file has neither 8 bits nor 16 bits of gray", "export it as PNG")
         if image.format == "PNG" and image.tile[0].args in PNG_LOW_BYTES:
             return _read_16_bit_channels(file, image, window)
+        if (values := _values_beyond_8_bits(file, image)) is not None:
+            return Pictures([Image.fromarray(_to_8_bits(values, window))], values)
         ImageOps.exif_transpose(image, in_place=True)  # this also decodes it
 
     if image.mode.startswith("I"):  # more than 8 bits: `convert` would make all values above 255 white
@@ -232,6 +240,50 @@ def _read_16_bit_channels(file: Path, image: Any, window: Window) -> Pictures:
         opacity = values[..., 3:] / 65535
         pixels = np.rint(pixels * opacity).astype(np.uint8)
     return Pictures([Image.fromarray(pixels)], values)
+
+
+def _values_beyond_8_bits(file: Path, image: Any) -> Array | None:
+    """Return the stored values of an opened PGM, PPM or JPEG 2000 file with more than 8 bits. Pillow rescales them."""
+    if image.format == "PPM":
+        return _netpbm_values(file, image)
+    if image.format == "JPEG2000":
+        return _jpeg_2000_values(file, image)
+    return None
+
+
+def _netpbm_values(file: Path, image: Any) -> Array | None:
+    if image.mode == "F":
+        raise UnusableFile("an image has floating-point values", "export it as PNG")
+
+    (tile,) = image.tile
+    has_deep_colors = image.mode == "RGB" and tile.codec_name != "raw" and tile.args[-1] > 255
+    if image.mode != "I" and not has_deep_colors:
+        return None
+
+    shape = (image.height, image.width, 3) if has_deep_colors else (image.height, image.width)
+    content = file.read_bytes()[tile.offset :]
+    if tile.codec_name == "ppm_plain":
+        numbers = re.sub(rb"#[^\r\n]*", b"", content).split()
+        values = np.array([int(number) for number in numbers], np.uint16)
+    else:
+        values = np.frombuffer(content, ">u2", count=int(np.prod(shape)))
+    return values.astype(np.uint16).reshape(shape)
+
+
+def _jpeg_2000_values(file: Path, image: Any) -> Array | None:
+    content = file.read_bytes()
+    start = 0 if content.startswith(JPEG_2000_START) else content.index(JPEG_2000_START, content.index(b"jp2c"))
+    is_signed, highest_bit = divmod(content[start + JPEG_2000_DEPTH], 128)
+    bits = highest_bit + 1
+    if bits <= 8:
+        return None
+    if bits > 16 or image.mode != "I;16":
+        raise UnusableFile("a JPEG 2000 file has neither 8 bits nor 10 to 16 bits of gray", "export it as PNG")
+
+    values = np.asarray(image) >> (16 - bits)
+    if is_signed:
+        return (values.astype(np.int32) - 2**highest_bit).astype(np.int16)
+    return values
 
 
 def _require_wide_slices(shape: tuple[int, ...], axis: int) -> None:

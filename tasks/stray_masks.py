@@ -12,6 +12,7 @@ from PIL import Image
 
 from .examples import Case
 from .file_names import IMAGE_SUFFIX
+from .pictures import FORMATS
 from .problems import LeftOut, Problems
 from .site_labels import SiteLabels
 
@@ -19,7 +20,7 @@ MASK_WORD = r"(mask|seg|segmentation|gt|label|annotation|ground[-_ ]?truth)s?"
 MASK_ENDING = re.compile(rf"[-_. ]{MASK_WORD}([-_]?\d+)?$", re.IGNORECASE)
 MASK_FOLDER = re.compile(rf"(.*[-_. ])?{MASK_WORD}", re.IGNORECASE)
 PHOTO_SUFFIXES = (".jpg", ".jpeg")
-MASK_SUFFIXES = (".png", ".bmp", ".tif", ".tiff")
+MASK_SUFFIXES = (".png", ".bmp", ".tif", ".tiff", ".gif", ".pgm", ".pbm")
 SAMPLED_FILES = 3  # of a folder, which show whether its files with the names of photos are masks
 MASK_VALUES = 8  # so many gray values cover a mask, apart from its edges
 MASK_COVERAGE = 0.9  # of the pixels
@@ -59,7 +60,7 @@ def _masks_named_like_photos(cases: list[Case]) -> set[str]:
 
 def _looks_like_mask(file: Path) -> bool:
     try:
-        with Image.open(file, formats=("PNG", "BMP", "TIFF")) as image:
+        with Image.open(file, formats=FORMATS) as image:
             counts = sorted(image.convert("L").histogram(), reverse=True)
             has_8_bits = image.mode in ("1", "L", "LA", "P", "RGB", "RGBA")  # more are clipped by the conversion
     except Exception:  # reading it as an image will say what is wrong
