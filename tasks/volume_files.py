@@ -26,7 +26,7 @@ from .scan_files import TILE, reading
 
 RAS = orientations.axcodes2ornt("RAS")
 MILLIMETERS = {"meter": 1000.0, "micron": 0.001}  # in one unit of a NIfTI header
-SAME_PLACE = 0.1  # the tolerance for positions, in voxels: headers are rounded to float32
+SAME_PLACE = 0.25  # the tolerance for positions, in voxels: programs round headers, and a qform can't hold every sform
 SAME_SPACING = 0.01  # the relative tolerance for the two spacings of a header
 MAX_SHEAR = 1  # degrees: this stretches a shape by less than 2%
 SHEARED = (

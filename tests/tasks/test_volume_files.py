@@ -10,6 +10,7 @@ from torch import nn
 
 from murmur.clients.agent.failure_report import describe
 from murmur.protocol.errors import OperatorError
+from murmur.tasks.problems import Unusable
 from murmur.tasks.volume_files import Volume, draw_slices
 from murmur.tasks.volumes import Patches, Volumes
 
@@ -262,3 +263,17 @@ def test_a_channel_that_is_a_copy_of_another_is_reported(tmp_path):
 
     site = task(folder, channels=["T1", "T2"], intensity=[1, 8, 1, 8])
     assert lines(site, "yellow") == ["two channels of a scan are equal: imagesTr/miller0"]
+
+
+def test_a_mask_may_be_off_by_a_small_part_of_a_voxel(tmp_path):
+    def read_mask(shift_in_voxels: float):
+        affine = AFFINE.astype(float)
+        affine[0, 3] += shift_in_voxels * volume.spacing.min()
+        save(MASK, tmp_path / "mask.nii.gz", affine)
+        return volume.mask(tmp_path / "mask.nii.gz", {0: 0, 1: 1, 2: 2})
+
+    save(IMAGE, tmp_path / "scan.nii.gz")
+    volume = Volume.read([tmp_path / "scan.nii.gz"])
+    assert np.array_equal(read_mask(0.2), MASK)
+    with pytest.raises(Unusable, match="a mask differs"):
+        read_mask(0.5)
