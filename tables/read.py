@@ -84,6 +84,7 @@ class Format:
         separator: The separator of a text file.
         header: Whether a row names the columns. Without one, they are called 1, 2, 3 and so on.
         query: The SQL query, if the table is in a database.
+        keep_controls: Leave control characters in the cells of a text file, instead of refusing it.
     """
 
     sheet: str = ""
@@ -91,6 +92,7 @@ class Format:
     separator: str = ""
     header: bool | None = None
     query: str = ""
+    keep_controls: bool = False
 
 
 def read_table(source: Path | str, names: Sequence[str] = (), told: Format = Format(), *, whole: bool = False) -> Table:
@@ -193,7 +195,7 @@ def _candidate_grids(path: Path, names: Sequence[str], stated_format: Format) ->
     check_unpacked_bytes(path)
     check_lines(path)  # refuses a line that is too long
     with open_unpacked(path) as file:
-        text, encoding = decode(file.read(), stated_format.encoding)
+        text, encoding = decode(file.read(), stated_format.encoding, keep_controls=stated_format.keep_controls)
     if not text.strip():
         raise OperatorError(f"{path.name} is empty")
     text, declared_separator = normalize_lines(text)

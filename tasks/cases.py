@@ -22,13 +22,14 @@ from murmur.tables.grid import find
 from .cache import Cache
 from .caching import Caching
 from .columns import find_columns, report_columns
+from .damaged_text import refuse_controls
 from .examples import Case, Example, Input, digest
 from .file_names import FileNames
 from .people import named_person, review_people
 from .preparation import Preparation, Source
 from .problems import UNREADABLE_TABLE, Problems, Unusable
 from .repeats import Repeats
-from .rows import Row, Rows, cell, read_rows
+from .rows import Row, Rows, cell, is_plain_text, read_rows
 from .splits import SPLITS, named_split, position_of, split_in
 from .stored_arrays import ArrayFile, StoredArrays
 
@@ -283,6 +284,7 @@ class Cases(Caching):
         folder = (self.test_folder if split == "test" else "") or self.files_folder()
         file_names = FileNames(Path(folder or table.parent).expanduser())
         table_split = split or split_in([table.name])
+        has_guessed_encoding = is_plain_text(table)
 
         cases = list[Case]()
         for number, row in rows.by_number.items():
@@ -290,6 +292,8 @@ class Cases(Caching):
             case = Case(name=f"row {number}", cells=cells, number=number, row=row)
             row_split = split_in([str(cells["split"])]) if "split" in cells else table_split
             with problems.catching(case.name):
+                if has_guessed_encoding:
+                    refuse_controls(cells)
                 cases.append(self.with_files(case, partial(file_names.find, split=row_split, problems=problems)))
         return cases
 

@@ -6,7 +6,9 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from .problems import Problems
+from murmur.tables.files.text import has_controls
+
+from .problems import Problems, Unusable
 from .rows import is_no_value_mark
 
 CELL_CHARACTERS = 32_767  # the most that a cell of Excel holds
@@ -42,6 +44,12 @@ def report_damage(value: Any, name: str, problems: Problems, ignored: Collection
         problems.warnings[WRONG_ENCODING].append(name)
     if any(len(text) == CELL_CHARACTERS for text in texts):
         problems.warnings[CUT_BY_SPREADSHEET].append(name)
+
+
+def refuse_controls(value: Any) -> None:
+    """Raise Unusable if a text, or one in these lists and objects, has control characters from a wrong encoding."""
+    if any(map(has_controls, _texts_in(value, ()))):
+        raise Unusable("a row has control characters from a wrong encoding", f"{EXPORT_AGAIN}, or remove the row")
 
 
 def _texts_in(value: Any, ignored_keys: Collection[str]) -> Iterator[str]:

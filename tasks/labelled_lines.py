@@ -9,12 +9,11 @@ from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 from murmur.tables.files.compressed import open_unpacked
-from murmur.tables.files.formats import format_of
 from murmur.tables.files.limits import check_bytes, check_lines, check_unpacked_bytes
 from murmur.tables.files.text import decode
 
 from .problems import Problems
-from .rows import Row, Rows, is_json
+from .rows import Row, Rows, is_plain_text
 
 MARK = "__label__"  # fastText writes it before each label
 MARKED_LINE = re.compile(rf"((?:{MARK}\S+\s+)+)(.*)")
@@ -58,13 +57,13 @@ def lines_of(path: Path) -> list[str]:
     check_unpacked_bytes(path)
     check_lines(path)
     with open_unpacked(path) as file:
-        text, _ = decode(file.read())
+        text, _ = decode(file.read(), keep_controls=True)
     return re.split(r"\r\n|\r|\n", text)
 
 
 def _read_lines(path: Path, columns: tuple[str, str], problems: Problems) -> Rows | None:
     """Return a row for each line that is no comment, or None unless all of them have a label and a text."""
-    if not path.is_file() or is_json(path) or format_of(path):
+    if not is_plain_text(path):
         return None
     lines = {number: line for number, line in enumerate(lines_of(path), 1) if line.strip()}
     content = {number: line for number, line in lines.items() if not COMMENT.fullmatch(line)}

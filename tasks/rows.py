@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import json
 import re
-from codecs import BOM_UTF8
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -13,12 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
-from murmur.tables.files.compressed import open_unpacked
+from murmur.tables.files.formats import format_of
 from murmur.tables.grid import Written, find
 from murmur.tables.read import Format, column_positions, read_table
 from murmur.tables.remedies import SettingNeeded
 from murmur.tables.values import DASHES, MISSING
 
+from .json_rows import read_json_rows
 from .problems import Unusable
 
 Row = Mapping[str, Any]
@@ -59,13 +59,14 @@ def read_rows(path: Path, required: Sequence[str], sheet: str = "", *, has_heade
     if not path.is_file():
         raise OperatorError(f"there is no file {path}")
     if is_json(path):
-        rows = _json_rows(path)
+        rows, notes = read_json_rows(path)
         if not rows:
             raise OperatorError(f"{path.name} is empty")
-        return Rows(by_number=rows, columns=_columns_of(rows.values()))
+        return Rows(by_number=rows, columns=_columns_of(rows.values()), notes=notes)
 
+    stated_format = Format(sheet=sheet, header=None if has_header else False, keep_controls=True)
     try:
-        table = read_table(path, required, Format(sheet=sheet, header=None if has_header else False), whole=True)
+        table = read_table(path, required, stated_format, whole=True)
     except SettingNeeded as error:
         raise OperatorError(error.without_mapping) from None
     column_positions(path, table.header_names, required)  # refuses a column that occurs twice
@@ -137,6 +138,11 @@ def is_json(path: Path) -> bool:
     return Path(path.name.lower().removesuffix(".gz")).suffix in (".json", ".jsonl", ".ndjson")
 
 
+def is_plain_text(path: Path) -> bool:
+    """Return whether a file is a CSV file or other lines of text, rather than JSON or in a binary format."""
+    return path.is_file() and not is_json(path) and not format_of(path)
+
+
 def _parsed(text: str) -> Any:
     for parse in (json.loads, ast.literal_eval):
         with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
@@ -146,67 +152,3 @@ def _parsed(text: str) -> Any:
 
 def _columns_of(rows: Iterable[Row]) -> list[str]:
     return list(dict.fromkeys(name for row in rows for name in row))
-
-
-def _json_rows(path: Path) -> dict[int, Row]:
-    """Read a file, possibly gzipped, with a JSON object on each line, or all in one value. Rows count from 1."""
-    with open_unpacked(path) as file:
-        content = file.read()
-    if content.removeprefix(BOM_UTF8).lstrip().startswith(b"["):
-        try:
-            return {number: {**row} for number, row in enumerate(_parse_json(content, path.name), 1)}
-        except (ValueError, TypeError) as error:
-            raise OperatorError(f"{path.name} is not a JSON list of objects in UTF-8: {error}") from None
-
-    if (wrapped := _rows_in_object(content, path.name)) is not None:
-        return dict(enumerate(wrapped, 1))
-
-    rows: dict[int, Row] = {}
-    for number, line in enumerate(content.splitlines(), 1):
-        if line.strip():
-            try:
-                rows[number] = {**_parse_json(line, f"line {number} of {path.name}")}
-            except (ValueError, TypeError):
-                raise OperatorError(f"line {number} of {path.name} is not a JSON object in UTF-8") from None
-    return rows
-
-
-def _rows_in_object(content: bytes, file_name: str) -> list[Row] | None:
-    """Return the rows of a file that is one object, as in {"17": ROW, …} or {"data": [ROW, …]}; otherwise None."""
-    if Path(file_name.lower().removesuffix(".gz")).suffix != ".json":
-        return None
-    line_numbers = [number for number, line in enumerate(content.splitlines(), 1) if line.strip()]
-    place = f"line {line_numbers[0]} of {file_name}" if len(line_numbers) == 1 else file_name
-    try:
-        whole = _parse_json(content, place)
-    except ValueError as error:
-        if re.match(rb"\s*\{\s*\n", content.removeprefix(BOM_UTF8)):  # so it has no object on each line either
-            raise OperatorError(f"{file_name} is not JSON in UTF-8: {error}") from None
-        return None
-
-    if not isinstance(whole, dict) or not whole:
-        return None
-    values: list[Any] = [*whole.values()]
-    if _are_objects(values):
-        return values
-    lists = [value for value in values if isinstance(value, list) and _are_objects(value)]
-    is_one_conversation = not {"messages", "conversations"}.isdisjoint(whole)
-    return lists[0] if len(lists) == 1 and not is_one_conversation else None
-
-
-def _are_objects(values: list[Any]) -> bool:
-    return bool(values) and all(isinstance(value, dict) for value in values)
-
-
-def _parse_json(content: bytes, place: str) -> Any:
-    """Parse JSON. Raises OperatorError if an object has different values for a key, of which one would be lost."""
-
-    def make_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        values = dict[str, Any]()
-        for key, value in pairs:
-            if key in values and values[key] != value:
-                raise OperatorError(f"{place} has the key {key!r} twice in one object: rename or delete one")
-            values[key] = value
-        return values
-
-    return json.loads(content, object_pairs_hook=make_object)

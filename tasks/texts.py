@@ -24,6 +24,7 @@ from .classifier import Classifier
 from .columns import find_columns
 from .damaged_text import report_damage
 from .examples import Array, Case, Example, Input
+from .final_labels import final_labels_or_rows
 from .labelled_lines import table_or_labelled_lines
 from .parallel_lines import find_label_file, label_file_of_test, read_parallel_lines
 from .problems import Problems, Unusable
@@ -122,13 +123,12 @@ class Texts(Classifier):
             return _with_joined_columns(super().read_rows(table, problems), [*map(str, self.text)])
 
         names = self.renamed_columns()
-        has_positions = (names.get("label"), names["text"]) == (1, 2)
-        if not has_positions and names != {"text": "text"}:
-            return super().read_rows(table, problems)
-
-        columns = ("1", "2") if has_positions else ("label", "text")
-        read_as_table = partial(super().read_rows, table, problems)
-        return table_or_labelled_lines(table, columns, read_as_table, problems)
+        columns = str(names.get("label", "label")), str(names["text"])
+        may_end_in_label = self.outcome == "class" and columns in (("label", "text"), ("2", "1"))
+        read_otherwise = partial(self._read_table_or_lines, table)
+        if may_end_in_label:
+            return final_labels_or_rows(table, columns, self.site_labels.is_known, read_otherwise, problems)
+        return read_otherwise(problems)
 
     def read_input(self, case: Case, problems: Problems) -> Input:
         """Return the windows of a text. Each has the special tokens that the base expects around a text."""
@@ -195,6 +195,17 @@ class Texts(Classifier):
         tokens = np.arange(self._tokens_in_window) % len(self.tokenizer)
         windows = [np.array([*opening, *words, *closing]) for words in (tokens, tokens[:1])]
         return self.for_export(model), self.batch(windows)
+
+    def _read_table_or_lines(self, table: Path, problems: Problems) -> Rows:
+        """Return the rows of a table, or else a file's lines that begin with their labels."""
+        names = self.renamed_columns()
+        has_positions = (names.get("label"), names["text"]) == (1, 2)
+        if not has_positions and names != {"text": "text"}:
+            return super().read_rows(table, problems)
+
+        columns = ("1", "2") if has_positions else ("label", "text")
+        read_as_table = partial(super().read_rows, table, problems)
+        return table_or_labelled_lines(table, columns, read_as_table, problems)
 
     def _label_file_of(self, text_file: Path) -> Path | None:
         """Return the file with the labels of the site's training or test texts, if the option `label` names a file."""

@@ -12,39 +12,53 @@ _C1_CONTROLS = re.compile("[\x80-\x9f]")  # control characters that no program w
 _WINDOWS_PUNCTUATION = "\x91\x92\x93\x94\x95\x96\x97"  # quotation marks, a bullet and dashes
 
 
-def decode(content: bytes, encoding: str = "") -> tuple[str, str]:
+def decode(content: bytes, encoding: str = "", *, keep_controls: bool = False) -> tuple[str, str]:
     """Return a file's text, without a byte order mark, and the name of its encoding.
 
     Args:
         content: The file's bytes.
         encoding: The encoding to use. If it is empty, it is detected from the bytes.
+        keep_controls: Leave control characters in the text instead of refusing it. `has_controls` finds them.
 
     Raises:
         OperatorError: The encoding is unknown or ambiguous, or two are mixed. The message names the line, if any.
     """
     name = encoding or _detect_encoding(content)
     try:
-        text = content.decode(name)
+        text = _decode_as_windows(content) if keep_controls and name == "cp1252" else content.decode(name)
     except LookupError:
         raise OperatorError(f"unknown encoding {name!r}; examples: utf-8, cp1252, gb18030") from None
     except UnicodeDecodeError as error:
         line = _line_number(content, error.start)
         raise OperatorError(f"line {line} has bytes that are not {name}: save the file as UTF-8") from None
 
-    return _C1_CONTROLS.sub(_restored_punctuation, text).removeprefix("\ufeff"), name
+    text = _C1_CONTROLS.sub(_restored_punctuation, text)
+    if not keep_controls and (control := _C1_CONTROLS.search(text)):
+        line = text.count("\n", 0, control.start()) + 1
+        raise OperatorError(
+            f"line {line} has control characters, so the text was once saved in a wrong encoding: export it again"
+        )
+    return text.removeprefix("\ufeff"), name
+
+
+def has_controls(text: str) -> bool:
+    """Return whether a text has control characters that a wrong encoding leaves behind."""
+    return bool(_C1_CONTROLS.search(text))
+
+
+def _decode_as_windows(content: bytes) -> str:
+    """Decode Windows-1252. Its five unassigned bytes become control characters, where Python would refuse them."""
+    signs = {byte: bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte in range(0x80, 0xA0)}
+    return content.decode("latin-1").translate(signs)
 
 
 def _restored_punctuation(control: re.Match[str]) -> str:
-    """Return the sign of Windows-1252 that was once read as Latin-1. Raises OperatorError for anything else."""
+    """Return the sign of Windows-1252 that was once read as Latin-1, or else the control character itself."""
     text, position = control.string, control.start()
     may_continue_utf8 = not text[position - 1 : position].isascii()
     if control[0] in _WINDOWS_PUNCTUATION and not may_continue_utf8:
         return control[0].encode("latin-1").decode("cp1252")
-
-    line = text.count("\n", 0, position) + 1
-    raise OperatorError(
-        f"line {line} has control characters, so the text was once saved in a wrong encoding: export it again"
-    )
+    return control[0]
 
 
 def _detect_encoding(content: bytes) -> str:

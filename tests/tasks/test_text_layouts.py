@@ -133,3 +133,71 @@ def test_a_guess_is_logged_as_a_note_and_never_hidden(caplog: pytest.LogCaptureF
     with caplog.at_level(level):
         problems.log_warnings()
     assert [(record.levelno, record.message) for record in caplog.records] == [(level, "Note: each line is a text")]
+
+
+def list_cases(file: Path, content: bytes, **options: Any) -> tuple[list[Any], Problems]:
+    file.write_bytes(content)
+    problems = Problems()
+    cases = Texts(file=str(file), classes=["hot", "wet"], **options).table_cases(str(file), problems, "")
+    return [case.cells for case in cases], problems
+
+
+@pytest.mark.parametrize("options", [{}, {"columns": {"text": 1, "label": 2}}])
+@pytest.mark.parametrize("separator", "@|;")
+def test_a_label_can_end_its_line(tmp_path: Path, separator: str, options: dict[str, Any]):
+    texts = [*TEXTS, "#flu a@b.org", "a|b"]
+    content = "".join(f"{text}{separator}{('hot', 'wet')[number % 2]}\n" for number, text in enumerate(texts))
+    assert read(tmp_path, content, **options) == [(text, number % 2) for number, text in enumerate(texts)]
+
+
+def test_repeated_first_words_are_not_taken_for_labels_if_the_classes_are_at_the_end(tmp_path: Path):
+    assert read(tmp_path, "The sun@hot\nThe rain@wet\n") == [("The sun", 0), ("The rain", 1)]
+
+
+def test_a_label_at_the_start_comes_first(tmp_path: Path):
+    assert read(tmp_path, "hot a@wet\nhot b@wet\n") == [("a@wet", 0), ("b@wet", 0)]
+
+
+@pytest.mark.parametrize("content", ["1;a;hot\n2;b;wet\n", "note;kind\na;hot\nb;wet\n", "a@hot\nb\nc@wet\n"])
+def test_lines_with_more_columns_a_header_or_a_continuation_have_no_final_labels(tmp_path: Path, content: str):
+    with pytest.raises(OperatorError, match="has no column"):
+        read(tmp_path, content)
+
+
+@pytest.mark.parametrize("as_lists", [True, False])
+def test_a_json_object_can_have_rows_for_each_split(tmp_path: Path, as_lists: bool):
+    def rows(text: str) -> list[Any]:
+        return [[text, "hot"] if as_lists else {"text": text, "label": "hot"}]
+
+    whole = {"train": rows("a"), "oos_val": rows("b"), "extra": rows("c"), "test": rows("d")}
+    options = {"columns": {"text": 1, "label": 2}} if as_lists else {}
+    cells, problems = list_cases(tmp_path / "a.json", json.dumps(whole, indent=1).encode(), **options)
+    assert [(row["text"], row["split"]) for row in cells] == [("a", "train"), ("b", "validation"), ("d", "test")]
+    assert problems.notes == [("a.json: these keys are no split with rows, and are not used: extra", "")]
+
+
+@pytest.mark.parametrize(
+    ("whole", "message"),
+    [
+        ({"hot": ["a"], "wet": ["b"]}, "valid JSON, but not in a layout"),
+        (["a", "b"], "valid JSON, but its rows are neither"),
+        ([["a", "hot"], ["b", "c", "wet"]], "row 2 of a.json has 3 values, but the first has 2"),
+        ({"train": [{"split": "test"}], "test": [{}]}, "row 1 of a.json is listed under train"),
+    ],
+)
+def test_other_json_is_refused_for_its_layout(tmp_path: Path, whole: Any, message: str):
+    with pytest.raises(OperatorError, match=message):
+        list_cases(tmp_path / "a.json", json.dumps(whole, indent=1).encode())
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
+@pytest.mark.parametrize(("header", "form"), [("text,label\n", "{},hot\n"), ("", "hot {}\n"), ("", "{}@hot\n")])
+def test_only_the_row_with_a_control_character_is_left_out(tmp_path: Path, header: str, form: str, encoding: str):
+    content = header + "".join(map(form.format, ["a", "b\x81c", "é"]))
+    cells, problems = list_cases(tmp_path / "a.txt", content.encode(encoding))
+    assert [row["text"] for row in cells] == ["a", "é"]
+
+    problems.tolerate_few_unusable(usable_count=48)
+    assert problems.errors
+    problems.tolerate_few_unusable(usable_count=49)
+    assert not problems.errors and problems.left_out == 1
