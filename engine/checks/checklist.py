@@ -19,7 +19,7 @@ from ..compute.randomness import seeded
 from ..compute.skipping import skipped_if_failing, without_warnings
 from ..compute.snapshot import SMALL
 from ..compute.undo import untraced
-from ..session import Session
+from ..session import CheckRecord, Session
 from ..task.check_result import CheckResult, green
 from ..task.job import Job
 from ..task.kind import TaskKind, kind_of
@@ -164,6 +164,12 @@ def run_checks(session: Session, job: Job, *, trains: bool = False, measured: Da
     if trains:  # a rank that had no memory for a check must follow the others
         ranks_that_need_criterion = session.ranks.sum([session.checked.traits.needs_criterion])[0]
         trial.learn(needs_criterion=ranks_that_need_criterion > 0)
+
+
+def loss_checks_of(record: CheckRecord) -> CheckRecord:
+    """Return a record with only the checks of the loss. They also hold for another share of the same task's data."""
+    claims = {check.claim for check in CHECKS if check.subject == "loss"}
+    return CheckRecord(done=record.done & claims, traits=record.traits)
 
 
 def _run(check: Check, trial: TaskTrial) -> None:

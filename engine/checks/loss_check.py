@@ -49,6 +49,10 @@ class _Sample(NamedTuple):
     pair: Pair
     size: int
 
+    @property
+    def is_enough(self) -> bool:
+        return self.size >= 2 and sum(tensor.nbytes for tensor in tensors_of(self.pair)) >= PROBE_BYTES
+
 
 def check_loss(trial: TaskTrial) -> Iterator[CheckResult]:
     """Try the task's loss on a few examples, to find mistakes and to see if batches can be divided. All ranks call it.
@@ -157,11 +161,13 @@ def _sample_outputs(
 
         if sample is None:
             sample = _Sample(_kept(outputs[0], target), len(rows))
-        elif sample.size < 2 or sum(tensor.nbytes for tensor in tensors_of(sample.pair)) < PROBE_BYTES:
+        elif not sample.is_enough:
             joined = _append_rows(sample.pair, sample.size, _kept(outputs[0], target), len(rows))
             if joined is not None:
                 sample = _Sample(joined, sample.size + len(rows))
         del outputs  # before the next pass needs their memory
+        if sample.is_enough and not session.mesh.splits_model:
+            break
     return sample
 
 

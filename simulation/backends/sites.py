@@ -10,6 +10,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from murmur.engine.checks.checklist import loss_checks_of
 from murmur.engine.compute.snapshot import Snapshot, mutable_parts
 from murmur.engine.compute.undo import Memory, untraced
 from murmur.engine.loss.state import loss_parts
@@ -106,6 +107,12 @@ class Sites:
         is_like_others = self._take_turns and not local_of(task)
         session = self._spare.for_another_site(checked_alike=is_like_others)
         session.adopt(self._common.loaded(client, task, session.ranks.device))
+
+        # These checks take several passes over a few examples, and any share's examples serve equally well.
+        is_another_share = self._federation.is_divided and self._federation.same_model and bool(self._sites)
+        if is_another_share and not is_like_others and not local_of(task):
+            first_site = next(iter(self._sites.values()))
+            session.checked = loss_checks_of(first_site.session.checked)
         return _Site(session=session, shares_model=is_like_others and self._federation.same_model)
 
     @contextmanager

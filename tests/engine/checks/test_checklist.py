@@ -15,7 +15,7 @@ from torch.utils.data import Dataset
 from murmur import simulate
 from murmur.clients.checks import site_check
 from murmur.clients.settings import TaskEntry
-from murmur.engine.checks import checklist
+from murmur.engine.checks import checklist, loss_check
 from murmur.engine.checks.checklist import Check
 from murmur.engine.checks.task_trial import TaskTrial
 from murmur.engine.compute.ranks import Ranks
@@ -326,3 +326,35 @@ def test_a_split_model_that_is_too_large_for_the_step_checks_is_noted(tmp_path, 
     checklist.run_checks(session, job, trains=True)
     [note] = session.findings.findings
     assert note.level == "green" and "not compared with a script's" in note.said
+
+
+@pytest.mark.parametrize(("is_divided", "loss_checks"), [(True, 1), (False, 3)])
+def test_shares_of_one_task_check_its_loss_once_and_each_its_data(
+    is_divided: bool, loss_checks: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subjects: list[str] = []
+
+    def recording(subject: str) -> Check:
+        return Check(subject, subject, lambda trial: trial.trains, lambda _: subjects.append(subject))
+
+    monkeypatch.setattr(checklist, "CHECKS", (recording("loss"), recording("data")))
+    federation = Federation([Healthy] * 3)
+    federation.is_divided = is_divided
+    simulate(federation, recipe_with(), backend="sequential")
+    assert (subjects.count("loss"), subjects.count("data")) == (loss_checks, 3)
+
+
+@pytest.mark.parametrize(("probe_bytes", "passes"), [(1, 1), (1 << 20, 4)])
+def test_the_model_runs_only_until_the_loss_has_enough_outputs(
+    probe_bytes: int, passes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    batch_sizes: list[int] = []
+
+    def check_and_count(trial: TaskTrial) -> Iterator[CheckResult]:
+        with trial.session.module.register_forward_hook(lambda _, __, output: batch_sizes.append(len(output))):
+            yield from loss_check.check_loss(trial)
+
+    monkeypatch.setattr(checklist, "CHECKS", (Check("loss", "adds up", lambda trial: trial.trains, check_and_count),))
+    monkeypatch.setattr(loss_check, "PROBE_BYTES", probe_bytes)
+    simulate([Healthy], recipe_with(batch_size=2), backend="sequential")
+    assert batch_sizes == [2] * passes
