@@ -59,7 +59,7 @@ def test_a_world_s_settings_are_changed_on_the_command_line() -> None:
         (("--plot", "x.svg"), "--plot needs --world"),
         (
             ("--world", "phones", "--secure", "--set", "world.buffered.size=2"),
-            "asynchronous rounds do not work with masks",
+            "they do not work with masks",
         ),
     ],
 )
