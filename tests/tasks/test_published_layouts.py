@@ -292,6 +292,7 @@ def test_a_simulation_takes_a_recipe_for_a_built_in_task(tmp_path: Path):
 
     done = murmur("simulate", "images", "--recipe", tmp_path / "r.toml", "--clients", 3, "--no-store", *options)
     assert done.code == 0 and "2 rounds in" in done.out and "masked" in done.out
+    assert " s, sequential\n" in done.out and "preparing the clients" in done.err
 
 
 def test_masks_beside_their_images_are_left_out_however_many_they_are(tmp_path: Path):

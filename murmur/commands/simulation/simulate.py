@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
@@ -24,8 +25,10 @@ from murmur.commands.options import (
     with_script_arguments,
 )
 from murmur.commands.output import err, exit_on_error, out, plain, print_json, print_table
+from murmur.commands.simulation.progress_lines import ProgressLines
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.commands import command_line
+from murmur.protocol.task_references import BUILT_IN
 
 if TYPE_CHECKING:
     from murmur.coordinator.store.simulations import SimulationState
@@ -184,9 +187,20 @@ def simulate(
 
         if test_settings := arguments.get("test"):
             arguments["test"] = CentralTest(**test_settings)
+        # A terminal gets a progress bar instead.
+        on_round = None if json_ or sys.stderr.isatty() else ProgressLines().show_round
+        if not json_:
+            err.print("preparing the clients, then checking and training them")
         try:
             history = run_simulation(
-                target, recipe, **arguments, **overrides, store=run_store, resume=resume, progress=not json_
+                target,
+                recipe,
+                **arguments,
+                **overrides,
+                store=run_store,
+                resume=resume,
+                progress=not json_,
+                on_round=on_round,
             )
         except KeyboardInterrupt:
             if run_store is not None and run_store.id:
@@ -200,7 +214,7 @@ def simulate(
 
     if json_:
         return print_json(history.to_json())
-    _show_history(history, ideal=secure == "ideal")
+    _show_history(history, ideal=secure == "ideal", is_built_in=target in BUILT_IN)
     if history.baselines:
         out.print()
         print_section(baselines_section(history.baselines))
@@ -312,10 +326,11 @@ def _central_test_settings(options: dict[str, Any]) -> dict[str, Any] | None:
     return options | {"task": _absolute_target(options["task"])}
 
 
-def _show_history(history: History, *, ideal: bool) -> None:
+def _show_history(history: History, *, ideal: bool, is_built_in: bool) -> None:
     """Print a simulation's versions, duration, best version, warnings and privacy cost.
 
-    `ideal` says that it computed the result of secure aggregation without masks.
+    `ideal` says that it computed the result of secure aggregation without masks. The backend of a built-in task is not
+    explained, because the user has chosen neither its code nor its default settings.
     """
     from murmur.commands.run.report import show_privacy
     from murmur.commands.simulation.world_report import show_world
@@ -324,7 +339,7 @@ def _show_history(history: History, *, ideal: bool) -> None:
 
     _show_versions(history, ideal=ideal)
     seconds = sum(round_.seconds for round_ in history.rounds)
-    why_not_vectorized = f": {plain(history.unsuited)}" if history.unsuited else ""
+    why_not_vectorized = f": {plain(history.unsuited)}" if history.unsuited and not is_built_in else ""
     out.print(f"{_describe_rounds(history)} in {seconds:.1f} s, {history.backend}{why_not_vectorized}", soft_wrap=True)
     print_training(history.optimizer, history.recipe.train)
 
