@@ -36,6 +36,9 @@ from .state_check import check_repetition, observe_loss_state
 from .step_check import check_buffers, check_known_loss, check_parts
 from .task_trial import TaskTrial
 
+STATE_IS_KNOWN = "the state of the loss is known"
+STEP_REPEATS = "a step can be repeated"
+
 
 class Check(NamedTuple):
     """A check, which runs once in a session: in the first job to which it applies.
@@ -120,9 +123,9 @@ CHECKS = (
     Check("data train", "the data fills a batch", lacks_full_batch, check_full_batches),
     Check("data train", "the task's sampling weights are used", _trains, check_sampling_weights),
     Check("model", "layers train in the same modes as in a script", _in_training_round, _check_layer_modes),
-    Check("loss", "the state of the loss is known", _loss_may_keep_state, observe_loss_state),
+    Check("loss", STATE_IS_KNOWN, _loss_may_keep_state, observe_loss_state),
     Check("loss", ADDS_UP, _needs_sum, check_loss, is_collective=True),
-    Check("loss", "a step can be repeated", _steps, check_repetition),
+    Check("loss", STEP_REPEATS, _steps, check_repetition),
     Check("loss", "a step equals a script's", _steps, check_known_loss),
     Check("loss", "the parts of a batch give the step of the whole", _steps_in_parts, check_parts),
     Check("loss", "collate keeps the order of rows", _steps_in_parts, check_added_rows),

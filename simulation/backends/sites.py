@@ -10,7 +10,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from murmur.engine.checks.checklist import loss_checks_of
+from murmur.engine.checks.checklist import STATE_IS_KNOWN, STEP_REPEATS, loss_checks_of
 from murmur.engine.compute.snapshot import Snapshot, mutable_parts
 from murmur.engine.compute.undo import Memory, untraced
 from murmur.engine.loss.state import loss_parts
@@ -113,6 +113,10 @@ class Sites:
         if is_another_share and not is_like_others and not local_of(task):
             first_site = next(iter(self._sites.values()))
             session.checked = loss_checks_of(first_site.session.checked)
+
+        # These look for hidden state in a task's code, with three passes. Murmur's own tasks have none.
+        if getattr(task, "is_built_in", False) is True:
+            session.checked.done |= {STATE_IS_KNOWN, STEP_REPEATS}
         return _Site(session=session, shares_model=is_like_others and self._federation.same_model)
 
     @contextmanager

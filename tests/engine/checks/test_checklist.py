@@ -358,3 +358,15 @@ def test_the_model_runs_only_until_the_loss_has_enough_outputs(
     monkeypatch.setattr(loss_check, "PROBE_BYTES", probe_bytes)
     simulate([Healthy], recipe_with(batch_size=2), backend="sequential")
     assert batch_sizes == [2] * passes
+
+
+@pytest.mark.parametrize(("is_built_in", "expected_runs"), [(True, 0), (False, 1)])
+def test_a_simulation_looks_for_hidden_state_only_in_a_users_task(
+    is_built_in: bool, expected_runs: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trials: list[TaskTrial] = []
+    check = Check("loss", checklist.STEP_REPEATS, lambda trial: trial.trains, trials.append)
+    monkeypatch.setattr(checklist, "CHECKS", (check,))
+    monkeypatch.setattr(Healthy, "is_built_in", is_built_in, raising=False)
+    simulate([Healthy], recipe_with(), backend="sequential")
+    assert len(trials) == expected_runs
