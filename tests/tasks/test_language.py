@@ -172,7 +172,7 @@ def test_the_check_shows_a_conversation_and_counts_long_ones(bases: str, tmp_pat
         ({"question": "1", "answer": "yes [END] no"}, "special token"),
         ({"messages": [{"role": "patient", "content": "1"}, {"role": "gpt", "content": "no"}]}, "needs the roles"),
         ({"messages": "1"}, "list of objects"),
-        ({"question": "1", "answer": "no " * 2000}, "no case can be used"),
+        ({"question": "1", "answer": "no " * 5000}, "no case can be used"),
     ],
 )
 def test_unusable_conversations_are_refused(bases: str, tmp_path: Path, row: dict[str, Any], message: str):
