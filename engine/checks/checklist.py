@@ -19,7 +19,7 @@ from ..compute.randomness import seeded
 from ..compute.skipping import skipped_if_failing, without_warnings
 from ..compute.snapshot import SMALL
 from ..compute.undo import untraced
-from ..session import Session
+from ..session import CheckRecord, Session
 from ..task.check_result import CheckResult, green
 from ..task.job import Job
 from ..task.kind import TaskKind, kind_of
@@ -35,6 +35,9 @@ from .split_check import SPLIT_EQUALS_WHOLE, check_split_model
 from .state_check import check_repetition, observe_loss_state
 from .step_check import check_buffers, check_known_loss, check_parts
 from .task_trial import TaskTrial
+
+STATE_IS_KNOWN = "the state of the loss is known"
+STEP_REPEATS = "a step can be repeated"
 
 
 class Check(NamedTuple):
@@ -120,9 +123,9 @@ CHECKS = (
     Check("data train", "the data fills a batch", lacks_full_batch, check_full_batches),
     Check("data train", "the task's sampling weights are used", _trains, check_sampling_weights),
     Check("model", "layers train in the same modes as in a script", _in_training_round, _check_layer_modes),
-    Check("loss", "the state of the loss is known", _loss_may_keep_state, observe_loss_state),
+    Check("loss", STATE_IS_KNOWN, _loss_may_keep_state, observe_loss_state),
     Check("loss", ADDS_UP, _needs_sum, check_loss, is_collective=True),
-    Check("loss", "a step can be repeated", _steps, check_repetition),
+    Check("loss", STEP_REPEATS, _steps, check_repetition),
     Check("loss", "a step equals a script's", _steps, check_known_loss),
     Check("loss", "the parts of a batch give the step of the whole", _steps_in_parts, check_parts),
     Check("loss", "collate keeps the order of rows", _steps_in_parts, check_added_rows),
@@ -164,6 +167,12 @@ def run_checks(session: Session, job: Job, *, trains: bool = False, measured: Da
     if trains:  # a rank that had no memory for a check must follow the others
         ranks_that_need_criterion = session.ranks.sum([session.checked.traits.needs_criterion])[0]
         trial.learn(needs_criterion=ranks_that_need_criterion > 0)
+
+
+def loss_checks_of(record: CheckRecord) -> CheckRecord:
+    """Return a record with only the checks of the loss. They also hold for another share of the same task's data."""
+    claims = {check.claim for check in CHECKS if check.subject == "loss"}
+    return CheckRecord(done=record.done & claims, traits=record.traits)
 
 
 def _run(check: Check, trial: TaskTrial) -> None:
