@@ -290,12 +290,12 @@ def test_a_world_that_cannot_be_is_refused(given: Any, said: str) -> None:
 @pytest.mark.parametrize(
     ("values", "said"),
     [
-        ({"secure": {"on": True}, "cohort": {"min": 3}}, "asynchronous rounds do not work with masks"),
+        ({"secure": {"on": True}, "cohort": {"min": 3}}, "do not work with masks: .* or use cohort.max_late"),
         ({"strategy": {"combine": "median"}}, 'combine = "median" compares'),
         ({"strategy": {"name": "fednova"}}, "use fedavg or fedprox"),
         (
             {"strategy": {"weighting": "uniform"}, "dp": {"mode": "central"}},
-            "reckons its noise for one cohort",
+            "calculates its noise for one cohort",
         ),
     ],
 )
