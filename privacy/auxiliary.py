@@ -242,6 +242,9 @@ class Block:
 
     def _write_statistics(self, parts: _LongParts, statistics: Array | None) -> None:
         """Write each statistic in fixed point, as high * `_high_unit` + low."""
+        if not self.statistics:
+            return
+
         scaled_S = np.zeros(self.statistics) if statistics is None else statistics * STATISTIC_SCALE
         if not (np.abs(scaled_S) < self._word_limit // 2 * self._high_unit).all():
             raise BadUpdate("a buffer of the model is too large to be summed: scale the inputs")
