@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from itertools import groupby
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -182,25 +183,31 @@ class CohortRunner:
     def _run_with_late_clients(
         self, job: CohortJob, partial_work: Mapping[str, int] | None
     ) -> Iterator[tuple[str, Result]]:
-        """Yield the results of the clients that are on time, then the late ones as agents would send them."""
-        on_time = [client for client in job.cohort if client not in job.late]
-        yield from self._run_clients(replace(job, cohort=on_time, late={}), partial_work)
+        """Yield the results in the order of the cohort, the late ones as agents would send them."""
+        for is_late, clients in groupby(job.cohort, job.late.__contains__):
+            if not is_late:
+                yield from self._run_clients(replace(job, cohort=[*clients], late={}), partial_work)
+                continue
+            for client in clients:
+                with TemporaryDirectory(prefix=SUM_FOLDER_PREFIX, dir=self._folder) as folder:
+                    yield client, self._late_result(job, client, partial_work, Path(folder))
 
-        for client, earlier_job in job.late.items():
-            with TemporaryDirectory(prefix=SUM_FOLDER_PREFIX, dir=self._folder) as folder:
-                for _, result in self._run_clients(earlier_job, partial_work):
-                    trained = _with_file(result, read_layout(job.version), Path(folder))
-                    sent = late_result(
-                        trained,
-                        trained_for=earlier_job.assignment,
-                        trained_from=earlier_job.version,
-                        sent_in=job.assignment,
-                        newest=job.version,
-                        out=Path(folder, "late"),
-                    )
-                    assert trained.update is not None
-                    trained.update.unlink()
-                    yield client, sent
+    def _late_result(self, job: CohortJob, client: str, partial_work: Mapping[str, int] | None, folder: Path) -> Result:
+        """Run a late client's job of its earlier round, and return what it sends in this one, written to `folder`."""
+        earlier_job = job.late[client]
+        ((_, result),) = self._run_clients(earlier_job, partial_work)
+        trained = _with_file(result, read_layout(job.version), folder)
+        sent = late_result(
+            trained,
+            trained_for=earlier_job.assignment,
+            trained_from=earlier_job.version,
+            sent_in=job.assignment,
+            newest=job.version,
+            out=folder / "late",
+        )
+        assert trained.update is not None
+        trained.update.unlink()
+        return sent
 
 
 def _clipped_in_memory(client: str, result: Result, assignment: Assignment, layout: Layout) -> ClientUpdate:

@@ -9,11 +9,12 @@ became of it:
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, exists, select, update
+from sqlalchemy import ColumnElement, Connection, exists, func, select, update
 
+from murmur.protocol.messages import LateUpdate
 from murmur.protocol.reasons import Why, reason_fields
 
 from . import tables
@@ -82,16 +83,24 @@ def note_cohort(transaction: Transaction, key: Key, *, cohort: Collection[str], 
     end_late_work(transaction, Why.LATE_UPDATE_UNUSED(), *recent, assignment.c.client.in_(starting_again))
 
 
-def close_round(transaction: Transaction, key: Key, counted: Collection[str]) -> None:
-    """End the late work that a committed round has asked for, and that which is too old for the next round."""
+def close_round(transaction: Transaction, key: Key, counted: Mapping[str, LateUpdate]) -> None:
+    """End the late work that a committed round has asked for, and that which is too old for the next round.
+
+    `counted` has the late updates in the round's version. Their work may have ended already, as by a stop of an agent.
+    """
     max_late = _max_late(transaction, key.run)
     if not max_late:
         return
 
+    for client, late_update in counted.items():
+        trained_for = key.round - late_update.age
+        of_round = (assignment.c.run == key.run, assignment.c.round == trained_for, assignment.c.client == client)
+        last_attempt = transaction.scalar(select(func.max(assignment.c.attempt)).where(*of_round))
+        first_part = update(assignment).where(*of_round, assignment.c.attempt == last_attempt)
+        transaction.execute(first_part.values(phase="lost", **reason_fields(Why.COUNTED_LATE(n=key.round))))
+
     recent = _recent(key, max_late)
-    was_asked = (*recent, assignment.c.phase == JOINED)
-    end_late_work(transaction, Why.COUNTED_LATE(n=key.round), *was_asked, assignment.c.client.in_(counted))
-    end_late_work(transaction, Why.LATE_UPDATE_UNUSED(), *was_asked)
+    end_late_work(transaction, Why.LATE_UPDATE_UNUSED(), *recent, assignment.c.phase == JOINED)
     end_late_work(transaction, Why.UPDATE_TOO_OLD(n=max_late), *recent, assignment.c.round == key.round - max_late)
 
 

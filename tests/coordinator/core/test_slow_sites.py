@@ -262,6 +262,20 @@ def test_an_agent_that_shuts_down_gives_up_its_late_work_without_a_failure(world
     assert outcome(world, run, 1) == Why.AGENT_SHUT_DOWN()
 
 
+def test_a_late_update_is_shown_as_counted_although_its_agent_has_left(world: World, sites: list[Agent]):
+    *fast, slow = sites
+    run = begin(world, **PLAIN)
+    plain_round(world, sites, slow="s")
+    finish_training(slow)
+    plain_round(world, fast)
+    world.tick()
+    slow.poll(busy=True)
+    slow.upload_plain(1.0, 10)
+    world.store.sites.report("s", Availability(site=Wait(code="shut_down")))
+    plain_round(world, fast)
+    assert (contributors(world, run)[-1], outcome(world, run, 1)) == ("abcds", Why.COUNTED_LATE(n=3))
+
+
 def test_a_site_that_over_selection_drops_is_not_asked_to_sign_the_sum(world: World, sites: list[Agent]):
     *fast, slow = sites
     run = begin(world, 0, cohort={"size": 4, "over_select": 1.25})

@@ -133,8 +133,9 @@ def test_scaffold_under_dp_sgd_keeps_what_left_with_noise(task, scaffold_job):
         mean = -update[name] / (8 * 0.1)
         assert torch.allclose(update[CONTROL + name], mean - c[CONTROL + name], atol=1e-6)
         assert torch.allclose(after[CONTROL + name], mean - c[CONTROL + name] + own[CONTROL + name], atol=1e-6)
-        noisy = mean - c[CONTROL + name] + own[CONTROL + name]  # the mean gradient: eight times noise of 0.5 / 16
-        assert 0.2 < float(noisy.std()) / (0.5 / 16 / 8**0.5) < 5
+
+    # The mean gradient has eight times noise of 0.5 / 16. A bias has too few values to estimate that.
+    assert 0.2 < float(after[CONTROL + "0.weight"].std()) / (0.5 / 16 / 8**0.5) < 5
 
 
 def test_scaffold_without_a_single_step_moves_no_control_variate(task, scaffold_job):

@@ -92,7 +92,14 @@ def test_buffered_asynchronous_rounds_equal_the_loop_written_by_hand(
 
 
 @pytest.mark.parametrize(
-    ("backend", "secure"), [("sequential", False), ("vectorized", False), ("sequential", "real"), ("auto", "ideal")]
+    ("backend", "secure"),
+    [
+        ("sequential", False),
+        ("vectorized", False),
+        ("sequential", "real"),
+        ("auto", "ideal"),
+        pytest.param("processes", False, marks=pytest.mark.slow),
+    ],
 )
 def test_late_updates_equal_the_loop_written_by_hand(start: Array, tmp_path: Path, backend: Any, secure: Any) -> None:
     """Three clients take 10 s, and site-3 takes 30 s.
@@ -118,6 +125,10 @@ def test_late_updates_equal_the_loop_written_by_hand(start: Array, tmp_path: Pat
     assert [len(round.cohort) for round in history.rounds] == [3, 3, 3, 4]
     assert [round.measured["loss"][1] for round in history.rounds] == [6] * 4
     assert [path.name for path in history.model.parent.iterdir()] == ["version-4.safetensors"]
+
+    slow_first = traced(tmp_path, "site-0,0.6,always", "site-1,2.1,always", "site-2,2.4,always", "site-3,1.8,always")
+    other_order = simulate(tasks.lines(), late, backend=backend, secure=secure, world=slow_first)
+    assert [len(round.cohort) for round in other_order.rounds] == [3, 3, 3, 4]
 
     sooner = recipe(rounds=4, cohort={"max_late": 2})
     assert {len(round.cohort) for round in simulate(tasks.lines(), sooner, world=world).rounds} == {3}
