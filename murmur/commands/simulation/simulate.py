@@ -187,10 +187,10 @@ def simulate(
 
         if test_settings := arguments.get("test"):
             arguments["test"] = CentralTest(**test_settings)
-        # A terminal gets a progress bar instead.
-        on_round = None if json_ or sys.stderr.isatty() else ProgressLines().show_round
-        if not json_:
+        on_round = None
+        if target in BUILT_IN and not json_:  # these tasks can take minutes for one round
             err.print("preparing the clients, then checking and training them")
+            on_round = None if sys.stderr.isatty() else ProgressLines().show_round  # a terminal has a progress bar
         try:
             history = run_simulation(
                 target,
