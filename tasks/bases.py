@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ MANIFEST = "base.json"
 NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 # Weights, configuration, tokenizer, licence and card: no code and no pickle.
 FILE = re.compile(r"model[\w-]*\.safetensors|\w[\w.-]*\.(json|txt|jinja|model|md)|LICEN[CS]E|NOTICE", re.ASCII)
+LARGE_FILE_BYTES = 32 << 20  # a smaller file can be read and changed within one tick of its timestamps
 _CONVERSION = (
     "import sys, transformers; transformers.AutoModel.from_pretrained(sys.argv[1]).save_pretrained(sys.argv[1])"
 )
@@ -239,6 +241,23 @@ def _hash_files(folder: Path) -> dict[str, str]:
             continue
         if not FILE.fullmatch(path.name) or not path.is_file():
             raise OperatorError(f"{path.name} does not belong in a base: remove it from {folder}")
-        with path.open("rb") as file:
-            hashes[path.name] = hashlib.file_digest(file, "sha256").hexdigest()
+        hashes[path.name] = _hash_file(path)
     return hashes
+
+
+def _hash_file(path: Path) -> str:
+    """Return a file's SHA-256. A process reads unchanged weights only once, although each simulated client asks."""
+    status = path.stat()
+    if status.st_size < LARGE_FILE_BYTES:
+        return _read_hash(path)
+    return _remembered_hash(path, (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+
+
+@lru_cache(maxsize=256)
+def _remembered_hash(path: Path, version: tuple[int, ...]) -> str:
+    return _read_hash(path)
+
+
+def _read_hash(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

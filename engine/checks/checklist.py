@@ -23,7 +23,7 @@ from ..session import CheckRecord, Session
 from ..task.check_result import CheckResult, green
 from ..task.job import Job
 from ..task.kind import TaskKind, kind_of
-from ..task.task import optional
+from ..task.task import Task, optional
 from .collate_check import check_added_rows, check_mixing
 from .data_check import check_data, check_full_batches, check_sampling_weights, lacks_full_batch
 from .input_check import check_dict_inputs, may_have_dict_inputs
@@ -38,6 +38,7 @@ from .task_trial import TaskTrial
 
 STATE_IS_KNOWN = "the state of the loss is known"
 STEP_REPEATS = "a step can be repeated"
+METRICS_ADD_UP = "the metrics add up"
 
 
 class Check(NamedTuple):
@@ -133,7 +134,7 @@ CHECKS = (
     Check("model", "micro-batches leave the state of a whole batch", _accumulates, check_buffers),
     Check("model", "a whole copy can take a split model's place", _is_too_large_to_step, _note_large_model),
     Check("model", SPLIT_EQUALS_WHOLE, _steps_with_split_model, check_split_model, is_collective=True),
-    Check("metrics", "the metrics add up", _measures_metrics, check_metrics),
+    Check("metrics", METRICS_ADD_UP, _measures_metrics, check_metrics),
 )
 
 
@@ -173,6 +174,13 @@ def loss_checks_of(record: CheckRecord) -> CheckRecord:
     """Return a record with only the checks of the loss. They also hold for another share of the same task's data."""
     claims = {check.claim for check in CHECKS if check.subject == "loss"}
     return CheckRecord(done=record.done & claims, traits=record.traits)
+
+
+def claims_known_of(task: Task) -> frozenset[str]:
+    """Return what is known about a task's code without a check. Murmur's tests show it for the built-in tasks."""
+    if getattr(task, "is_built_in", False) is not True:
+        return frozenset()
+    return frozenset({STATE_IS_KNOWN, ADDS_UP, STEP_REPEATS, METRICS_ADD_UP})
 
 
 def _run(check: Check, trial: TaskTrial) -> None:

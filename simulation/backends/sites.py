@@ -10,7 +10,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from murmur.engine.checks.checklist import STATE_IS_KNOWN, STEP_REPEATS, loss_checks_of
+from murmur.engine.checks.checklist import claims_known_of, loss_checks_of
 from murmur.engine.compute.snapshot import Snapshot, mutable_parts
 from murmur.engine.compute.undo import Memory, untraced
 from murmur.engine.loss.state import loss_parts
@@ -114,9 +114,7 @@ class Sites:
             first_site = next(iter(self._sites.values()))
             session.checked = loss_checks_of(first_site.session.checked)
 
-        # These look for hidden state in a task's code, with three passes. Murmur's own tasks have none.
-        if getattr(task, "is_built_in", False) is True:
-            session.checked.done |= {STATE_IS_KNOWN, STEP_REPEATS}
+        session.checked.done |= claims_known_of(task)  # on a CPU, these checks can take as long as a short run
         return _Site(session=session, shares_model=is_like_others and self._federation.same_model)
 
     @contextmanager

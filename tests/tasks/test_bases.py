@@ -1,5 +1,6 @@
 """Bases are folders whose files are known by their hashes, and [model] reaches the task."""
 
+import os
 import shlex
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from safetensors.torch import load_file
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
+from murmur.tasks import bases
 from murmur.tasks.bases import find_base, folder_of, get_base
 from murmur.web.pages.recipe_form import field_texts, values_from_toml, values_of
 
@@ -51,6 +53,23 @@ def test_a_base_without_safetensors_or_licence_is_refused(source: Path, tmp_path
 def test_a_changed_or_added_file_is_noticed(source: Path, tmp_path: Path, file: str):
     (get_base("tiny", tmp_path, source=source).folder / file).write_text("other")
     with pytest.raises(OperatorError, match=f"{file} of the base tiny was changed"):
+        find_base("tiny", bases=tmp_path)
+
+
+def test_unchanged_weights_are_read_once_and_a_later_change_is_noticed(source: Path, tmp_path: Path, monkeypatch):
+    (source / "model.safetensors").write_bytes(bytes(bases.LARGE_FILE_BYTES))
+    weights = get_base("tiny", tmp_path, source=source).folder / "model.safetensors"
+    read_files = []
+    read_hash = bases._read_hash
+    monkeypatch.setattr(bases, "_read_hash", lambda path: read_files.append(path) or read_hash(path))
+    find_base("tiny", bases=tmp_path)
+    assert read_files and weights not in read_files
+
+    before = weights.stat()
+    with weights.open("r+b") as file:
+        file.write(b"1")
+    os.utime(weights, ns=(before.st_atime_ns, before.st_mtime_ns))
+    with pytest.raises(OperatorError, match="of the base tiny was changed"):
         find_base("tiny", bases=tmp_path)
 
 
