@@ -21,6 +21,7 @@ from .segmentation import IGNORED
 from .volume_files import SHEARED, Volume
 
 MAX_TILT = 20  # degrees
+ROUNDING = 1.007  # of the numbers in headers
 OTHER_SCALE = (
     "most CTs have their values under the mask in one half of the plan's intensity",
     "check that they are in the units of the other sites, which cone-beam CT may not be",
@@ -101,7 +102,10 @@ def deviations(
 
     A scan with an empty mask passes the check of the intensity, and so does a channel whose range is NaN.
     """
-    if np.abs(np.log2(scan.spacing / spacing)).max() > 1.01:  # headers have rounded numbers
+    # A plan without a size was written by hand, and is often coarse to save time. Wrong units give a factor of 10.
+    finest = 2 if size else 9
+    ratios = scan.spacing / spacing
+    if ratios.max() > 2 * ROUNDING or 1 / ratios.min() > finest * ROUNDING:
         remedy = "unless spacing in the recipe's [model] is meant to differ so much, correct it or the header's units"
         yield "the spacing is over twice or under half the plan's", remedy
 

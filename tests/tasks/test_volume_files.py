@@ -145,6 +145,15 @@ def test_a_case_far_from_the_plan_gets_a_warning(tmp_path, image, mask, affine, 
     assert any(warning in line and "miller0" in line for line in lines(task(tmp_path), "yellow"))
 
 
+@pytest.mark.parametrize(("factor", "is_reported"), [(4, False), (10, True), (1000, True)])
+def test_a_plan_without_a_size_may_be_coarse_but_wrong_units_are_reported(tmp_path, factor, is_reported):
+    volumes(tmp_path, cases=1)
+    affine = AFFINE @ np.diag([1 / factor] * 3 + [1])
+    save(IMAGE, tmp_path / PICTURE, affine), save(MASK, tmp_path / LABEL, affine)
+    warnings = lines(task(tmp_path, size=None), "yellow")
+    assert any("the spacing is over twice" in line for line in warnings) == is_reported
+
+
 @pytest.mark.parametrize(("scaled_cases", "is_reported"), [(3, True), (1, False), (0, False)])
 def test_a_site_whose_cts_have_another_scale_is_reported(tmp_path, scaled_cases, is_reported):
     volumes(tmp_path, cases=3, tested=0)
