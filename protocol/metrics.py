@@ -14,6 +14,7 @@ Direction = Literal["min", "max"]
 Sites = tuple[str, ...]  # the sites that measured a version, sorted; empty if they are unknown or too many
 VALIDATION = "validation."  # before the name of a metric that is measured on validation data instead of test data
 MAJORITY = "majority_accuracy"  # the metric that is the accuracy of always predicting a site's most common class
+LOW_DICE = 0.1  # random weights often reach half of this
 MAX_LISTED_SITES = 100  # among more, one site hardly matters, and no two rounds have the same sites
 
 
@@ -79,6 +80,11 @@ def is_no_better_than_majority(values: Mapping[str, float]) -> bool:
         return False
     margin = 1e-6  # masked sums are rounded
     return values["accuracy"] <= values[MAJORITY] + margin
+
+
+def finds_almost_nothing(values: Mapping[str, float]) -> bool:
+    """Return whether a version's Dice score is close to 0, which is that of predicting only background."""
+    return values.get("dice", 1.0) < LOW_DICE
 
 
 def on_validation(metrics: Iterable[str]) -> tuple[str, ...]:

@@ -12,8 +12,9 @@ from murmur import simulate
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.tasks.texts import Texts
+from murmur.tasks.volumes import Volumes
 
-from .scans import write_table
+from .scans import PLAN, volumes, write_table
 from .tiny_text import bert
 
 TRAIN = {"optimizer": "AdamW", "lr": 0.1, "batch_size": 64}
@@ -99,3 +100,14 @@ def test_a_masked_run_without_settings_learns_and_one_that_learns_nothing_says_s
 
     simulate(sites, recipe, rounds=2, train={"lr": 1e-9}, progress=False)
     assert "no more accurate than always predicting each site's most common class" in caplog.text
+
+
+@pytest.mark.integration
+def test_a_segmentation_that_finds_nothing_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture):
+    site = Volumes(**PLAN, folder=str(volumes(tmp_path)))
+    history = simulate({"a": site}, rounds=1, train={"lr": 1e-9}, progress=False)
+    assert history.final["dice"] < 0.1 and "Dice score is close to 0" in caplog.text
+
+    caplog.clear()
+    history = simulate({"a": site}, rounds=2, train={"epochs": 10}, progress=False)
+    assert history.final["dice"] > 0.2 and "Dice score" not in caplog.text

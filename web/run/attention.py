@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from urllib.parse import quote, urlencode
 
-from murmur.protocol.metrics import is_no_better_than_majority
+from murmur.protocol.metrics import finds_almost_nothing, is_no_better_than_majority
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import AssignmentView, RoundView, RunView
@@ -175,7 +175,15 @@ _REMEDIES = (
 
 
 def majority_warning(final_metrics: Mapping[str, float]) -> str:
-    """Return the warning for a model that is no better than the most common class; otherwise ""."""
+    """Return the warning for a model that is no better than the most common class; otherwise "".
+
+    In a segmentation, that class is the background.
+    """
+    if finds_almost_nothing(final_metrics):
+        return _(
+            "The model's Dice score is close to 0, so it has not learned to find the structures. Check the masks. "
+            "Train more rounds, or raise train.epochs if the sites have few scans."
+        )
     if not is_no_better_than_majority(final_metrics):
         return ""
     return _(
