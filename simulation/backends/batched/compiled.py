@@ -128,7 +128,7 @@ class Compiled:
         def train_part(part: range) -> None:
             for kernel, indices in self._kernels(trainings, part):
                 for k in indices:
-                    outcomes[k] = kernel.train([trainings[k]], [1])
+                    outcomes[k] = kernel.train_one(trainings[k])
 
         by_clients(len(trainings), train_part)
         return [outcomes[k] for k in range(len(trainings))]
@@ -168,10 +168,21 @@ class _Kernel:
         velocity = places.parameters if sgd.momentum else 0
         lengths = places.parameters, velocity, places.workspace, places.gradient, places.gradient
         self._memory = tuple(self._first_weight.new_empty(length).numpy() for length in lengths)  # torch aligns them
+        self._total_P = np.empty(places.summed)
+
+    def train_one(self, training: Training) -> Trained:
+        """Return one training's outcome in the model's type, which stays valid after further calls."""
+        trained = self.train([training], [1])
+        changes = {name: change.to(self._first_weight.dtype, copy=True) for name, change in trained.changes.items()}
+        return Trained(changes, trained.loss)
 
     def train(self, trainings: Sequence[Training], weights: Sequence[int]) -> Trained:
-        """Return the weighted sum of these trainings' outcomes. Only a single training may have a correction."""
-        total_P = np.zeros(self._places.summed)
+        """Return the weighted sum of these trainings' outcomes. The next call overwrites it.
+
+        Only a single training may have a correction.
+        """
+        total_P = self._total_P
+        total_P.fill(0)
         changes: Tensors = {}
         if self._is_low_rank:
             loss, changes = self._train_low_rank(trainings, weights, total_P)
