@@ -11,19 +11,22 @@ from typing import Any
 import numpy as np
 import pytest
 
+from murmur.coordinator.backup import backup, restore
 from murmur.coordinator.blobs import Mark
 from murmur.coordinator.core.garbage import Garbage
+from murmur.coordinator.settings import Settings
 from murmur.engine.task.job import Result
 from murmur.engine.task.updates import write_masked
 from murmur.privacy.scaled import LEAST_VALUES
 from murmur.privacy.terms import context_of
 from murmur.privacy.verification import verify
 from murmur.protocol.changes import apply_change
-from murmur.protocol.errors import NotAllowed, PrivacyRefusal
+from murmur.protocol.errors import NotAllowed, NotFound, PrivacyRefusal
 from murmur.protocol.messages import SCALED
 from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
+from .. import s3_server
 from ..harness import SLOW_ON_POSTGRES, Agent, World, masked_up_to, new_site, service, start
 
 pytestmark = SLOW_ON_POSTGRES
@@ -233,3 +236,38 @@ def test_a_change_is_kept_only_while_its_round_is_open(world: World, sites: list
     world.tick()
     assert world.blobs.stored() == {version.sha256 for version in world.store.runs.versions(run)}
     assert not world.blobs.marked(Mark.UPDATE)
+
+
+def test_a_run_that_is_restored_to_a_bucket_continues_with_scales_and_changes(
+    world: World, sites: list[Agent], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = begin(world)
+    train(world, sites)
+    train(world, sites)
+    backup(Settings(data=world.folder, database=world.url), tmp_path / "copy")
+
+    with s3_server.serving() as bucket:
+        for name, value in bucket.environment.items():
+            monkeypatch.setenv(name, value)
+        restore(tmp_path / "copy", Settings(data=tmp_path / "new", blobs="s3://bucket/p"))
+        world = World(tmp_path / "new", bucket="s3://bucket/p")
+        world.store.runs.resume(run, by="admin")
+        for site in sites:
+            site.world = world
+            site.poll()
+
+        # A backup has no changes, so a site downloads the whole version once.
+        masked_up_to(world, sites)
+        assert (lost_change := sites[0].assignment.model_change)
+        with pytest.raises(NotFound):
+            world.conversation.model_file("a", lost_change.sha256)
+
+        assert errors_of_round(world, run, sites)["w"] < 0.003  # a repeated round has all bits
+        assert max(errors_of_round(world, run, sites).values()) < 0.003
+        assert bits(sites[0]) == 16
+
+        masked_up_to(world, sites)
+        assert (change := sites[0].assignment.model_change)
+        files = [world.conversation.model_file("a", sha256) for sha256 in (change.base, change.sha256)]
+        assert apply_change(*files, io.BytesIO()) == sites[0].assignment.model
+        world.store.close()
