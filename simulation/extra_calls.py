@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -24,9 +25,14 @@ MAX_COPIED_VALUES = 2_000_000  # of a task's tensors and arrays; larger ones are
 SAMPLED_VALUES = 1024
 
 
+class FixedData:
+    """Marks a task whose `data` changes nothing. Saving its state would copy the data of all clients, for each one."""
+
+
 def count_training_examples(client: str, task: Task) -> int | None:
     """Return the size of the training data that a client has in a run, or None if it has none."""
-    with task_imports(task), seeded_for_data(client, "train", default_device()), untraced(StateBeforeReading(task)):
+    undone = nullcontext() if isinstance(task, FixedData) else untraced(StateBeforeReading(task))
+    with task_imports(task), seeded_for_data(client, "train", default_device()), undone:
         dataset = read(task, "train")
     return sum(sizes(dataset)) if dataset is not None else None
 

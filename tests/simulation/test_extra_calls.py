@@ -11,8 +11,9 @@ from torch import Tensor
 from torch.utils.data import IterableDataset, TensorDataset, default_collate
 
 from murmur.protocol.errors import OperatorError
-from murmur.simulation import CentralTest, extra_calls, simulate
+from murmur.simulation import CentralTest, extra_calls, from_arrays, simulate
 from murmur.simulation.backends import sequential
+from murmur.simulation.partitioning import iid
 
 from . import zoo
 from .zoo import CE, ZOO, Case, Net
@@ -196,3 +197,10 @@ def test_baselines_are_measured_on_the_random_test_data_of_the_run() -> None:
     simulate(zoo.sites(Case(members=members)), rounds=1, train={"batch_size": 40}, baselines=True)
     assert len(compared) == 3
     assert compared <= seen
+
+
+def test_counting_a_clients_examples_copies_no_shared_data(monkeypatch: pytest.MonkeyPatch) -> None:
+    federation = from_arrays(torch.randn(40, 4), torch.arange(40) % 2, torch.nn.Linear(4, 2), by=iid(40, 4), test=0.2)
+    tasks = {client: federation.task(client) for client in federation.ids}
+    monkeypatch.setattr(extra_calls, "Snapshot", lambda parts: pytest.fail("the state was saved"))
+    assert [extra_calls.count_training_examples(*item) for item in tasks.items()] == [8] * 4
