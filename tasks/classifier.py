@@ -25,6 +25,7 @@ from .examples import Array, Case, Example
 from .features import cached_features
 from .options import check_class_weights, check_label_map
 from .outcomes import Class, Criterion, Findings, Meaning, Metrics, Number, Outcome
+from .parallel_lines import find_label_file, label_file_of_test
 from .parts import Parts, PooledLogits, join_parts, pooled_outputs
 from .pretrained import Pretrained
 from .problems import Problems
@@ -115,6 +116,18 @@ class Classifier(Pretrained, Cases):
         if self.outcome != "class" or "label" in self.renamed_columns():
             return rows
         return with_ticked_class(rows, self.classes, problems)
+
+    def label_file_of(self, input_file: Path) -> Path | None:
+        """Return the file with the labels of the site's training or test inputs, if the option `label` names a file."""
+        if not isinstance(self.label, str):
+            return None
+        training_file = Path(self.table or self.file).expanduser()
+        label_file = find_label_file(training_file, self.label)
+        if not label_file or input_file == training_file:
+            return label_file
+        if input_file == Path(self.test_file).expanduser():
+            return label_file_of_test(input_file, training_file, label_file)
+        return None
 
     def labelled_files(self, folder: str, list_cases: Callable[[Path], list[Case]], problems: Problems) -> list[Case]:
         """Return the cases that `list_cases` finds in a folder, with the labels and splits that their paths name."""

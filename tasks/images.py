@@ -30,7 +30,7 @@ from .class_folders import cases_in
 from .classifier import Classifier
 from .examples import Array, Case, Example, Input, fingerprint
 from .file_names import IMAGE_SUFFIX
-from .image_arrays import array_cases, is_array_file, pictures_of
+from .image_arrays import array_cases, has_one_array, is_array_file, pictures_of
 from .image_files import contrast_remedy, is_faint, person_in, read_image_file, refuse_blank, study_in
 from .normalization import Normalization, measure_normalization, stated_normalization
 from .options import check_flips, library
@@ -154,7 +154,9 @@ class Images(Classifier):
             problems.notes.append((f"{file.name} is one of several parts", "to use all, set only the option folder"))
         if not is_array_file(file):
             return super().table_cases(path, problems, split)
-        return array_cases(file, self.classes if self.outcome == "findings" else (), problems)
+        findings = self.classes if self.outcome == "findings" else ()
+        label_file = self.label_file_of(file) if has_one_array(file) else None
+        return array_cases(file, label_file, findings, problems)
 
     def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
         """Return a case for each image, with the label and the split that its path names."""

@@ -26,7 +26,7 @@ from .damaged_text import report_damage
 from .examples import Array, Case, Example, Input
 from .final_labels import final_labels_or_rows
 from .labelled_lines import table_or_labelled_lines
-from .parallel_lines import find_label_file, label_file_of_test, read_parallel_lines
+from .parallel_lines import read_parallel_lines
 from .problems import Problems, Unusable
 from .rows import Row, Rows, as_table, cell, filled_cell
 from .tokens import check_vocabulary, normalized, review_tokens
@@ -117,7 +117,8 @@ class Texts(Classifier):
 
     def read_rows(self, table: Path, problems: Problems) -> Rows:
         """Return the rows of a table, or else a file's lines, whose labels are in them or in the file `label`."""
-        if label_file := self._label_file_of(table):
+        names_no_columns = self.text == "text" and not self.columns
+        if names_no_columns and (label_file := self.label_file_of(table)):
             return read_parallel_lines(table, label_file, str(self.label))
         if isinstance(self.text, tuple):
             return _with_joined_columns(super().read_rows(table, problems), [*map(str, self.text)])
@@ -206,18 +207,6 @@ class Texts(Classifier):
         columns = ("1", "2") if has_positions else ("label", "text")
         read_as_table = partial(super().read_rows, table, problems)
         return table_or_labelled_lines(table, columns, read_as_table, problems)
-
-    def _label_file_of(self, text_file: Path) -> Path | None:
-        """Return the file with the labels of the site's training or test texts, if the option `label` names a file."""
-        if not isinstance(self.label, str) or self.text != "text" or self.columns:
-            return None
-        training_file = Path(self.table or self.file).expanduser()
-        label_file = find_label_file(training_file, self.label)
-        if not label_file or text_file == training_file:
-            return label_file
-        if text_file == Path(self.test_file).expanduser():
-            return label_file_of_test(text_file, training_file, label_file)
-        return None
 
     @cached_property
     def _special_tokens(self) -> tuple[list[int], list[int]]:
