@@ -22,14 +22,24 @@ from murmur.protocol.export import write_rows
 from .cases import Cases, Site
 from .chat_replies import Replies
 from .chat_template import ChatTemplate
-from .conversations import MESSAGE_COLUMNS, PROMPT_COLUMNS, REASONING_KEYS, Turn, conversation, prompt, unused_columns
+from .conversations import (
+    MESSAGE_COLUMNS,
+    PROMPT_COLUMNS,
+    REASONING_KEYS,
+    Turn,
+    conversation,
+    lacks_roles,
+    prompt,
+    unused_columns,
+    with_lists_as_messages,
+)
 from .damaged_text import report_damage
 from .devices import on_best_device
 from .examples import Array, Case, Example, Input
 from .options import library
 from .pretrained import Logits, Pretrained
 from .problems import LeftOut, Problems, Rule
-from .rows import Rows, as_table, read_rows, with_parsed_lists
+from .rows import Rows, as_table, is_json, read_rows, with_parsed_lists
 from .tokens import check_vocabulary, normalized, review_tokens
 
 # B = conversations, T = tokens, V = vocabulary
@@ -127,6 +137,8 @@ class Chat(Pretrained, Cases):
 
     def read_rows(self, table: Path, problems: Problems) -> Rows:
         """Return the rows of a table with questions, or else with a column of messages."""
+        if is_json(table) and not self.columns and not self.answer_column.isdecimal():
+            return with_lists_as_messages(read_rows(table, (), is_ragged=True))
         try:
             return super().read_rows(table, problems)
         except OperatorError:
@@ -170,7 +182,7 @@ class Chat(Pretrained, Cases):
         What doesn't fit into `length` is left out, because cutting it would teach the model never to stop.
         """
         turns = conversation(case.cells, self.input_columns(), self.answer_column, self.ignore)
-        self._report_unused(case, turns, problems)
+        self._report_reading(case, turns, problems)
         report_damage(case.cells, case.name, problems, self.ignore)
 
         sequences, losses = self._encode(turns)
@@ -185,7 +197,7 @@ class Chat(Pretrained, Cases):
 
     def read_new_input(self, case: Case, problems: Problems) -> Input:
         turns = prompt(case.cells, self.input_columns(), self.ignore)
-        self._report_unused(case, turns, problems)
+        self._report_reading(case, turns, problems)
         report_damage(case.cells, case.name, problems, self.ignore)
 
         tokens, losses = self.template.prompt(turns)
@@ -286,8 +298,11 @@ class Chat(Pretrained, Cases):
     def _too_long(self) -> Rule:
         return f"a conversation has over {self.length} tokens and is left out", RAISE_LENGTH
 
-    def _report_unused(self, case: Case, turns: Sequence[Turn], problems: Problems) -> None:
-        """Add a note for each key and column of a conversation that is neither used nor ignored."""
+    def _report_reading(self, case: Case, turns: Sequence[Turn], problems: Problems) -> None:
+        """Say whether a conversation's roles are assumed, and which keys and columns are neither used nor ignored."""
+        if lacks_roles(case.cells):
+            problems.assume("messages have no roles, so the first is taken for a question, and the next for its answer")
+
         keys = [key for turn in turns for key in turn.unused_keys]
         notes = [(f"the key {key} of messages is not used", IGNORE_KEY) for key in keys]
 

@@ -1,12 +1,15 @@
-"""Conversations from the rows that people have: OpenAI's and ShareGPT's messages, or questions and answers."""
+"""Conversations from the rows that people have: OpenAI's and ShareGPT's messages, texts, or questions and answers."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
+from itertools import cycle
 from typing import Any, NamedTuple
 
+from .json_rows import ListRow
 from .problems import Unusable
-from .rows import Row, cell, filled_cell
+from .rows import Row, Rows, cell, filled_cell
 
 SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
 MESSAGE_COLUMNS = ("messages", "conversations")
@@ -40,6 +43,32 @@ class Turn(NamedTuple):
         return self._replace(reasoning="", inline="")
 
 
+def with_lists_as_messages(rows: Rows) -> Rows:
+    """Return the rows of a JSON file, with each row that is a list in the column `messages`.
+
+    Lists of texts that all have one length above 2 stay as they are, because they are more likely a table's cells.
+    """
+    lists = {number: row for number, row in rows.by_number.items() if isinstance(row, ListRow)}
+    lengths = {len(row.listed) for row in lists.values()}
+    are_cells = (
+        len(lengths) == 1 and lengths != {2} and not any(isinstance(row.get("1"), dict) for row in lists.values())
+    )
+    if not lists or are_cells:
+        return rows
+
+    other_columns = [name for name in rows.columns if not name.isdecimal()]  # the split
+    by_number: dict[int, Row] = {
+        number: {"messages": row.listed, **{name: row[name] for name in other_columns}} for number, row in lists.items()
+    }
+    return replace(rows, by_number=by_number, columns=["messages", *other_columns])
+
+
+def lacks_roles(cells: Row) -> bool:
+    """Return whether a row's messages are only texts. They then alternate between questions and answers."""
+    messages = _listed_messages(cells)
+    return isinstance(messages, list) and bool(messages) and all(isinstance(message, str) for message in messages)
+
+
 def conversation(
     cells: Row, question_columns: Sequence[str], answer_column: str, ignored: Collection[str] = ()
 ) -> list[Turn]:
@@ -60,7 +89,9 @@ def conversation(
         answer = Turn("assistant", filled_cell(cells, answer_column), trained=True)
         return [*question, _split_thinking(answer)]
 
-    if turns[-1].role != "assistant":
+    if lacks_roles(cells) and turns[-1].role == "user":  # half of all dialogues end so, and only answers are trained
+        turns.pop()
+    if not turns or turns[-1].role != "assistant":
         raise Unusable("a conversation does not end with an answer", "remove its last message")
     if not any(turn.trained for turn in turns):
         raise Unusable("all answers of a conversation have the weight 0", "remove the row")
@@ -96,11 +127,17 @@ def _question(cells: Row, question_columns: Sequence[str]) -> list[Turn]:
     return [*_system_turns(cells, question_columns), Turn("user", question)]
 
 
+def _listed_messages(cells: Row) -> Any:
+    return next((cells[name] for name in MESSAGE_COLUMNS if cells.get(name) is not None), None)
+
+
 def _messages(cells: Row, ignored: Collection[str]) -> list[Turn] | None:
     """Return the turns of a row's list of messages, or None if it has no such list."""
-    messages: Any = next((cells[name] for name in MESSAGE_COLUMNS if cells.get(name) is not None), None)
+    messages = _listed_messages(cells)
     if messages is None:
         return None
+    if lacks_roles(cells):
+        messages = [{"role": role, "content": text} for role, text in zip(cycle(("user", "assistant")), messages)]
     if not isinstance(messages, list) or not all(isinstance(message, dict) for message in messages):
         raise Unusable("a row's messages are not a list of objects", "give each message a role and a content")
 

@@ -18,10 +18,18 @@ LAYOUTS = 'write a list of rows, as in [{"text": …, "label": …}, …], or on
 
 
 class JsonRows(NamedTuple):
-    """Each row by its number, from 1, and notes on what was left out. A list's columns are called 1, 2 and so on."""
+    """Each row by its number, from 1, and notes on what was left out."""
 
     by_number: dict[int, Mapping[str, Any]]
     notes: list[str]
+
+
+class ListRow(dict[str, Any]):
+    """A row that is a list in its file. Its columns are called 1, 2 and so on."""
+
+    def __init__(self, listed: list[Any]) -> None:
+        super().__init__((str(position), value) for position, value in enumerate(listed, 1))
+        self.listed = listed
 
 
 def read_json_rows(path: Path) -> JsonRows:
@@ -39,6 +47,15 @@ def read_json_rows(path: Path) -> JsonRows:
     if rows := _read_one_object(content, path.name):
         return rows
     return _read_lines(content, path.name)
+
+
+def check_list_lengths(rows: Mapping[int, Mapping[str, Any]], file_name: str) -> None:
+    """Raise OperatorError if rows that are lists differ in length, so that their values may be in the wrong columns."""
+    lengths = {number: len(row.listed) for number, row in rows.items() if isinstance(row, ListRow)}
+    first_length = next(iter(lengths.values()), 0)
+    for number, length in lengths.items():
+        if length != first_length:
+            raise OperatorError(f"row {number} of {file_name} has {length} values, but the first has {first_length}")
 
 
 def _read_lines(content: bytes, file_name: str) -> JsonRows:
@@ -110,16 +127,12 @@ def _rows_of_splits(whole: dict[str, Any], keys: list[str], file_name: str) -> J
 
 
 def _as_objects(rows: list[Any], place: str) -> list[dict[str, Any]]:
-    """Return rows that are objects, or lists of equal length, as objects. Raises OperatorError for anything else."""
+    """Return rows that are objects, or lists, as objects. Raises OperatorError for anything else."""
     if not rows or _are_all(dict, rows):
         return rows
     if not _are_all(list, rows):
         raise OperatorError(f"{place} is valid JSON, but its rows are neither all objects nor all lists: {LAYOUTS}")
-
-    for number, row in enumerate(rows, 1):
-        if len(row) != len(rows[0]):
-            raise OperatorError(f"row {number} of {place} has {len(row)} values, but the first has {len(rows[0])}")
-    return [{str(position): value for position, value in enumerate(row, 1)} for row in rows]
+    return [ListRow(row) for row in rows]
 
 
 def _numbered(rows: list[dict[str, Any]], notes: list[str]) -> JsonRows:

@@ -18,7 +18,7 @@ from murmur.tables.read import Format, column_positions, read_table
 from murmur.tables.remedies import SettingNeeded
 from murmur.tables.values import DASHES, MISSING
 
-from .json_rows import read_json_rows
+from .json_rows import check_list_lengths, read_json_rows
 from .problems import Unusable
 
 Row = Mapping[str, Any]
@@ -44,7 +44,9 @@ class Rows:
     value_labels: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
 
 
-def read_rows(path: Path, required: Sequence[str], sheet: str = "", *, has_header: bool = True) -> Rows:
+def read_rows(
+    path: Path, required: Sequence[str], sheet: str = "", *, has_header: bool = True, is_ragged: bool = False
+) -> Rows:
     """Read all rows of a JSON file, a JSON Lines file or a table.
 
     Args:
@@ -52,6 +54,7 @@ def read_rows(path: Path, required: Sequence[str], sheet: str = "", *, has_heade
         required: The columns that a table must have, in any spelling. JSON files are not checked for them.
         sheet: The sheet of a workbook, if several have these columns.
         has_header: Whether a row of a table names the columns. Otherwise they are called 1, 2, 3 and so on.
+        is_ragged: Whether the rows of a JSON file may be lists of different lengths.
 
     Raises:
         OperatorError: The file is missing, empty or malformed, or a table lacks a column. The message may quote it.
@@ -62,6 +65,8 @@ def read_rows(path: Path, required: Sequence[str], sheet: str = "", *, has_heade
         rows, notes = read_json_rows(path)
         if not rows:
             raise OperatorError(f"{path.name} is empty")
+        if not is_ragged:
+            check_list_lengths(rows, path.name)
         return Rows(by_number=rows, columns=_columns_of(rows.values()), notes=notes)
 
     stated_format = Format(sheet=sheet, header=None if has_header else False, keep_controls=True)

@@ -401,3 +401,33 @@ def test_alternating_makes_the_masked_mean_exact(bases: str, tmp_path: Path, alg
 )
 def test_two_processes_and_bf16(bases: str, tmp_path: Path, task: str, model: dict[str, Any]):
     check_processes_and_bf16(task, model | {"bases": bases}, tmp_path, 2)
+
+
+@pytest.mark.parametrize("layout", ["lists", "splits", "a column", "lists of objects"])
+def test_a_conversation_may_be_a_list_of_texts(layout: str, bases: str, tmp_path: Path) -> None:
+    dialogues = [["1", "2"], ["3", "4", "5", "6"], ["7", "8", "9"]]
+    roles = ("user", "assistant")
+    messages = [[{"role": roles[n % 2], "content": text} for n, text in enumerate(texts)] for texts in dialogues]
+    messages[2].pop()
+    content = {
+        "lists": dialogues,
+        "splits": {"train": dialogues, "test": [["10", "11"]]},
+        "a column": [{"messages": texts} for texts in dialogues],
+        "lists of objects": messages,
+    }
+
+    def sequences(rows: Any) -> list[Any]:
+        (tmp_path / "a.json").write_text(json.dumps(rows))
+        site = Chat(bases=bases, **CHAT, file=str(tmp_path / "a.json"), test_share=0)
+        return [example.arrays[0].tolist() for example in site.examples_of("train")]
+
+    expected = sequences([{"messages": listed} for listed in messages])
+    assert len(expected) == 3 and sequences(content[layout]) == expected
+
+
+def test_lists_of_one_length_are_cells_rather_than_conversations(bases: str, tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text(json.dumps([["1", "2", "3"], ["4", "5", "6"]]))
+    options = {"bases": bases, **CHAT, "file": str(tmp_path / "a.json"), "test_share": 0}
+    with pytest.raises(OperatorError, match="the option columns"):
+        Chat(**options).examples_of("train")
+    assert len(Chat(**options, columns={"question": 1, "answer": 3}).examples_of("train")) == 2
