@@ -33,6 +33,8 @@ from .rows import Row, Rows, cell, is_plain_text, read_rows
 from .splits import SPLITS, named_split, position_of, split_in
 from .stored_arrays import ArrayFile, StoredArrays
 
+VALIDATION_AS_TEST = "there is no test data, so the validation data is also the test data: don't select a version on it"
+
 
 class Site(NamedTuple):
     """A site's usable examples, and the problems of all its cases."""
@@ -159,7 +161,10 @@ class Cases(Caching):
 
     def examples_of(self, split: str) -> list[Example]:
         """Return the examples of a split. Raises OperatorError if any of the site's cases has an error."""
-        return [example for example in self._usable_examples if example.split == split]
+        examples = self._usable_examples
+        if split == "test" and self._tests_on_validation_data(examples):
+            split = "validation"
+        return [example for example in examples if example.split == split]
 
     def rows(self, split: str) -> dict[int, Row]:
         """Return the table's rows that are in a split, by their numbers."""
@@ -178,16 +183,8 @@ class Cases(Caching):
         """Yield the lines of `murmur client check`: problems, and the sizes of the splits."""
         examples, problems = self.site
         yield from problems.results()
-        if not examples:
-            return
-
-        counts = Counter(example.split for example in examples)
-        sizes = ", ".join(f"{split} {counts[split]:,}" for split in SPLITS if counts[split])
-        people = {example.person for example in examples} - {""}
-        about_people = f"{len(people):,} people" if len(people) > 1 else "1 person"
-        if not people:
-            about_people = "no person is known, so splits and intervals assume independent examples"
-        yield CheckResult("splits", "green", f"{sizes}; {about_people}")
+        if examples:
+            yield CheckResult("splits", "green", _describe_splits(examples))
 
     @cached_property
     def site(self) -> Site:
@@ -208,6 +205,8 @@ class Cases(Caching):
                 rule = f"no case can be used, because {cause}", remedy
             problems.errors[rule].append(f"{len(cases):,} were found")
         review_people(examples, problems)
+        if self._tests_on_validation_data(examples):
+            problems.assume(VALIDATION_AS_TEST)
         return Site(examples, problems)
 
     def new_cases(self, table: Path, problems: Problems) -> list[Case]:
@@ -302,7 +301,7 @@ class Cases(Caching):
     @cached_property
     def _usable_examples(self) -> list[Example]:
         self.site.problems.raise_if_any()
-        self.site.problems.log_warnings(once_for=repr(self))
+        self.site.problems.log_warnings(once_for=repr(self), summary=_describe_splits(self.site.examples))
         return self.site.examples
 
     def _read_examples(
@@ -356,6 +355,24 @@ class Cases(Caching):
 
         is_held_out = split == "train" and position >= 1 - self.validation_share
         return "validation" if is_held_out and self.validation_share else split
+
+    def _tests_on_validation_data(self, examples: list[Example]) -> bool:
+        """Return whether the site's own splits are only train and validation, as in ImageNet's layout.
+
+        Holding out training cases instead would test earlier models on what they have learned.
+        """
+        splits = {example.split for example in examples}
+        return splits == {"train", "validation"} and self.test_share > 0 and not self.validation_share
+
+
+def _describe_splits(examples: list[Example]) -> str:
+    counts = Counter(example.split for example in examples)
+    sizes = ", ".join(f"{split} {counts[split]:,}" for split in SPLITS if counts[split])
+    people = {example.person for example in examples} - {""}
+    about_people = f"{len(people):,} people" if len(people) > 1 else "1 person"
+    if not people:
+        about_people = "no person is known, so splits and intervals assume independent examples"
+    return f"{sizes}; {about_people}"
 
 
 def _in_test_folder(case: Case) -> Case:

@@ -142,13 +142,14 @@ class Problems:
         write_rows(text, rows)
         return text.getvalue()
 
-    def log_warnings(self, once_for: str = "") -> None:
+    def log_warnings(self, once_for: str = "", summary: str = "") -> None:
         """Log the assumptions, the notes and the rules of the warnings, without the names of cases.
 
         Args:
             once_for: Identifies the data. A simulation reads the same data for each share, and should warn only once.
+            summary: A sentence about the usable cases, which is logged like an assumption.
         """
-        assumptions = tuple(self.assumptions)
+        assumptions = tuple(filter(None, (summary, *self.assumptions)))
         messages = (
             *((f"{note}: {remedy}" if remedy else note, 0) for note, remedy in self.notes),
             *((f"{rule}: {remedy}", len(names)) for (rule, remedy), names in self.warnings.items()),
@@ -192,6 +193,8 @@ def _log(assumptions: tuple[str, ...], messages: tuple[tuple[str, int], ...]) ->
     for assumption in assumptions:
         log.log(level, "Note: %s", assumption)
     for message, case_count in messages:
+        if case_count > 1:
+            message = f"{message} ({case_count:,} cases)"
         log.warning("%s", message, extra={"cases": case_count} if case_count else None)
 
 

@@ -86,7 +86,10 @@ def test_a_case_without_a_label_is_left_out_counted_and_logged(task: str, tmp_pa
         assert len(site.rows("train")) == 11
     assert site.omitted() == {"left_out": 1, "cut": 0}
     assert lines(site, "yellow")[0].startswith("a case has no label and is left out: ")
-    assert caplog.messages == ["a case has no label and is left out: label it if you can"]
+    summary, warning = caplog.messages
+    assert (
+        summary.startswith("Note: train 11; ") and warning == "a case has no label and is left out: label it if you can"
+    )
 
 
 def test_the_test_data_of_earlier_releases_stays_the_same():

@@ -189,6 +189,46 @@ def test_the_rows_of_arrays_are_images(tmp_path: Path, shape: tuple[int, ...]):
     assert (site.examples_of("train")[1].arrays[0] == pixels[2].reshape(8, 8, -1)).all()
 
 
+@pytest.mark.parametrize("form", ["bytes", "floats up to 1", "integers", "colors first", "one-hot labels"])
+def test_images_and_their_labels_may_each_have_a_file(tmp_path: Path, form: str):
+    pixels = np.random.default_rng(0).integers(0, 256, (4, 8, 8, 3), np.uint8)
+    stored = {"floats up to 1": pixels / 255, "integers": pixels.astype(int), "colors first": np.moveaxis(pixels, 3, 1)}
+    labels = np.eye(2)[[0, 1, 1, 1]] if form == "one-hot labels" else np.array([0, 1, 1, 1])
+    for split, rows in (("train", slice(3)), ("test", slice(3, 4))):
+        np.save(tmp_path / f"x_{split}.npy", stored.get(form, pixels)[rows])
+        np.save(tmp_path / f"y_{split}.npy", labels[rows])
+
+    files = {"file": str(tmp_path / "x_train.npy"), "test_file": str(tmp_path / "x_test.npy")}
+    assert "set the option label to their .npy file" in lines(images(**files), "red")[0]
+
+    site = images(**files, label="y_train.npy", label_map={"0": "hot", "1": "wet"})
+    assert read(site) == [*(f"train {name} x_train.npy" for name in ("hot", "wet", "wet")), "test wet x_test.npy"]
+    assert (site.examples_of("test")[0].arrays[0] == pixels[3]).all() and not lines(site, "yellow")
+
+
+@pytest.mark.parametrize(
+    ("pixels", "labels", "problem"),
+    [
+        (np.array([{}]), [0], "Python objects"),
+        (np.full((1, 8, 8), -0.5), [0], "scale them to the range from 0 to 255"),
+        (np.zeros((2, 8, 8), np.uint8), [0], "the shape (1,) for 2 images"),
+        (np.zeros((1, 8, 8), np.uint8), [[1, 1]], 'outcome = "findings"'),
+    ],
+)
+def test_arrays_that_would_be_misread_are_refused(tmp_path: Path, pixels: Any, labels: list[Any], problem: str):
+    np.save(tmp_path / "x.npy", pixels)
+    np.save(tmp_path / "y.npy", labels)
+    assert problem in lines(images(file=str(tmp_path / "x.npy"), label="y.npy"), "red")[0]
+
+
+def test_a_site_with_only_training_and_validation_data_tests_on_the_latter(tmp_path: Path, caplog: Any):
+    folder = make(tmp_path, "train/hot/a.png", "train/wet/b.png", "val/wet/c.png")
+    site = Images(classes=("hot", "wet"), size=8, folder=folder)
+    assert len(site.examples_of("train")) == 2 and site.examples_of("test") == site.examples_of("validation") != []
+    assert "train 2, validation 1" in caplog.text and "the validation data is also the test data" in caplog.text
+    assert not images(folder=folder, test_share=0).examples_of("test")
+
+
 def test_arrays_of_objects_or_scans_are_refused(tmp_path: Path):
     np.savez(tmp_path / "a.npz", x=np.array([{}]), y=[0])
     assert "Python objects" in lines(images(file=str(tmp_path / "a.npz")), "red")[0]
