@@ -30,6 +30,10 @@ NO_CASES = (
     "a word such as seg, mask or label in their paths. If they have another word, set the option label to it. "
     f"For another layout, {USE_TABLE}"
 )
+OTHER_FORMAT = (
+    "the task's folder has no NIfTI, NRRD or MetaImage file. Convert DICOM series with murmur images import. Other "
+    "formats, such as HDF5, NumPy's or PNG slices, don't state a scan's spacing and orientation: save them as NIfTI"
+)
 NO_SCAN = "no scan belongs to a mask", USE_TABLE
 SEVERAL_MASKS = (
     "a scan has several masks",
@@ -80,7 +84,10 @@ class ScanPairing:
         Raises:
             OperatorError: The folder has no scan or no mask.
         """
-        files = [_parse(path, folder) for path in files_in(folder) if VOLUME_SUFFIX.search(path.name)]
+        paths = files_in(folder)
+        files = [_parse(path, folder) for path in paths if VOLUME_SUFFIX.search(path.name)]
+        if paths and not files:
+            raise OperatorError(OTHER_FORMAT).without_data()
         files = [file for file in files if not any(map(file.mentions, self._ignore))]
 
         # Beside scans and masks in NIfTI, other formats are usually the originals of the same cases.

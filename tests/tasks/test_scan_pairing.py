@@ -114,3 +114,9 @@ def test_it_is_said_that_the_only_class_has_the_label_one(tmp_path: Path):
 def test_the_dataset_file_of_an_unpacked_archive_is_used(tmp_path: Path):
     volumes(tmp_path / "Task01", cases=1, tested=0, labels=("right", "left"))
     assert np.array_equal(site(tmp_path).examples_of("train")[0].arrays[1], scan()[1])
+
+
+def test_a_folder_of_other_formats_names_the_formats_that_are_read(tmp_path: Path):
+    (tmp_path / "patient001.h5").touch()
+    with pytest.raises(OperatorError, match="has no NIfTI, NRRD or MetaImage file"):
+        site(tmp_path).examples_of("train")
