@@ -255,7 +255,13 @@ class Cases(Caching):
     def table_cases(self, path: str, problems: Problems, split: str) -> list[Case]:
         """Return the labelled cases of a table. `split` is that of all its rows, or "" if the options don't say."""
         table = Path(path).expanduser()
-        rows = self.with_label_column(self._read_rows(table, problems), problems)
+        return self.cases_of_rows(table, self.labelled_rows(table, problems), problems, split)
+
+    def labelled_rows(self, table: Path, problems: Problems) -> Rows:
+        return self.with_label_column(self._read_rows(table, problems), problems)
+
+    def cases_of_rows(self, table: Path, rows: Rows, problems: Problems, split: str) -> list[Case]:
+        """Like `table_cases`, for a table that has been read."""
         wanted = (*self.input_columns(), *self.optional_columns(), *self.label_columns(), "person", "split")
 
         renamed = self._column_names

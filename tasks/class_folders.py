@@ -22,6 +22,8 @@ from .stray_masks import without_masks
 DOCUMENT = re.compile(
     r"(.*\.(txt|md|csv|tsv|xlsx?|json|xml|ya?ml|toml|pdf|docx?|html?|zip|py|ipynb)|readme|licen[cs]e)", re.IGNORECASE
 )
+README = re.compile(r"(readme|licen[cs]e)(\.\w+)?", re.IGNORECASE)
+TEXT_SUFFIX = re.compile(r"\.(txt|csv|tsv|jsonl?|ndjson|xlsx?|ods|parquet)(\.gz)?$", re.IGNORECASE)
 SEVERAL_FOLDERS = (
     "a class has several folders, which are all used",
     "if they are people, set the option person; if one has altered copies, list it in the option ignore",
@@ -34,14 +36,20 @@ NO_LABEL_IN_PATH = (
 )
 
 
+def all_cases_in(folder: Path) -> list[Case]:
+    """Return a case for each file below a folder, named by its path from there."""
+    names = {file: file.relative_to(folder).as_posix() for file in files_in(folder)}
+    return [Case(name=name, cells={"file": name}, files=(file,)) for file, name in names.items()]
+
+
 def cases_in(folder: Path) -> list[Case]:
-    """Return a case for each file below a folder that is no document, named by its path from there."""
-    return [case for case in _all_cases_in(folder) if not DOCUMENT.fullmatch(case.files[0].name)]
+    """Return a case for each file below a folder that is no document."""
+    return [case for case in all_cases_in(folder) if not DOCUMENT.fullmatch(case.files[0].name)]
 
 
 def text_cases_in(folder: Path, labels: SiteLabels) -> list[Case]:
-    """Return a case for each file below a folder, apart from those beside the classes' folders, such as a README."""
-    cases = _all_cases_in(folder)
+    """Return a case for each file below a folder, apart from a README and others beside the classes' folders."""
+    cases = [case for case in all_cases_in(folder) if not README.fullmatch(case.name)]
     with_subfolders = {_folders_of(case)[:depth] for case in cases for depth in range(len(_folders_of(case)))}
     beside_classes = {folders for folders in with_subfolders if _class_depth(folders, labels) is None}
     return [case for case in cases if _folders_of(case) not in beside_classes]
@@ -79,11 +87,6 @@ def labelled_by_paths(
         cases = _labelled_by_names(cases, labels, problems)
     cases = _with_splits(cases, labels)
     return _without_unlabelled_test(cases, pattern, problems)
-
-
-def _all_cases_in(folder: Path) -> list[Case]:
-    names = {file: file.relative_to(folder).as_posix() for file in files_in(folder)}
-    return [Case(name=name, cells={"file": name}, files=(file,)) for file, name in names.items()]
 
 
 def _parents_by_class(cases: list[Case], labels: SiteLabels) -> dict[str, set[tuple[str, ...]]]:
@@ -131,7 +134,7 @@ def _class_depth(folders: tuple[str, ...], labels: SiteLabels) -> int | None:
 def _labelled_by_names(cases: list[Case], labels: SiteLabels, problems: Problems) -> list[Case]:
     """Label the files whose names have only a class and numbers. In `not_covid_1`, a class would be no label."""
     classes = {_letters_of(name): name for name in labels.classes if not re.search(r"\d", name)}
-    stems = [IMAGE_SUFFIX.sub("", case.files[0].name).removesuffix(".txt") for case in cases]
+    stems = [TEXT_SUFFIX.sub("", IMAGE_SUFFIX.sub("", case.files[0].name)) for case in cases]
     names = [classes.get(_letters_of(stem), "") for stem in stems]
     if any(names):
         problems.assume("no folder is named after a class, so the files' names are their labels")

@@ -96,6 +96,11 @@ def with_renamed_column(rows: Rows, name: str, new_name: str) -> Rows:
     return replace(rows, by_number=by_number, columns=columns)
 
 
+def with_constant_column(rows: Rows, name: str, value: str) -> Rows:
+    by_number: dict[int, Row] = {number: {**row, name: value} for number, row in rows.by_number.items()}
+    return replace(rows, by_number=by_number, columns=[*rows.columns, name])
+
+
 def as_table(rows: Mapping[int, Row]) -> list[Sequence[Any]]:
     """Return a header with the columns of all rows, followed by the rows. The first column is the row's number."""
     names = _columns_of(rows.values())

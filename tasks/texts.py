@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import takewhile
@@ -18,6 +18,7 @@ from torch.nn.utils.rnn import pad_sequence
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 from murmur.tables.files.text import decode
+from murmur.tables.grid import find
 
 from .class_folders import text_cases_in
 from .classifier import Classifier
@@ -27,9 +28,12 @@ from .examples import Array, Case, Example, Input
 from .final_labels import final_labels_or_rows
 from .labelled_lines import table_or_labelled_lines
 from .parallel_lines import read_parallel_lines
-from .problems import Problems, Unusable
-from .rows import Row, Rows, as_table, cell, filled_cell
+from .problems import UNREADABLE_TABLE, LeftOut, Problems, Unusable
+from .rows import Row, Rows, as_table, cell, filled_cell, with_constant_column
+from .text_folders import tables_in, with_a_text_on_each_line, with_named_splits
 from .tokens import check_vocabulary, normalized, review_tokens
+
+NO_TEXT = "a case has no text and is left out", "fill it in if you can"
 
 PREDICTION_CODE = """\
 tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
@@ -106,14 +110,26 @@ class Texts(Classifier):
         return self.folder
 
     def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
-        """Return a case for each text file, with the label and the split that its path names."""
-        files = self.labelled_files(folder, partial(text_cases_in, labels=self.site_labels), problems)
-        cases = list[Case]()
-        for number, case in enumerate(files, 1):
-            with problems.reading(case.name):
-                cells = {**case.cells, "text": _read_text(*case.files)}
-                cases.append(Case(name=case.name, cells=cells, number=number, row=cells))
-        return cases
+        """Return the cases of a folder's tables, or of its text files with the labels and splits that paths name."""
+        if folder and (tables := tables_in(Path(folder).expanduser())):
+            try:
+                cases = self._cases_of_tables(folder, with_named_splits(tables, problems), problems)
+            except (OperatorError, OSError) as error:  # it may quote a table, so it stays at the site like a name
+                problems.errors[UNREADABLE_TABLE].append(str(error))
+                return []
+        else:
+            cases = with_a_text_on_each_line(self._cases_of_text_files(folder, problems), problems)
+        return [replace(case, number=number) for number, case in enumerate(cases, 1)]
+
+    def read_targets(self, cases: list[Case], problems: Problems) -> Iterable[tuple[Case, Any]]:
+        """Also leave out the cases whose text is missing, like those whose label is."""
+        with_text = list[Case]()
+        for case in cases:
+            with problems.catching(case.name):
+                if not cell(case.cells, "text"):
+                    raise LeftOut(*NO_TEXT)
+                with_text.append(case)
+        return super().read_targets(with_text, problems)
 
     def read_rows(self, table: Path, problems: Problems) -> Rows:
         """Return the rows of a table, or else a file's lines, whose labels are in them or in the file `label`."""
@@ -196,6 +212,31 @@ class Texts(Classifier):
         tokens = np.arange(self._tokens_in_window) % len(self.tokenizer)
         windows = [np.array([*opening, *words, *closing]) for words in (tokens, tokens[:1])]
         return self.for_export(model), self.batch(windows)
+
+    def _cases_of_text_files(self, folder: str, problems: Problems) -> list[Case]:
+        cases = list[Case]()
+        for case in self.labelled_files(folder, partial(text_cases_in, labels=self.site_labels), problems):
+            with problems.reading(case.name):
+                cells = {**case.cells, "text": _read_text(*case.files)}
+                cases.append(Case(name=case.name, cells=cells, row=cells))
+        return cases
+
+    def _cases_of_tables(self, folder: str, tables: list[Case], problems: Problems) -> list[Case]:
+        """Return the cases of several tables. If none has a column of labels, each one's path names its class."""
+        rows_by_name = {table.name: self.labelled_rows(table.files[0], problems) for table in tables}
+        label_column = str(self.renamed_columns().get("label", "label"))
+        if self.outcome == "class" and not any(find(rows.columns, label_column) for rows in rows_by_name.values()):
+            tables = self.labelled_files(folder, lambda _: tables, problems) or tables  # or the column is reported
+
+        cases = list[Case]()
+        for table in tables:
+            rows = rows_by_name[table.name]
+            if "label" in table.cells:
+                rows = with_constant_column(rows, label_column, table.cells["label"])
+            split = {"split": table.cells["split"]} if "split" in table.cells else {}
+            for case in self.cases_of_rows(table.files[0], rows, problems, split.get("split", "")):
+                cases.append(replace(case, name=f"{case.name} of {table.name}", cells={**split, **case.cells}))
+        return cases
 
     def _read_table_or_lines(self, table: Path, problems: Problems) -> Rows:
         """Return the rows of a table, or else a file's lines that begin with their labels."""

@@ -201,3 +201,64 @@ def test_only_the_row_with_a_control_character_is_left_out(tmp_path: Path, heade
     assert problems.errors
     problems.tolerate_few_unusable(usable_count=49)
     assert not problems.errors and problems.left_out == 1
+
+
+def read_folder(folder: Path, files: dict[str, str], **options: Any) -> list[tuple[str, int, str]]:
+    """The text, the class and any stated split of each case."""
+    for name, content in (files | {"README.md": "About the data"}).items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(content)
+    task = Texts(folder=str(folder), classes=["hot", "wet"], **options)
+    problems = Problems()
+    cases = task._listed_cases(problems)  # pyright: ignore[reportPrivateUsage]: the examples would need a base
+    targets = [*task.read_targets(cases, problems)]
+    problems.raise_if_any(with_names=True)
+    assert len({case.number for case in cases}) == len(cases)
+    return [(case.cells["text"], target, case.cells.get("split", "")) for case, target in targets]
+
+
+@pytest.mark.parametrize(
+    ("names", "options"),
+    [
+        (("Hot.csv", "Wet.csv"), {}),
+        (("hot/rows.csv", "wet/rows.csv"), {}),
+        (("NewsHot-19.csv", "NewsWet-19.csv"), {"label": "News(Hot|Wet)"}),
+    ],
+)
+def test_each_class_may_have_a_table(tmp_path: Path, names: tuple[str, str], options: dict[str, Any]):
+    files = dict(zip(names, ("id,title\n1,a\n2,b\n", "id,title\n1,c\n"), strict=True))
+    assert read_folder(tmp_path, files, text="title", **options) == [("a", 0, ""), ("b", 0, ""), ("c", 1, "")]
+
+
+def test_each_split_may_have_a_table_and_one_with_all_rows_is_not_read_again(tmp_path: Path):
+    files = {"all.csv": "a,hot\nb,wet\nc,wet\n", "test.csv": "c,wet\n", "train.csv": "a,hot\nb,wet\n"}
+    cases = read_folder(tmp_path, {name: f"text,label\n{rows}" for name, rows in files.items()})
+    assert cases == [("c", 1, "test"), ("a", 0, "train"), ("b", 1, "train")]
+
+
+def test_a_table_without_the_column_of_texts_is_never_read_as_one_text(tmp_path: Path):
+    with pytest.raises(OperatorError, match="title"):
+        read_folder(tmp_path, {"hot.csv": "id,title\n1,a\n", "wet.csv": "id,title\n1,c\n"})
+
+
+def test_each_class_may_have_one_file_of_lines(tmp_path: Path):
+    lines = "".join(f"text {number}\r\n\r\n" for number in range(10))
+    cases = read_folder(tmp_path, {"reviews.hot": lines, "reviews.wet": lines}, label=r"\.(hot|wet)$")
+    assert cases == [(f"text {number}", target, "") for target in (0, 1) for number in range(10)]
+
+
+def test_long_documents_stay_whole_and_a_table_beside_them_is_no_data(tmp_path: Path):
+    document = "line\n" * 20
+    files = {"hot/a.txt": document, "hot/b.txt": document, "wet/c.txt": document, "sources.csv": "file,source\n"}
+    assert [text for text, *_ in read_folder(tmp_path, files)] == [document] * 3
+
+
+def test_any_share_of_rows_may_lack_a_text(tmp_path: Path):
+    assert read(tmp_path, "id,text,label\n1,a,hot\n2,,wet\n3,b,wet\n") == [("a", 0), ("b", 1)]
+
+
+def test_tables_whose_labels_have_another_name_get_their_columns_listed(tmp_path: Path):
+    files = {"train.csv": "text,mood\na,hot\n", "test.csv": "text,mood\nb,wet\n"}
+    with pytest.raises(OperatorError, match="has no column label, only text, mood"):
+        read_folder(tmp_path, files)
+    assert read_folder(tmp_path, files, label="mood") == [("b", 1, "test"), ("a", 0, "train")]
