@@ -56,8 +56,9 @@ def compare_defaults(tasks: dict[str, Any], recipe: Recipe, rates: list[float]) 
     """Print the test metric of a masked simulation, and those of a pooled script with as many epochs at each rate."""
     metric = "dice" if recipe.task == "volumes" else "accuracy"
     without_model_table = recipe.model_copy(update={"task_options": {}})  # the tasks have it already
-    federated = simulate(tasks, without_model_table, secure="real", progress=False).final
-    print(f"Murmur: {metric} {federated[metric]:.3f}")
+    history = simulate(tasks, without_model_table, secure="real", progress=False)
+    print(f"Murmur: {metric} {history.final[metric]:.3f}", flush=True)
+    recipe = recipe.model_copy(update={"train": history.recipe.train})  # with the task's default epochs
     for rate in rates:
         model = _pooled_script([*tasks.values()], recipe, rate)
         print(f"script at the rate {rate:g}: {metric} {_test_metric(model, [*tasks.values()], metric):.3f}")

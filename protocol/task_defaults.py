@@ -32,7 +32,8 @@ _TRAIN: dict[tuple[str, str], dict[str, Any]] = {  # by task and `tune`
     ("texts", "lora"): _ADAMW | {"lr": 2e-3, "batch_size": 8, "lr_factors": _FASTER_HEAD},
     ("texts", "all"): _ADAMW | {"lr": 1e-4, "batch_size": 8},
     ("chat", "lora"): _ADAMW | {"lr": 2e-3, "batch_size": 4},
-    ("volumes", "all"): _ADAMW | {"lr": 0.01, "batch_size": 1},
+    # An epoch has only one patch of each scan, and a U-Net from random weights needs hundreds of steps.
+    ("volumes", "all"): _ADAMW | {"lr": 0.01, "batch_size": 1, "epochs": 8},
 }
 _REQUIRED_OPTION = {"images": "base", "texts": "base", "chat": "base", "volumes": "channels"}  # of [model]
 _USUAL_TUNE = {"images": "head", "texts": "head", "chat": "lora", "volumes": "all"}
@@ -145,6 +146,8 @@ def _with_train_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Complet
 
     if train.lr_decay != 1:
         chosen.add("schedule")
+    if train.steps:
+        chosen.add("epochs")
     if recipe.parallel.model > 1:  # a split model has one rate
         chosen.add("lr_factors")
     adopted = {name: value for name, value in defaults.items() if name not in chosen}

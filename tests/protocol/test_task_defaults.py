@@ -152,3 +152,9 @@ def test_a_tie_with_the_majority_class_is_no_better():
     assert is_no_better_than_majority({"accuracy": 0.7, "majority_accuracy": 0.7})
     assert not is_no_better_than_majority({"accuracy": 0.71, "majority_accuracy": 0.7})
     assert not is_no_better_than_majority({"accuracy": 0.0})
+
+
+@pytest.mark.parametrize(("train", "steps"), [({}, 80), ({"epochs": 1}, 10), ({"steps": 5}, 5)])
+def test_volumes_takes_several_patches_of_each_scan_in_a_round(train: dict, steps: int):
+    recipe, _ = started(task="volumes", model={"channels": ["CT"]}, train=train)
+    assert recipe.train.steps_over(10) == steps
