@@ -258,7 +258,8 @@ def test_a_run_that_is_restored_to_a_bucket_continues_with_scales_and_changes(
 
         # A backup has no changes, so a site downloads the whole version once.
         masked_up_to(world, sites)
-        assert (lost_change := sites[0].assignment.model_change)
+        lost_change = sites[0].assignment.model_change
+        assert lost_change
         with pytest.raises(NotFound):
             world.conversation.model_file("a", lost_change.sha256)
 
@@ -267,7 +268,8 @@ def test_a_run_that_is_restored_to_a_bucket_continues_with_scales_and_changes(
         assert bits(sites[0]) == 16
 
         masked_up_to(world, sites)
-        assert (change := sites[0].assignment.model_change)
+        change = sites[0].assignment.model_change
+        assert change
         files = [world.conversation.model_file("a", sha256) for sha256 in (change.base, change.sha256)]
         assert apply_change(*files, io.BytesIO()) == sites[0].assignment.model
         world.store.close()
