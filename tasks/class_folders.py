@@ -20,7 +20,8 @@ from .stray_masks import without_masks
 
 # Other files count as images, because DICOM files may have any name.
 DOCUMENT = re.compile(
-    r"(.*\.(txt|md|csv|tsv|xlsx?|json|xml|ya?ml|toml|pdf|docx?|html?|zip|py|ipynb)|readme|licen[cs]e)", re.IGNORECASE
+    r"(.*\.(txt|md|csv|tsv|xlsx?|json|xml|ya?ml|toml|pdf|docx?|html?|ini|zip|py|ipynb)|readme|licen[cs]e)",
+    re.IGNORECASE,
 )
 README = re.compile(r"(readme|licen[cs]e)(\.\w+)?", re.IGNORECASE)
 TEXT_SUFFIX = re.compile(r"\.(txt|csv|tsv|jsonl?|ndjson|xlsx?|ods|parquet)(\.gz)?$", re.IGNORECASE)

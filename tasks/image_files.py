@@ -56,6 +56,8 @@ def is_faint(pictures: Pictures) -> bool:
         return True
     if spread <= NARROW_LEVELS and _count_levels(pictures) > 2 * np.count_nonzero(counts):
         return True
+    if pictures.original.dtype == np.uint8:  # it has lost no levels, and may be a drawing in black and white
+        return False
 
     # Padding that the file doesn't declare becomes black or white, and leaves few levels for everything else.
     gray_counts = counts[1:-1]

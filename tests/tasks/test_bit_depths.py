@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from PIL import Image
 
 from murmur.tasks.image_files import is_faint
 from murmur.tasks.pictures import Window, read_pictures
@@ -89,3 +90,11 @@ def test_values_squeezed_into_a_quarter_of_the_range_are_reported_until_the_reci
 def test_a_dark_picture_that_lost_nothing_is_not_reported(tmp_path: Path):
     file = dicom(tmp_path / "a.dcm", STORED // 20, WindowCenter=128, WindowWidth=256)
     assert not is_faint(read_pictures(file))
+
+
+def test_a_drawing_in_black_and_white_is_not_faint(tmp_path):
+    pixels = np.zeros((200, 200), np.uint8)
+    pixels[100:] = 255
+    pixels[100] = np.arange(200)  # an edge's shades
+    Image.fromarray(pixels).save(tmp_path / "a.png")
+    assert not is_faint(read_pictures(tmp_path / "a.png"))
