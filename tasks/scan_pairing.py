@@ -98,6 +98,7 @@ class ScanPairing:
             raise OperatorError(NO_CASES).without_data()
 
         cases = list[Case]()
+        masks = self._without_masks_of_other_scans(masks, scans)
         for own_scans, own_masks in self._group(scans, masks):
             if own_scans and all(map(self._has_other_contrast, own_scans)):
                 continue
@@ -118,6 +119,20 @@ class ScanPairing:
         words = [word for words in (*file.folders[shared_depth:], file.words) for word in words]
         has_mask_word = any(map(MASK_WORD.fullmatch, words)) or file.mentions(self._mask_name)
         return has_mask_word or file.words in map(_words_of, self._classes)
+
+    def _without_masks_of_other_scans(self, masks: list[_File], scans: list[_File]) -> list[_File]:
+        """Leave out `CT_mask` beside `CT_image` if the recipe asks for PET, and the same folder has `PET_mask`."""
+
+        def names_channel(file: _File) -> bool:
+            return any(_is_channel(file, channel) for channel in self._channels)
+
+        folders_with_own_mask = {mask.folders for mask in masks if names_channel(mask)}
+        other_scans = {(scan.folders, _without_role(scan.words)) for scan in scans if not names_channel(scan)}
+        return [
+            mask
+            for mask in masks
+            if mask.folders not in folders_with_own_mask or (mask.folders, _without_role(mask.words)) not in other_scans
+        ]
 
     def _group(self, scans: list[_File], masks: list[_File]) -> list[tuple[tuple[_File, ...], list[_File]]]:
         """Return the masks by the scans that may be theirs. Names decide before folders."""
@@ -260,6 +275,11 @@ def _index(files: list[_File], key: Callable[[_File], Any]) -> dict[Any, list[_F
 
 def _named_after(name: str, masks: list[_File]) -> list[_File]:
     return [mask for mask in masks if mask.words == _words_of(name)] or [mask for mask in masks if mask.mentions(name)]
+
+
+def _without_role(words: Words) -> Words:
+    """Return a name's words without those for a mask or an image, but with a modality such as `ct`."""
+    return tuple(word for word in words if not MASK_WORD.fullmatch(word) and word not in ("image", "img", "scan"))
 
 
 def _is_channel(scan: _File, channel: str) -> bool:

@@ -120,3 +120,15 @@ def test_a_folder_of_other_formats_names_the_formats_that_are_read(tmp_path: Pat
     (tmp_path / "patient001.h5").touch()
     with pytest.raises(OperatorError, match="has no NIfTI, NRRD or MetaImage file"):
         site(tmp_path).examples_of("train")
+
+
+@pytest.mark.parametrize("channel", ["PET", "CT", "T1"])
+def test_each_modality_may_have_its_own_mask(tmp_path: Path, channel: str):
+    for modality in ("CT", "MR_T1", "PET"):
+        for role in ("image", "mask"):
+            (tmp_path / "STS_003").mkdir(exist_ok=True)
+            (tmp_path / "STS_003" / f"{modality}_{role}.nii.gz").touch()
+    problems = Problems()
+    (case,) = ScanPairing(["tumor"], [channel]).cases(tmp_path, problems)
+    assert case.name.endswith(f"{channel}_image.nii.gz") and case.cells["label"].name.endswith(f"{channel}_mask.nii.gz")
+    assert not problems.errors
