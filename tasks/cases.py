@@ -21,7 +21,7 @@ from murmur.tables.grid import find
 
 from .cache import Cache
 from .caching import Caching
-from .columns import find_columns, report_columns
+from .columns import find_columns, report_columns, with_column_as_in
 from .damaged_text import refuse_controls
 from .examples import Case, Example, Input, digest
 from .file_names import FileNames
@@ -255,7 +255,10 @@ class Cases(Caching):
     def table_cases(self, path: str, problems: Problems, split: str) -> list[Case]:
         """Return the labelled cases of a table. `split` is that of all its rows, or "" if the options don't say."""
         table = Path(path).expanduser()
-        return self.cases_of_rows(table, self.labelled_rows(table, problems), problems, split)
+        rows = self.labelled_rows(table, problems)
+        if split == "test":
+            rows = self._with_labels_as_in_training(rows, problems)
+        return self.cases_of_rows(table, rows, problems, split)
 
     def labelled_rows(self, table: Path, problems: Problems) -> Rows:
         return self.with_label_column(self._read_rows(table, problems), problems)
@@ -270,12 +273,23 @@ class Cases(Caching):
         if self.person and (not self.has_files or find(rows.columns, self.person)):
             renamed = {"person": self.person} | renamed
 
-        columns = find_columns(rows, wanted, renamed, self.ignore)
+        try:
+            columns = find_columns(rows, wanted, renamed, self.ignore)
+        except OperatorError as error:
+            raise OperatorError(f"{table.name}: {error.detail}") from None
         if self.label_columns() and columns.keys().isdisjoint(self.label_columns()):
             needed = " or ".join(self.label_columns())
             raise OperatorError(f"{table.name} has no column {needed}, only {', '.join(rows.columns)}")
         report_columns(table.name, rows, columns, self.ignore, self.notable_columns(), problems)
         return self._make_cases(table, rows, columns, problems, split)
+
+    def _with_labels_as_in_training(self, test_rows: Rows, problems: Problems) -> Rows:
+        """Return the test table with the training table's name for its labels, if it has them under another one."""
+        name = self._column_names.get("label", "label")
+        if self.label_columns() != ("label",) or find(test_rows.columns, name):
+            return test_rows
+        training_rows = self.labelled_rows(Path(self.table or self.file).expanduser(), Problems())
+        return with_column_as_in(training_rows.columns, test_rows, name, problems)
 
     def _read_rows(self, table: Path, problems: Problems) -> Rows:
         rows = self.read_rows(table, problems)

@@ -9,7 +9,7 @@ from murmur.tables.grid import find
 from murmur.tables.infer import names_identifier, names_person
 
 from .problems import Problems
-from .rows import Rows
+from .rows import Rows, with_renamed_column
 from .splits import SPELLINGS
 
 MOST_ROWS_PER_PERSON = 10  # on average; an identifier with more rows rather stands for a class, a device or a ward
@@ -46,6 +46,23 @@ def find_columns(
         elif name in renamed:
             raise OperatorError(f"there is no column {site_name!r}, only {', '.join(available)}")
     return columns
+
+
+def with_column_as_in(training_columns: Sequence[str], rows: Rows, name: str, problems: Problems) -> Rows:
+    """Return a test table with the column `name` where the training table has it, if both have one layout.
+
+    They do if they have equally many columns, and at least one name in common, and all common names in the same places.
+    """
+    places = {position: find(rows.columns, column) for position, column in enumerate(training_columns)}
+    common_places = {position: found for position, found in places.items() if found}
+    have_same_places = all(found == [position] for position, found in common_places.items())
+    if len(training_columns) != len(rows.columns) or not common_places or not have_same_places:
+        return rows
+
+    for position in find(training_columns, name):
+        problems.assume(f"test_file has no column {name}, so its column {rows.columns[position]} is taken for it")
+        rows = with_renamed_column(rows, rows.columns[position], training_columns[position])
+    return rows
 
 
 def report_columns(

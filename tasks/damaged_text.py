@@ -47,8 +47,11 @@ def report_damage(value: Any, name: str, problems: Problems, ignored: Collection
 
 
 def refuse_controls(value: Any) -> None:
-    """Raise Unusable if a text, or one in these lists and objects, has control characters from a wrong encoding."""
-    if any(map(has_controls, _texts_in(value, ()))):
+    """Raise Unusable if a text, or one in these lists and objects, has control characters from a wrong encoding.
+
+    Those that are part of a misread character, such as a quotation mark, leave the text readable: see `report_damage`.
+    """
+    if any(has_controls(_MISREAD.sub("", text)) for text in _texts_in(value, ()) if has_controls(text)):
         raise Unusable("a row has control characters from a wrong encoding", f"{EXPORT_AGAIN}, or remove the row")
 
 

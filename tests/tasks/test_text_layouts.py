@@ -262,3 +262,19 @@ def test_tables_whose_labels_have_another_name_get_their_columns_listed(tmp_path
     with pytest.raises(OperatorError, match="has no column label, only text, mood"):
         read_folder(tmp_path, files)
     assert read_folder(tmp_path, files, label="mood") == [("b", 1, "test"), ("a", 0, "train")]
+
+
+def test_a_misread_quotation_mark_does_not_cost_its_row(tmp_path: Path):
+    misread = "said â€\x9dno"
+    assert read(tmp_path, f"text,label\n{misread},hot\nb,wet\n") == [(misread, 0), ("b", 1)]
+
+
+@pytest.mark.parametrize(("header", "is_read"), [("id,Text,Class labels", True), ("id,Class labels,Text", False)])
+def test_a_test_table_of_the_same_layout_may_call_its_labels_otherwise(tmp_path: Path, header: str, is_read: bool):
+    (tmp_path / "b.csv").write_text(f"{header}\n3,c,wet\n")
+    content = "id,text,label\n1,a,hot\n2,b,wet\n"
+    if is_read:
+        assert read(tmp_path, content, test_file=str(tmp_path / "b.csv")) == [("a", 0), ("b", 1), ("c", 1)]
+    else:
+        with pytest.raises(OperatorError, match=r"b\.csv has no column label"):
+            read(tmp_path, content, test_file=str(tmp_path / "b.csv"))
