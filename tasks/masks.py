@@ -11,6 +11,10 @@ from .problems import Problems
 from .volume_files import Volume
 
 BINARY_LABELS = {0: 0, 1: 1, 255: 1}  # of a mask that has one class
+UNMAPPED = (
+    "a mask has labels that label_map lacks, which count as background",
+    'add any that belong to a class; to confirm the others, map them to "background"',
+)
 OVERLAP = "the masks of two classes overlap, and the later class counts", "check the order of classes"
 
 
@@ -22,10 +26,19 @@ def mask_files(case: Case) -> tuple[Path, ...]:
     return case.cells["label"] if has_mask_for_each_class(case) else (case.cells["label"],)
 
 
-def read_mask(volume: Volume, case: Case, class_by_label: dict[int, int], problems: Problems) -> Array:
-    """Return the class of each voxel as (X, Y, Z) uint8. Raises Unusable as `Volume.mask` does."""
+def read_mask(
+    volume: Volume, case: Case, class_by_label: dict[int, int], problems: Problems, *, is_mapped: bool
+) -> Array:
+    """Return the class of each voxel as (X, Y, Z) uint8. Raises Unusable as `Volume.mask` does.
+
+    `is_mapped` says that the site has picked its labels with `label_map`, so that others are background.
+    """
     if not has_mask_for_each_class(case):
-        return volume.mask(case.cells["label"], class_by_label)
+        other_labels = set[int]()
+        mask_XYZ = volume.mask(case.cells["label"], class_by_label, other_labels if is_mapped else None)
+        if other_labels:
+            problems.warnings[UNMAPPED].append(case.name)
+        return mask_XYZ
 
     mask_XYZ = np.zeros(volume.values_CXYZ.shape[1:], np.uint8)
     has_overlap = False

@@ -33,7 +33,7 @@ SHEARED = (
     "a scan's axes are not at right angles, as after gantry tilt, so the model sees it distorted",
     "resample it and any mask to right angles; dcm2niix writes such a scan with _Tilt in its name",
 )
-LABEL_MAP = 'correct the mask, or name all labels with the option label_map, as in {1 = "liver", 4 = "background"}'
+LABEL_MAP = 'correct the mask, or name its labels in the option label_map, as in {1 = "liver", 4 = "tumor"}'
 UNKNOWN_LABEL = "a mask has a label that dataset.json does not name", LABEL_MAP
 COLORS = np.array([(230, 159, 0), (86, 180, 233), (0, 158, 115), (240, 228, 66), (213, 94, 0), (204, 121, 167)])
 SIDE_LETTERS = ("APS", "RLS", "RLA")  # the body's side at the left, right and top of a slice across each axis
@@ -98,12 +98,13 @@ class Volume:
         ):
             raise Unusable(rule, "export both on the same grid")
 
-    def mask(self, file: Path, numbers: dict[int, int]) -> Array:
+    def mask(self, file: Path, numbers: dict[int, int], other_labels: set[int] | None = None) -> Array:
         """Read this volume's mask, and return the model's class of each voxel as (X, Y, Z) uint8.
 
         Args:
             file: The mask.
             numbers: The model's class for each label of the site.
+            other_labels: If it is given, further labels are added to it, and become background.
 
         Raises:
             Unusable: The mask can't be read, is on another grid, or has a value that is not one of the labels.
@@ -120,8 +121,10 @@ class Volume:
             labels_YZ = _whole_numbers(values_YZ)
             for label in _labels_in(labels_YZ):
                 if label not in numbers:
-                    raise Unusable(*UNKNOWN_LABEL)
-                if numbers[label]:
+                    if other_labels is None:
+                        raise Unusable(*UNKNOWN_LABEL)
+                    other_labels.add(label)
+                elif numbers[label]:
                     classes_XYZ[x, labels_YZ == label] = numbers[label]
         return classes_XYZ
 

@@ -167,7 +167,7 @@ class Volumes(Cases):
 
     def input_settings(self) -> dict[str, Any]:
         options = self.model_dump(include={"channels", "spacing", "size", "intensity"})
-        return options | {"labels": self._dataset_file.class_by_label}
+        return options | {"labels": self._dataset_file.class_by_label, "is_mapped": bool(self.label_map)}
 
     def examples_of(self, split: str) -> list[Example]:
         return super().examples_of("test" if split == self.final_split else split)
@@ -177,7 +177,7 @@ class Volumes(Cases):
         volume = Volume.read(case.files)
         values_CXYZ = normalize(volume, self.channels)
         warn_of_equal_channels(volume, case, problems)
-        mask_XYZ = read_mask(volume, case, self._dataset_file.class_by_label, problems)
+        mask_XYZ = read_mask(volume, case, self._dataset_file.class_by_label, problems, is_mapped=bool(self.label_map))
         if (mask_XYZ == IGNORED).all():
             raise Unusable("a mask has only the label ignore", "draw a part of it, or remove the case")
 

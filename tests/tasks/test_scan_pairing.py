@@ -132,3 +132,13 @@ def test_each_modality_may_have_its_own_mask(tmp_path: Path, channel: str):
     (case,) = ScanPairing(["tumor"], [channel]).cases(tmp_path, problems)
     assert case.name.endswith(f"{channel}_image.nii.gz") and case.cells["label"].name.endswith(f"{channel}_mask.nii.gz")
     assert not problems.errors
+
+
+def test_labels_that_the_map_lacks_are_background_with_a_warning_until_it_has_them(tmp_path: Path):
+    image, mask = scan()
+    save(image, tmp_path / "a1" / "a1_mri.nii")
+    save(mask, tmp_path / "a1" / "a1_seg.nii")
+    for label_map, warnings in (({"2": "right"}, 1), ({"1": "background", "2": "right"}, 0)):
+        task = site(tmp_path, classes=["right"], label_map=label_map)
+        assert np.array_equal(task.examples_of("train")[0].arrays[1], mask == 2)
+        assert sum("label_map lacks" in rule for rule, _ in task.site.problems.warnings) == warnings
