@@ -285,14 +285,19 @@ class Classifier(Pretrained, Cases):
 
     @cached_property
     def _majority_class(self) -> int:
-        counts = Counter(example.target for example in self.site.examples)
+        counts = Counter(example.target for example in self._measured_examples)
         return max(counts, key=counts.__getitem__)
 
     @cached_property
     def _majority_answers(self) -> Tensor:
-        """For each finding, 1 if most of the site's labelled cases have it, and otherwise 0."""
-        targets = torch.tensor([example.target for example in self.site.examples])
+        """For each finding, 1 if most of the labelled test cases have it, and otherwise 0."""
+        targets = torch.tensor([example.target for example in self._measured_examples])
         return ((targets == 1).sum(0) > (targets == 0).sum(0)).float()
+
+    @property
+    def _measured_examples(self) -> list[Example]:
+        """The test data, whose classes may have other shares than in training; all examples if there is none."""
+        return self.examples_of("test") or self.site.examples
 
     def _require_classes(self) -> None:
         if not self._outcome.names:

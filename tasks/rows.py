@@ -61,6 +61,8 @@ def read_rows(
     """
     if not path.is_file():
         raise OperatorError(f"there is no file {path}")
+    if path.suffix.lower() == ".xml":
+        raise OperatorError(f"{path.name} is XML, which is not read: convert it to CSV or JSON Lines")
     if is_json(path):
         rows, notes = read_json_rows(path)
         if not rows:

@@ -234,3 +234,8 @@ def test_arrays_of_objects_or_scans_are_refused(tmp_path: Path):
     assert "Python objects" in lines(images(file=str(tmp_path / "a.npz")), "red")[0]
     np.savez(tmp_path / "a.npz", x=np.zeros((1, 8, 8, 8), np.uint8), y=[0])
     assert "scans as NIfTI files" in lines(images(file=str(tmp_path / "a.npz")), "red")[0]
+
+
+def test_the_majority_is_that_of_the_test_data(tmp_path: Path):
+    site = images(folder=make(tmp_path, "train/hot/a.png", "train/hot/b.png", "train/hot/c.png", "test/wet/d.png"))
+    assert site.metrics(torch.zeros(1, 2), torch.tensor([1]))["majority_accuracy"] == (1, 1)

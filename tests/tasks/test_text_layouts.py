@@ -278,3 +278,10 @@ def test_a_test_table_of_the_same_layout_may_call_its_labels_otherwise(tmp_path:
     else:
         with pytest.raises(OperatorError, match=r"b\.csv has no column label"):
             read(tmp_path, content, test_file=str(tmp_path / "b.csv"))
+
+
+def test_xml_is_named_as_the_cause(tmp_path: Path):
+    (tmp_path / "a.xml").write_text('<?xml version="1.0"?>\n<pairs/>\n')
+    _, problems = Texts(file=str(tmp_path / "a.xml"), classes=["hot", "wet"]).site
+    with pytest.raises(OperatorError, match="is XML, which is not read"):
+        problems.raise_if_any(with_names=True)
