@@ -24,7 +24,8 @@ DOCUMENT = re.compile(
     re.IGNORECASE,
 )
 README = re.compile(r"(readme|licen[cs]e)(\.\w+)?", re.IGNORECASE)
-TEXT_SUFFIX = re.compile(r"\.(txt|csv|tsv|jsonl?|ndjson|xlsx?|ods|parquet)(\.gz)?$", re.IGNORECASE)
+TABLE_SUFFIXES = "csv|tsv|jsonl?|ndjson|xlsx?|ods|parquet"
+TEXT_SUFFIX = re.compile(rf"\.(txt|{TABLE_SUFFIXES})(\.gz)?$", re.IGNORECASE)
 SEVERAL_FOLDERS = (
     "a class has several folders, which are all used",
     "if they are people, set the option person; if one has altered copies, list it in the option ignore",

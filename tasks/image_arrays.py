@@ -159,10 +159,7 @@ def _in_8_bits(images: Array, file_name: str) -> Array:
 
 def _as_cells(labels: Array, image_count: int, finding_count: int, file_name: str) -> Array:
     """Return a row of labels for each image. A class that is one-hot encoded becomes its number."""
-    is_one_hot = (
-        labels.ndim == 2 and labels.shape[1] > 1 and np.isin(labels, (0, 1)).all() and (labels.sum(1) == 1).all()
-    )
-    if is_one_hot and not finding_count:
+    if not finding_count and _is_one_hot(labels):
         labels = labels.argmax(1)
 
     shape = image_count, finding_count or 1
@@ -172,3 +169,10 @@ def _as_cells(labels: Array, image_count: int, finding_count: int, file_name: st
         problem = f"{file_name} has labels with the shape {labels.shape}, not {shape}"
         raise OperatorError(f'{problem}: several columns need outcome = "findings", with a name in classes for each')
     return labels.reshape(shape)
+
+
+def _is_one_hot(labels: Array) -> bool:
+    has_several_columns = labels.ndim == 2 and labels.shape[1] > 1
+    if not has_several_columns or not np.isin(labels, (0, 1)).all():
+        return False
+    return bool((labels.sum(1) == 1).all())

@@ -42,17 +42,16 @@ class SiteLabels:
     def translated(self, cases: list[Case], problems: Problems) -> list[Case]:
         """Return the cases whose labels are not ignored, with the class instead of a label that stands for one."""
         kept = list[Case]()
-        ignored_count = 0
         for case in cases:
             label = _label_of(case)
             if self.is_ignored(label):
                 problems.left_out += 1
-                ignored_count += 1
             elif name := self._translation(label, problems):
                 kept.append(replace(case, cells={**case.cells, "label": name}))
             else:
                 kept.append(case)
-        if ignored_count:
+
+        if ignored_count := len(cases) - len(kept):
             problems.remarks.append(f"left out, because the option ignore lists their label: {ignored_count:,}")
         return kept
 

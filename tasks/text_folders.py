@@ -7,12 +7,12 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
-from .class_folders import all_cases_in
+from .class_folders import TABLE_SUFFIXES, all_cases_in
 from .examples import Case
 from .problems import Problems
 from .splits import closest_split
 
-TABLE = re.compile(r".*\.(csv|tsv|jsonl?|ndjson|xlsx?|ods|parquet)(\.gz)?", re.IGNORECASE)
+TABLE = re.compile(rf".*\.({TABLE_SUFFIXES})(\.gz)?", re.IGNORECASE)
 ABOUT_THE_DATA = re.compile(r"(readme|licen[cs]e).*|.*\.(md|pdf|py|ipynb|png|jpe?g|zip)", re.IGNORECASE)
 LEAST_LINES = 10  # in the only file of a class; with fewer, it rather is one text
 

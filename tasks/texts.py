@@ -233,9 +233,11 @@ class Texts(Classifier):
             rows = rows_by_name[table.name]
             if "label" in table.cells:
                 rows = with_constant_column(rows, label_column, table.cells["label"])
-            split = {"split": table.cells["split"]} if "split" in table.cells else {}
-            for case in self.cases_of_rows(table.files[0], rows, problems, split.get("split", "")):
-                cases.append(replace(case, name=f"{case.name} of {table.name}", cells={**split, **case.cells}))
+
+            split = table.cells.get("split", "")
+            for case in self.cases_of_rows(table.files[0], rows, problems, split):
+                cells = {"split": split, **case.cells} if split else case.cells
+                cases.append(replace(case, name=f"{case.name} of {table.name}", cells=cells))
         return cases
 
     def _read_table_or_lines(self, table: Path, problems: Problems) -> Rows:
