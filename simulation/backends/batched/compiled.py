@@ -168,33 +168,43 @@ class _Kernel:
         velocity = places.parameters if sgd.momentum else 0
         lengths = places.parameters, velocity, places.workspace, places.gradient, places.gradient
         self._memory = tuple(self._first_weight.new_empty(length).numpy() for length in lengths)  # torch aligns them
-        self._total_P = np.empty(places.summed)
 
     def train_one(self, training: Training) -> Trained:
-        """Return one training's outcome in the model's type, which stays valid after further calls."""
-        trained = self.train([training], [1])
-        changes = {name: change.to(self._first_weight.dtype, copy=True) for name, change in trained.changes.items()}
-        return Trained(changes, trained.loss)
+        """Return one training's outcome in the model's type."""
+        partial = self._train([training], [1], total_P=np.empty(0))
+        params_P = self._memory[0]
+        summed = self._places.summed
+        change_P = params_P[:summed] - self._start_P[:summed]
+        return self._complete(partial, change_P, training.steps)
 
     def train(self, trainings: Sequence[Training], weights: Sequence[int]) -> Trained:
-        """Return the weighted sum of these trainings' outcomes. The next call overwrites it.
+        """Return the weighted sum of these trainings' outcomes. Only a single training may have a correction."""
+        total_P = np.zeros(self._places.summed)
+        partial = self._train(trainings, weights, total_P)
+        weighted_steps = sum(weight * training.steps for weight, training in zip(weights, trainings, strict=True))
+        return self._complete(partial, total_P, weighted_steps)
 
-        Only a single training may have a correction.
-        """
-        total_P = self._total_P
-        total_P.fill(0)
+    def _train(self, trainings: Sequence[Training], weights: Sequence[int], total_P: Array) -> Trained:
+        """Train the clients. Return their loss and, for a first layer in low-rank form, Σ weight · Cᵀ X."""
         changes: Tensors = {}
         if self._is_low_rank:
             loss, changes = self._train_low_rank(trainings, weights, total_P)
         else:
             loss = self._train_copies(trainings, weights, total_P)
+        return Trained(changes, (loss, float(sum(len(training.order) for training in trainings))))
+
+    def _complete(self, partial: Trained, change_P: Array, steps: int) -> Trained:
+        """Return the result of `_train` with the changes of the flat parameters and of the counters of steps."""
+        changes = partial.changes
+        if self._is_low_rank and (scale_change := float(change_P[self._places.layers[0].bias])):  # Σ weight · (a - 1)
+            for name, change in changes.items():
+                change.add_(self._network.tensors[name], alpha=scale_change)
 
         for name, span in self._places.spans.items():
-            changes[name] = torch.from_numpy(total_P[span]).view(self._network.tensors[name].shape)
+            changes[name] = torch.from_numpy(change_P[span]).view(self._network.tensors[name].shape)
         for name in self._network.counters:
-            weighted_steps = sum(weight * training.steps for weight, training in zip(weights, trainings, strict=True))
-            changes[name] = torch.tensor(weighted_steps, dtype=torch.float64)
-        return Trained(changes, (loss, float(sum(len(training.order) for training in trainings))))
+            changes[name] = torch.tensor(steps, dtype=torch.float64)
+        return Trained(changes, partial.loss)
 
     def _flatten(self, tensors: Any) -> Array:
         """Return the flat parameters that have these tensors in their places, and zeros elsewhere."""
@@ -223,10 +233,9 @@ class _Kernel:
         coefficients C (N, O). The kernel trains a, C and the other layers. Torch computes all products with X.
 
         Returns:
-            The sum of the losses, and the weighted sum of the first layer's changes.
+            The sum of the losses, and the weighted sum of the first layer's changes without those of its scale.
         """
-        start = {name: self._network.tensors[name] for name in self._network.first_names}
-        weight_OI, *biases = start.values()
+        weight_OI, *biases = (self._network.tensors[name] for name in self._network.first_names)
         sum_OI = torch.zeros_like(weight_OI)  # Σ weight · Cᵀ X
         sum_O = weight_OI.new_zeros(len(weight_OI))  # Σ weight · Cᵀ 1
         loss = 0.0
@@ -250,10 +259,7 @@ class _Kernel:
                 sum_OI.addmm_(coefficient_NO.T, inputs_NI)
                 sum_O += coefficient_NO.sum(0)
 
-        changes = dict(zip(start, (sum_OI, sum_O), strict=False))
-        if scale_change := total_P[self._places.layers[0].bias]:  # Σ weight · (a - 1)
-            changes = {name: change.add_(start[name], alpha=scale_change) for name, change in changes.items()}
-        return loss, changes
+        return loss, dict(zip(self._network.first_names, (sum_OI, sum_O), strict=False))
 
     def _run(
         self,

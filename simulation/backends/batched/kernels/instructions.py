@@ -18,8 +18,16 @@ from numba.extending import intrinsic
 
 Value = Any  # a value in LLVM's code
 
-REGISTER_BITS = 256  # as in AVX2, which has 16 registers; LLVM maps them to those of other processors
 FUSED = ("contract",)  # allows fused multiply-add
+
+
+def register_bits(context: Any) -> int:
+    """Return the width of the vectors for the processor for which numba compiles, and by which it keys its cache.
+
+    Without AVX-512, it is that of AVX2. LLVM maps these vectors to the registers of other processors.
+    """
+    _, _, features = context.codegen().magic_tuple()
+    return 512 if "+avx512f" in features.split(",") else 256
 
 
 class Code:
@@ -116,8 +124,11 @@ class Vectors:
         self._number_type = context.get_data_type(array_type.dtype)
         self._alignment = array_type.dtype.bitwidth // 8
         self.shape = cgutils.unpack_tuple(builder, self._array.shape)
-        self.lanes = REGISTER_BITS // array_type.dtype.bitwidth
-        self.run_lengths = self.lanes, self.lanes // 2, 1
+        number_bits = array_type.dtype.bitwidth
+        widest_bits = register_bits(context)
+        self.lanes = widest_bits // number_bits
+        vector_lengths = [bits // number_bits for bits in (512, 256, 128) if bits <= widest_bits]
+        self.run_lengths = *vector_lengths, 1
 
     def constant(self, number: float, lanes: int) -> Value:
         """Return a vector of the array's type with this number in all lanes."""

@@ -85,7 +85,8 @@ def _define_train(sources: str) -> Any:
             start_P: The parameters from which each client starts, and towards which the proximal term pulls.
             correction_P: A constant that is added to every gradient, or an empty array.
             memory: Space for the parameters, the velocity, the workspace, and twice for the gradient of any layer.
-            total_P: The clients' weighted changes of the parameters are added to this, in float64.
+                The last client's parameters stay there.
+            total_P: The clients' weighted changes of the parameters are added to this, in float64. It may be empty.
         """
         assert len(sources)
         params_P, velocity_P, work, gradient, spare = memory
@@ -103,7 +104,7 @@ def _define_train(sources: str) -> Any:
             targets = carray(_pointer(client.targets_address, order), (client.rows,))
             gram_NN = carray(_pointer(client.gram_address, start_P), (coefficient_rows, coefficient_rows))
 
-            used = len(total_P) + coefficient_rows * width
+            used = first.weight + coefficient_rows * width if is_low_rank else len(start_P)
             copy(start_P[:used], params_P)
             fill(start_P.dtype.type(0), velocity_P[:used])
             state = start_P[:used], params_P[:used], velocity_P[:used], correction_P

@@ -9,14 +9,20 @@ import numpy as np
 import pytest
 from numba import njit
 
+from murmur.simulation.backends.batched.kernels import instructions
 from murmur.simulation.backends.batched.kernels.products import add_dot_products, add_products
 
 pytestmark = [
     pytest.mark.integration,
-    pytest.mark.integration,
     pytest.mark.parametrize("dtype", [np.float32, np.float64]),
 ]
-WIDTHS = range(2, 34)  # up to two runs of two registers
+WIDTHS = range(2, 66)  # up to two runs of two registers
+
+
+@pytest.fixture(autouse=True, params=[256, 512])
+def registers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compile for both widths on any processor. The tests compile the functions anew, as numba would reuse them."""
+    monkeypatch.setattr(instructions, "register_bits", lambda _: request.param)
 
 
 def inside_border(rows: int, columns: int, dtype: Any, border: float) -> tuple[Any, Any]:
@@ -28,7 +34,7 @@ def inside_border(rows: int, columns: int, dtype: Any, border: float) -> tuple[A
 
 
 def test_add_products_reads_and_writes_only_its_views(dtype: Any) -> None:
-    call = njit(lambda factor, rows, sums: add_products(factor, rows, sums))
+    call = njit(add_products.py_func)
     for terms, count, width in product((2, 7), range(2, 14), WIDTHS):
         factor_MK, _ = inside_border(count, terms, dtype, np.nan)
         rows_KI, _ = inside_border(terms, width, dtype, np.nan)
@@ -41,7 +47,7 @@ def test_add_products_reads_and_writes_only_its_views(dtype: Any) -> None:
 
 
 def test_add_dot_products_reads_and_writes_only_its_views(dtype: Any) -> None:
-    call = njit(lambda left, right, sums: add_dot_products(left, right, sums))
+    call = njit(add_dot_products.py_func)
     for left_count, right_count, width in product(range(2, 12), range(2, 6), WIDTHS):
         left_MI, _ = inside_border(left_count, width, dtype, np.nan)
         right_NI, _ = inside_border(right_count, width, dtype, np.nan)
