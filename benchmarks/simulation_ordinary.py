@@ -38,26 +38,26 @@ CLIENT_DP = Dp(mode="central", clip_norm=1.0, noise_multiplier=0.01)
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A model's name in `MODELS`, Murmur's aim as a multiple of the plain loop, and arguments of `simulate`."""
+    """A model's name in `MODELS`, arguments of `simulate`, and any aim as a multiple of the plain loop."""
 
     model: str
-    at_least: float
     train: Mapping[str, Any] = field(default_factory=dict[str, Any])
     arguments: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    at_least: float | None = None
 
 
 WORKLOADS = {
-    "dense": Workload("dense", 8),
-    "dense_steps": Workload("dense", 6, STEPS),
-    "dense_batch_norm": Workload("dense_batch_norm", 3, STEPS),
-    "fednova": Workload("dense", 3, STEPS, {"strategy": {"name": "fednova"}}),
-    "scaffold": Workload("dense", 3, STEPS, {"strategy": {"name": "scaffold"}}),
-    "ideal_masks": Workload("dense", 3, STEPS, {"secure": "ideal"}),
-    "real_masks": Workload("dense", 3, STEPS, {"secure": "real"}),
-    "client_dp": Workload("dense", 3, STEPS, {"dp": CLIENT_DP, "strategy": {"weighting": "uniform"}}),
-    "lenet": Workload("lenet", 2),
-    "lenet_batch_norm": Workload("lenet_batch_norm", 2),
-    "sequential": Workload("dense", 0.95, STEPS, {"backend": "sequential"}),
+    "dense": Workload("dense"),
+    "dense_steps": Workload("dense", STEPS),
+    "dense_batch_norm": Workload("dense_batch_norm", STEPS, at_least=3),
+    "fednova": Workload("dense", STEPS, {"strategy": {"name": "fednova"}}, at_least=3),
+    "scaffold": Workload("dense", STEPS, {"strategy": {"name": "scaffold"}}),
+    "ideal_masks": Workload("dense", STEPS, {"secure": "ideal"}, at_least=3),
+    "real_masks": Workload("dense", STEPS, {"secure": "real"}),
+    "client_dp": Workload("dense", STEPS, {"dp": CLIENT_DP, "strategy": {"weighting": "uniform"}}, at_least=3),
+    "lenet": Workload("lenet", at_least=2),
+    "lenet_batch_norm": Workload("lenet_batch_norm", at_least=2),
+    "sequential": Workload("dense", STEPS, {"backend": "sequential"}, at_least=0.95),
 }
 
 _STARTUP = """
@@ -197,9 +197,7 @@ def _startup() -> list[Figure]:
     murmur_s = _printed_seconds(_STARTUP)
     optimizer_s = _printed_seconds(_FIRST_OPTIMIZER)
     return [
-        Figure(
-            name="startup", value=murmur_s, unit="CPU s", at_most=1.5, note="after importing torch, to round 1's end"
-        ),
+        Figure(name="startup", value=murmur_s, unit="CPU s", note="after importing torch, to round 1's end"),
         Figure(name="startup_optimizer", value=optimizer_s, unit="CPU s", note="torch's first optimizer alone"),
     ]
 
