@@ -13,6 +13,9 @@ from murmur.protocol.system import toml
 from murmur.protocol.task_references import names_script
 
 Json = Annotated[bool, typer.Option("--json", help="print JSON instead of a table")]
+Clients = Annotated[
+    int | None, typer.Option(min=1, help="number of simulated clients \\[default: the function's own, or 10]")
+]
 Option = Annotated[list[str] | None, typer.Option("--option", "-o", help="task option as key=value, repeatable")]
 Set = Annotated[
     list[str] | None, typer.Option("--set", help="override a recipe setting, for example train.lr=0.1; repeatable")

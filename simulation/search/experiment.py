@@ -13,16 +13,15 @@ from typing import TYPE_CHECKING, Any
 
 from murmur.engine.compute.devices import default_device
 from murmur.engine.compute.randomness import seeded
-from murmur.engine.task.task import find, is_task, load_task
+from murmur.engine.task.task import is_task, load_task
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.task_references import FLOWER
 
 from ..algorithm_identity import fingerprint
 from ..backends.base import Backend
 from ..blame import noting
 from ..central_test import CentralTest
-from ..federation import Federation, as_federation, find_federation
+from ..federation import Federation, as_federation, find_federation, find_source
 from ..history import History
 from ..resolve_recipe import Secure, resolve_recipe
 from ..run import simulate
@@ -87,13 +86,7 @@ class Experiment:
     @property
     def seeds_federation(self) -> bool:
         """Whether a function creates the federation and gets each run's seed."""
-        create = self.source
-        if isinstance(create, str | Path):
-            target = str(create)
-            if target.startswith(FLOWER):
-                return False
-            folder = Path(target).expanduser()
-            create = find(f"{folder / 'task.py'}:federation" if folder.is_dir() else target)
+        create = find_source(str(self.source)) if isinstance(self.source, str | Path) else self.source
         if not callable(create) or is_task(create):
             return False
         return "seed" in inspect.signature(create).parameters and "seed" not in self.options

@@ -382,7 +382,7 @@ def test_an_interrupted_simulation_prints_how_to_resume_it(tmp_path: Path, monke
         raise KeyboardInterrupt
 
     monkeypatch.setattr("murmur.simulation.simulate", cut)
-    done = murmur("simulate", "somebody:federation", "--data", tmp_path)
+    done = murmur("simulate", "json:dumps", "--data", tmp_path)
     assert (
         done.code == 130 and f"interrupted: continue with `murmur simulate --resume t-1 --data {tmp_path}`" in done.err
     )

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from murmur.commands.options import SECURE, Json, Option, Set, parse_changes, parse_values
+from murmur.commands.options import SECURE, Clients, Json, Option, Set, parse_changes, parse_values
 from murmur.commands.output import FAILED, err, exit_on_error, out, plain, print_json
 from murmur.commands.simulation.simulate import command_for_store
 
@@ -31,7 +31,7 @@ def compare_algorithms(
         float | None, typer.Option(help="report the rounds and bytes until the metric reaches this value")
     ] = None,
     best: Annotated[bool, typer.Option("--best", help="compare each run's best value, not its final one")] = False,
-    clients: Annotated[int, typer.Option(min=1, help="number of simulated clients")] = 10,
+    clients: Clients = None,
     rounds: Annotated[int | None, typer.Option(min=1, help="overrides the recipe")] = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round; 0: all")] = None,
     secure: Annotated[

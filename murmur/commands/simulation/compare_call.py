@@ -13,6 +13,7 @@ from murmur.engine.task.task import find
 from murmur.protocol.errors import MurmurError, OperatorError
 from murmur.protocol.recipe import Recipe, apply_changes, load_recipe, parse_recipe
 from murmur.simulation import Backend, CentralTest
+from murmur.simulation.federation import default_clients, find_source
 from murmur.simulation.resolve_recipe import UNNAMED, Secure
 from murmur.simulation.search.array_test import ArrayTest
 from murmur.simulation.search.candidates import Candidate, make_candidates
@@ -28,7 +29,7 @@ class CompareCall(BaseModel, frozen=True):
 
     federation: str
     algorithms: list[str]
-    clients: int
+    clients: int | None
     rounds: int | None
     cohort: int | None
     secure: str | None
@@ -47,7 +48,7 @@ class CompareCall(BaseModel, frozen=True):
         experiment = Experiment(
             source=self.federation,
             recipe=self._load_recipe(),
-            clients=self.clients,
+            clients=self.clients or default_clients(find_source(self.federation), self.options),
             options=self.options,
             rounds=self.rounds,
             cohort=self.cohort,

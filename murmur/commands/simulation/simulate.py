@@ -16,6 +16,7 @@ import typer
 from murmur.commands.model.evaluate import print_section
 from murmur.commands.options import (
     SECURE,
+    Clients,
     Json,
     Option,
     ScriptArguments,
@@ -53,7 +54,7 @@ def simulate(
             "with task.py and recipe.toml; module:name of a federation; or flower:APP"
         ),
     ] = "",
-    clients: Annotated[int, typer.Option(min=1, help="number of simulated clients")] = 10,
+    clients: Clients = None,
     rounds: Annotated[int | None, typer.Option(min=0, help="overrides the recipe")] = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round, overrides the recipe; 0: all")] = None,
     seed: Annotated[int | None, typer.Option(help="overrides the recipe")] = None,
@@ -110,6 +111,7 @@ def simulate(
     from murmur.protocol.recipe import parse_recipe
     from murmur.simulation import CentralTest
     from murmur.simulation import simulate as run_simulation
+    from murmur.simulation.federation import default_clients, find_source
     from murmur.simulation.resolve_recipe import UNNAMED
     from murmur.simulation.run_store import RunStore
     from murmur.simulation.sigterm import ended_by_sigterm
@@ -149,7 +151,6 @@ def simulate(
 
     # The arguments of the simulation are stored with the run for --resume, so they are values that JSON can hold.
     arguments: dict[str, Any] = {
-        "clients": clients,
         "options": options,
         "backend": backend,
         "workers": workers,
@@ -175,8 +176,11 @@ def simulate(
             if baselines:
                 arguments["baselines"] = True
             overrides = {}
+            source = find_source(target)
         else:
             recipe = _load_recipe(target, recipe_changes, recipe_file)
+            source = find_source(target)
+            arguments["clients"] = clients or default_clients(source, options)
             if data is not None:
                 # UNNAMED is the recipe of a target that has none: only a name and a task, so all defaults apply.
                 total_rounds = (recipe or parse_recipe(UNNAMED)).rounds if rounds is None else rounds
@@ -193,7 +197,7 @@ def simulate(
             on_round = None if sys.stderr.isatty() else ProgressLines().show_round  # a terminal has a progress bar
         try:
             history = run_simulation(
-                target,
+                source,
                 recipe,
                 **arguments,
                 **overrides,
@@ -287,7 +291,7 @@ def _load_recipe(target: str, changes: dict[str, Any], file: Path | None = None)
     from murmur.protocol.recipe import apply_changes, load_recipe, parse_recipe
     from murmur.simulation.resolve_recipe import UNNAMED
 
-    path = file or Path(target) / "recipe.toml"
+    path = file or Path(target).expanduser() / "recipe.toml"
     if file or path.exists():
         return load_recipe(path, **changes)
     if not changes:

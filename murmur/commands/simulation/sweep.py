@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from murmur.commands.options import Json, Option, parse_pairs
+from murmur.commands.options import Clients, Json, Option, parse_pairs
 from murmur.commands.output import FAILED, err, exit_on_error, out, plain, print_json, print_table
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
@@ -51,7 +51,7 @@ def sweep(
     set_: Annotated[
         list[str] | None, typer.Option("--set", help="values to combine: train.lr=0.1,0.01; or one value for all")
     ] = None,
-    clients: Annotated[int, typer.Option(min=1, help="number of simulated clients")] = 10,
+    clients: Clients = None,
     rounds: Annotated[int | None, typer.Option(min=1, help="overrides the recipe")] = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round; 0: all")] = None,
     seed: Annotated[int | None, typer.Option(help="overrides the recipe")] = None,
