@@ -5,7 +5,7 @@ N = examples, K = clients, C = classes, F = features
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -71,8 +71,9 @@ class Partition:
         return statistics
 
 
-def iid(examples: int, clients: int, *, seed: int = 0) -> Partition:
-    """Shuffle the examples and divide them evenly: sizes differ by at most one."""
+def iid(examples: int | Sized, clients: int, *, seed: int = 0) -> Partition:
+    """Shuffle the examples and divide them evenly: sizes differ by at most one. Give their number, or their labels."""
+    examples = _count(examples)
     _check_sizes(examples, clients, smallest=1)
     parts = np.array_split(np.random.default_rng(seed).permutation(examples), clients)
     return _make_partition(parts, f"iid, seed {seed}")
@@ -155,16 +156,18 @@ def shards(labels: Any, clients: int, per_client: int = 2, *, seed: int = 0) -> 
     return _make_partition(parts, f"{per_client} shards of sorted labels each, seed {seed}")
 
 
-def quantity(examples: int, clients: int, sigma: float = 1.0, *, seed: int = 0, smallest: int = 1) -> Partition:
+def quantity(examples: int | Sized, clients: int, sigma: float = 1.0, *, seed: int = 0, smallest: int = 1) -> Partition:
     """Create quantity skew: all clients get the same mix, in sizes proportional to exp(sigma * N(0, 1)).
 
-    Clients with fewer than `smallest` examples get more from the largest clients.
+    `examples` is their number, or their labels. Clients with fewer than `smallest` examples get more from the largest
+    clients.
 
     Source: Li et al. 2020, "Federated Optimization in Heterogeneous Networks", appendix C.1, arXiv:1812.06127, whose
     sizes are lognormal.
     """
     if not 0 <= sigma <= 10:
         raise OperatorError(f"sigma = {sigma:g}: the standard deviation of log sizes must be between 0 and 10")
+    examples = _count(examples)
     _check_sizes(examples, clients, smallest)
 
     rng = np.random.default_rng(seed)
@@ -266,6 +269,14 @@ METHODS: Mapping[str, Callable[..., Partition]] = {
 
 def _make_partition(parts: Sequence[Array], described: str) -> Partition:
     return Partition(parts=tuple(np.sort(part) for part in parts), described=f"{len(parts)} clients, {described}")
+
+
+def _count(examples: Any) -> int:
+    """Return the number of examples, which is given as such or as anything with one entry for each."""
+    try:
+        return len(examples)
+    except TypeError:
+        return examples
 
 
 def _check_sizes(examples: int, clients: int, smallest: int) -> None:

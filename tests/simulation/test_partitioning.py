@@ -187,3 +187,10 @@ def test_of_many_clients_the_picture_shows_some_and_says_so():
     svg = picture(quantity(10_000, 500, seed=1))
     assert len(bars(svg)) == MAX_BARS
     assert f"{MAX_BARS} of the clients are shown" in svg
+
+
+@pytest.mark.parametrize("method", [iid, quantity])
+def test_labels_can_stand_for_the_number_of_examples(method: Callable[..., Partition]) -> None:
+    by_labels = method(np.arange(30) % 3, 4, seed=1)
+    by_number = method(np.int64(30), 4, seed=1)
+    assert [part.tolist() for part in by_labels.parts] == [part.tolist() for part in by_number.parts]
