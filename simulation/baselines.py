@@ -37,6 +37,7 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 
 from .extra_calls import StateBeforeReading
 from .federation import Federation
+from .progress_display import with_progress
 from .rounds import Simulation
 
 
@@ -48,7 +49,7 @@ class Weights(NamedTuple):
 
 
 def train_baselines(
-    federation: Federation, recipe: Recipe, init: Path | None = None
+    federation: Federation, recipe: Recipe, init: Path | None = None, *, progress: bool = False
 ) -> tuple[dict[str, dict[str, Predictions]], Matrix, list[str]]:
     """Train each client alone, and one model on the pooled data if that is possible, and test these models.
 
@@ -56,6 +57,7 @@ def train_baselines(
         federation: The clients.
         recipe: The settings of the federated run.
         init: The run's first model; by default, the task's for the seed.
+        progress: Whether to show bars in a terminal or notebook.
 
     Returns:
         The arguments of `Baselines.of`, without the federated model's predictions. These are the predictions by
@@ -83,13 +85,13 @@ def train_baselines(
     with TemporaryDirectory(prefix="murmur-") as folder:
         models = {
             client: train_alone(tasks[client], client, recipe, Path(folder, ALONE, client), init, findings=findings)
-            for client in training_clients
+            for client in with_progress(training_clients, "training alone", on=progress)
         }
 
         # Test every client's model at every client. A model with local parts works only where it was trained.
         by_baseline = {ALONE: dict[str, Predictions]()}
         matrix = Matrix({client: {} for client in training_clients})
-        for tester in testing_clients:
+        for tester in with_progress(testing_clients, "testing their models", on=progress):
             owners = [client for client in training_clients if client == tester or not has_local_parts]
             owners_predictions = predictions(
                 tasks[tester], recipe, [models[owner] for owner in owners], tester, findings=findings

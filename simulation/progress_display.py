@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from html import escape
@@ -15,7 +15,7 @@ from murmur.protocol.recipe import Recipe
 
 from .history import History, Round
 
-UpdateBar = Callable[[int, str], None]  # takes the number of finished rounds, and the text next to the bar
+UpdateBar = Callable[[int, str], None]  # takes the number of finished rounds or clients, and the text next to the bar
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +41,27 @@ class ProgressDisplay:
 @contextmanager
 def display_progress(recipe: Recipe, *, on: bool) -> Generator[ProgressDisplay]:
     """Show the progress of a run while the block lasts."""
-    rounds_per_step = 1 + recipe.strategy.measuring_rounds
+    with _bar("simulating", recipe.rounds, "rounds", on=on) as update:
+        yield ProgressDisplay(update, rounds_per_step=1 + recipe.strategy.measuring_rounds)
+
+
+def with_progress(clients: Sequence[str], activity: str, *, on: bool) -> Iterator[str]:
+    """Yield the clients, and show for how many of them the activity is finished."""
+    with _bar(activity, len(clients), f"clients, {activity}", on=on) as update:
+        for finished, client in enumerate(clients, 1):
+            yield client
+            update(finished, "")
+
+
+@contextmanager
+def _bar(activity: str, total: int, unit: str, *, on: bool) -> Generator[UpdateBar]:
     if on and _in_notebook():
-        yield ProgressDisplay(_NotebookBar(recipe.rounds).update, rounds_per_step)
+        yield _NotebookBar(total, unit).update
     elif on and sys.stderr.isatty():
-        with _terminal_bar(recipe.rounds) as update:
-            yield ProgressDisplay(update, rounds_per_step)
+        with _terminal_bar(activity, total) as update:
+            yield update
     else:
-        yield ProgressDisplay(lambda _rounds, _text: None)
+        yield lambda _finished, _text: None
 
 
 def _format_metrics(metrics: Mapping[str, float]) -> str:
@@ -56,22 +69,22 @@ def _format_metrics(metrics: Mapping[str, float]) -> str:
 
 
 @contextmanager
-def _terminal_bar(rounds: int) -> Generator[UpdateBar]:
+def _terminal_bar(activity: str, total: int) -> Generator[UpdateBar]:
     """Show a progress bar on standard error, and yield the function that advances it."""
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
     from rich.table import Column
 
     columns = (
-        TextColumn("simulating"),
+        TextColumn(activity),
         BarColumn(),
         MofNCompleteColumn(),
         TimeRemainingColumn(compact=True, elapsed_when_finished=True),
         TextColumn("{task.fields[metrics]}", style="dim", markup=False, table_column=Column(ratio=1, no_wrap=True)),
     )
     with Progress(*columns, console=Console(stderr=True, highlight=False, emoji=False), expand=True) as bar:
-        task = bar.add_task("simulating", total=rounds, metrics="")
-        yield lambda finished_rounds, text: bar.update(task, completed=finished_rounds, metrics=text)
+        task = bar.add_task(activity, total=total, metrics="")
+        yield lambda finished, text: bar.update(task, completed=finished, metrics=text)
 
 
 def _in_notebook() -> bool:
@@ -84,24 +97,25 @@ def _in_notebook() -> bool:
 class _NotebookBar:
     """A bar and a sentence in the cell's output, which change in place."""
 
-    def __init__(self, rounds: int) -> None:
+    def __init__(self, total: int, unit: str) -> None:
         from IPython.display import display  # pyright: ignore
 
-        self._rounds = rounds
+        self._total = total
+        self._unit = unit
         self._began = time.monotonic()
-        self._finished_rounds = 0
+        self._finished = 0
         self._metrics_text = ""
         self._display: Any = display(self, display_id=True)  # pyright: ignore
 
-    def update(self, finished_rounds: int, metrics_text: str) -> None:
-        self._finished_rounds = finished_rounds
+    def update(self, finished: int, metrics_text: str) -> None:
+        self._finished = finished
         self._metrics_text = metrics_text
         self._display.update(self)
 
     def __repr__(self) -> str:
         seconds = time.monotonic() - self._began
-        status = f"{self._finished_rounds} of {self._rounds} rounds, {seconds:.0f} s"
+        status = f"{self._finished} of {self._total} {self._unit}, {seconds:.0f} s"
         return f"{status}: {self._metrics_text}" if self._metrics_text else status
 
     def _repr_html_(self) -> str:
-        return f'<progress value="{self._finished_rounds}" max="{self._rounds}"></progress> {escape(repr(self))}'
+        return f'<progress value="{self._finished}" max="{self._total}"></progress> {escape(repr(self))}'

@@ -13,8 +13,9 @@ from torch import nn
 
 import tasks
 from murmur.protocol.errors import OperatorError
-from murmur.simulation import CentralTest, Round, interrupted_history, simulate
+from murmur.simulation import CentralTest, Round, from_arrays, interrupted_history, simulate
 from murmur.simulation.measuring import measure_version
+from murmur.simulation.partitioning import iid
 
 
 class Tying(nn.Module):
@@ -121,3 +122,14 @@ def test_progress_is_shown_in_terminals_and_notebooks_only(monkeypatch: pytest.M
     monkeypatch.undo()
     simulate(tasks.lines(tasks.Line, 3), rounds=1, train={"lr": 0.01})
     assert capsys.readouterr() == ("", "")
+
+
+def test_baselines_show_their_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = io.StringIO()
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    monkeypatch.setattr(sys, "stderr", terminal)
+    clients = from_arrays(torch.eye(30), torch.arange(30) % 2, lambda: torch.nn.Linear(30, 2), by=iid(30, 3), test=0.3)
+    simulate(clients, rounds=1, baselines=True, backend="sequential")
+
+    for activity in ("training alone", "testing their models"):
+        assert any(activity in line and "3/3" in line for line in terminal.getvalue().splitlines())
