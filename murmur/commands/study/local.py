@@ -39,7 +39,7 @@ def try_(
     where: Annotated[str, typer.Option(help="condition for the rows of the regressions, as in 'age >= 65'")] = "",
     family: Annotated[str, typer.Option(click_type=FAMILY_CHOICE, help="poisson for counts")] = "auto",
     site_effects: Annotated[bool, typer.Option("--site-effects", help="fit an intercept for each table")] = False,
-    errors: Annotated[str, typer.Option(help="standard errors, as for murmur study fit")] = "auto",
+    errors: Annotated[str, typer.Option(help="standard errors, such as robust: see murmur study fit")] = "auto",
     folder: Annotated[Path, typer.Option("--out", help="folder for the dictionary, maps, questions and report")] = Path(
         "murmur-study"
     ),
