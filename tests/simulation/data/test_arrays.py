@@ -13,6 +13,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.simulation import from_arrays, simulate
 from murmur.simulation.partitioning import by_group, iid
+from murmur.simulation.search.array_test import ArrayTest
 
 X = np.arange(24.0).reshape(12, 2)  # float64, like NumPy's default
 Y = (np.arange(12) % 2).astype(np.uint8)
@@ -109,7 +110,8 @@ def test_all_metrics_of_a_task_are_reported(caplog: pytest.LogCaptureFixture) ->
     [
         ({"targets": np.where(Y == 1, np.nan, 0.0)}, "6 of 12 targets are missing, the first at index 1"),
         ({"targets": Y + 0.5}, "not classes, which cross entropy needs: give a loss"),
-        ({"targets": np.array(["a", "b"] * 6)}, r"not numbers: number the classes .*return_inverse"),
+        ({"targets": np.array(["a", 0.5] * 6, object)}, r"not numbers: number the classes .*return_inverse"),
+        ({"targets": ["a", np.nan, ""] * 4}, "8 of 12 targets are missing, the first at index 1"),
         ({"targets": Y[:5]}, "12 inputs and 5 targets"),
         ({"by": iid(13, 2)}, "has a row 12, but the last row is 11"),
         ({"by": ["a", "b"] * 6}, r"by is not a Partition: .* by_group\(sites\)"),
@@ -164,3 +166,18 @@ IGNORED = torch.arange(12) % 4 == 1
 def test_the_default_accuracy_is_right_or_absent(scores: Any, targets: Any, criterion: Any, accuracy: Any) -> None:
     clients = from_arrays(scores, targets, nn.PReLU(init=1), by=iid(12, 2), criterion=criterion, test=0.8)
     assert simulate(clients, rounds=0).final.get("accuracy") == accuracy
+
+
+@pytest.mark.parametrize(
+    ("names", "numbers"),
+    [(["virginica", "setosa", "versicolor"], [2, 0, 1]), (["10", "2", "0"], [10, 2, 0])],
+)
+@pytest.mark.parametrize("dtype", [str, object])
+def test_names_of_classes_are_numbered(names: list[str], numbers: list[int], dtype: type) -> None:
+    clients = from_arrays(np.zeros((3, 1)), np.array(names, dtype), torch.nn.Linear(1, 11), by=iid(3, 1))
+    assert [int(target) for _, target in clients.task("client-0").data("train")] == numbers
+
+
+def test_a_separate_test_needs_numbers_because_it_could_lack_a_class() -> None:
+    with pytest.raises(OperatorError, match="the test's targets are not numbers"):
+        ArrayTest.of((np.zeros((2, 1)), np.array(["a", "b"])))
