@@ -57,9 +57,11 @@ def new_recipe(
         fail(f"cannot write {path}: {error.strerror}")
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:
         file.write(text)
-    training = (
-        "trains with the task's defaults" if task in BUILT_IN else "trains with Adam, even if the task has an optimizer"
-    )
+
+    if task in BUILT_IN:
+        training = "trains with the task's defaults"
+    else:
+        training = "trains with Adam, even if the task has an optimizer"
     out.print(f"[bold]{plain(path)}[/] {training}, and lists every other setting: take the # away to change it")
 
 

@@ -35,7 +35,7 @@ class ArrayTest:
             raise OperatorError(f"the test has {len(inputs)} inputs and {len(targets)} targets: it needs equal numbers")
         labels = as_array(targets)
         if labels.dtype.kind in "UO":
-            raise OperatorError("the test's targets are not numbers: number the classes of all your data in one way")
+            raise OperatorError("the test's targets are not numbers: give each class the same number as in training")
         if labels.dtype.kind in "iu" and targets is not inputs:  # bytes are classes then, and not pixels
             targets = as_classes(labels) if labels.size == len(labels) else labels.astype(np.int64)
         return cls(TensorDataset(_as_tensor(inputs), _as_tensor(targets)), every)

@@ -170,19 +170,19 @@ class _Kernel:
         self._memory = tuple(self._first_weight.new_empty(length).numpy() for length in lengths)  # torch aligns them
 
     def train_one(self, training: Training) -> Trained:
-        """Return one training's outcome in the model's type."""
-        partial = self._train([training], [1], total_P=np.empty(0))
+        """Return one training's outcome in the model's type. It needs no sum: the parameters stay in memory."""
+        incomplete = self._train([training], [1], total_P=np.empty(0))
         params_P = self._memory[0]
         summed = self._places.summed
         change_P = params_P[:summed] - self._start_P[:summed]
-        return self._complete(partial, change_P, training.steps)
+        return self._complete(incomplete, change_P, training.steps)
 
     def train(self, trainings: Sequence[Training], weights: Sequence[int]) -> Trained:
         """Return the weighted sum of these trainings' outcomes. Only a single training may have a correction."""
         total_P = np.zeros(self._places.summed)
-        partial = self._train(trainings, weights, total_P)
+        incomplete = self._train(trainings, weights, total_P)
         weighted_steps = sum(weight * training.steps for weight, training in zip(weights, trainings, strict=True))
-        return self._complete(partial, total_P, weighted_steps)
+        return self._complete(incomplete, total_P, weighted_steps)
 
     def _train(self, trainings: Sequence[Training], weights: Sequence[int], total_P: Array) -> Trained:
         """Train the clients. Return their loss and, for a first layer in low-rank form, Σ weight · Cᵀ X."""
@@ -193,10 +193,11 @@ class _Kernel:
             loss = self._train_copies(trainings, weights, total_P)
         return Trained(changes, (loss, float(sum(len(training.order) for training in trainings))))
 
-    def _complete(self, partial: Trained, change_P: Array, steps: int) -> Trained:
+    def _complete(self, incomplete: Trained, change_P: Array, steps: int) -> Trained:
         """Return the result of `_train` with the changes of the flat parameters and of the counters of steps."""
-        changes = partial.changes
-        if self._is_low_rank and (scale_change := float(change_P[self._places.layers[0].bias])):  # Σ weight · (a - 1)
+        changes = incomplete.changes
+        scale_change = float(change_P[self._places.layers[0].bias]) if self._is_low_rank else 0.0  # Σ weight · (a - 1)
+        if scale_change:
             for name, change in changes.items():
                 change.add_(self._network.tensors[name], alpha=scale_change)
 
@@ -204,7 +205,7 @@ class _Kernel:
             changes[name] = torch.from_numpy(change_P[span]).view(self._network.tensors[name].shape)
         for name in self._network.counters:
             changes[name] = torch.tensor(steps, dtype=torch.float64)
-        return Trained(changes, partial.loss)
+        return Trained(changes, incomplete.loss)
 
     def _flatten(self, tensors: Any) -> Array:
         """Return the flat parameters that have these tensors in their places, and zeros elsewhere."""
