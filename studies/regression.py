@@ -50,10 +50,11 @@ from murmur.protocol.study_results import Fit
 from murmur.studies import precise_sums, report
 from murmur.studies.design import Array, Design, parse_design
 from murmur.studies.disclosure import by_site
-from murmur.studies.disclosure.analysis import SITE_IDS, Census, limit_of
+from murmur.studies.disclosure.analysis import Census, limit_of
 from murmur.studies.disclosure.causes import Cause, refuse
 from murmur.studies.disclosure.cells import Counts, SiteData
 from murmur.studies.disclosure.levels import Levels
+from murmur.studies.disclosure.named_rows import ROW_COUNT, NamedRows
 from murmur.studies.disclosure.rare_levels import Merging
 from murmur.studies.families import family_named
 from murmur.studies.formulas.expressions import Variable, derived_columns
@@ -208,8 +209,10 @@ class Regression(Merging):
     def names_sites(self) -> bool:
         return self.by_site
 
-    def named_rows(self, data: SiteData) -> Array:
-        return own_fit.own_rows(self.design, data, self.selected_rows(data), data.rows[COMPLETE]).rows
+    def named_rows(self, data: SiteData) -> list[NamedRows]:
+        rows = own_fit.own_rows(self.design, data, self.selected_rows(data), data.rows[COMPLETE]).rows
+        of_columns = [NamedRows(name, COMPLETE, rows & data.known(name)) for name in self.design.columns]
+        return [NamedRows(ROW_COUNT, COMPLETE, rows), *of_columns]
 
     def decide(self, census: Census) -> list[str]:
         """Merge rare levels as long as a term remains, and count by outcome what has no small category."""
@@ -544,10 +547,7 @@ class Regression(Merging):
             check_fields["site_warning"] = report.changed_conclusions(without_intercept, fitted[ADJUSTED].estimates())
         if random_sums is not None:
             check_fields |= self._meta_analysis.result_fields(server, design, estimates, random_sums)
-        if self.by_site:
-            check_fields |= {"by_site": True, "few_silent_sites": SITE_IDS not in model}
-        if state["checks"].get("near", 0) > 0.5:
-            check_fields["near"] = True
+        check_fields |= state.get(by_site.RESULT_FIELDS, {})
         if design.family.is_time_to_event and not self.weights:
             check_fields |= cox_fields(state, estimates)
         check_fields |= self._diagnostics.published_performance(server, design)

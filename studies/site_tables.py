@@ -63,7 +63,6 @@ class _Rest(NamedTuple):
         few_values: (K,) 1 if the site has values, but too few for statistics.
         unusual_values: (K,) 1 if it has enough, but a number's moments would show a few people.
         few_rows: 1 if the site has rows, but too few to be named.
-        near: 1 if a named site's rows are near those of an earlier result by site.
     """
 
     small: Tensor
@@ -73,7 +72,6 @@ class _Rest(NamedTuple):
     few_values: Tensor
     unusual_values: Tensor
     few_rows: Tensor
-    near: Tensor
 
 
 def declare(model: Tensors, column_count: int) -> dict[str, Sent]:
@@ -91,8 +89,8 @@ def compute(statistics: Statistics, model: Tensors, data: SiteData) -> Tensors:
     own = _own_statistics(statistics, data, census)
     column_count = len(own.known)
 
-    if data.shares_totals and own.rows and not data.withholds_near:
-        rest = _empty_rest(column_count)._replace(near=torch.tensor(float(data.is_near)))
+    if data.shares_totals and own.rows:
+        rest = _empty_rest(column_count)
     else:
         rest = _part_of_rest(statistics, data, census, own)
         own = _empty_own(column_count)
@@ -169,18 +167,17 @@ def _part_of_rest(statistics: Statistics, data: SiteData, census: Census, own: _
         if not column.categories:
             lines = lines[-1:]
         used_lines = _used_lines(column)
-        # A site that withholds a near result treats its lines as small, so that they get a cover too.
-        is_small = (lines.people > 0) & (lines.small() | data.withholds_near)
+        is_small = lines.small()
         rest.small[index, used_lines] = is_small.double()
         rest.common[index, used_lines] = ((lines.people > 0) & ~is_small).double()
         rest.silent_lines[index, used_lines] = ((lines.people > 0) & is_silent).double()
 
         has_values = bool(census.rows[f"known {name}"].people)
         rest.silent_values[index] = has_values and is_silent
-        rest.few_values[index] = has_values and (not own.known[index] or data.withholds_near)
+        rest.few_values[index] = has_values and not own.known[index]
         rest.unusual_values[index] = bool(own.known[index]) and not own.moments[index, 0]
 
-    has_few_rows = data.rows[ALL].any() and (not own.rows or data.withholds_near)
+    has_few_rows = data.rows[ALL].any() and not own.rows
     return rest._replace(few_rows=torch.tensor(float(has_few_rows)))
 
 
@@ -266,5 +263,5 @@ def _empty_own(column_count: int) -> _Own:
 
 def _empty_rest(column_count: int) -> _Rest:
     by_line = (column_count, LINES)
-    shapes = (by_line, by_line, by_line, (column_count,), (column_count,), (column_count,), (), ())
+    shapes = (by_line, by_line, by_line, (column_count,), (column_count,), (column_count,), ())
     return _Rest(*(torch.zeros(shape, dtype=torch.float64) for shape in shapes))

@@ -27,6 +27,7 @@ from murmur.studies.disclosure.analysis import SITE_IDS, Census
 from murmur.studies.disclosure.causes import refuse
 from murmur.studies.disclosure.cells import SiteData
 from murmur.studies.disclosure.levels import Levels
+from murmur.studies.disclosure.named_rows import ROW_COUNT, NamedRows
 from murmur.studies.formulas.expressions import Variable, derived_columns, parse_variable
 from murmur.studies.formulas.selection import Filtered
 from murmur.studies.inference.group_tests import with_tests
@@ -137,8 +138,13 @@ class Table(Filtered):
     def names_sites(self) -> bool:
         return self.by_site
 
-    def named_rows(self, data: SiteData) -> Array:
-        return data.rows[TOTAL + ALL]
+    def named_rows(self, data: SiteData) -> list[NamedRows]:
+        all_rows = [NamedRows(ROW_COUNT, TOTAL + ALL, data.rows[TOTAL + ALL])]
+        factor_columns = {factor.name: factor.columns for factor in self.factors}
+        for name in json.loads(self.columns):
+            row_set = f"{TOTAL}known {name}"
+            all_rows += [NamedRows(column, row_set, data.rows[row_set]) for column in factor_columns.get(name, [name])]
+        return all_rows
 
     def begin(self, server: Server, census: Census) -> None:
         """Refuse a small group. Otherwise begin the statistics of each part that has people.
@@ -256,15 +262,13 @@ class Table(Filtered):
 
     def _with_sites(self, server: Server, table: Summary, total: Tensors) -> Summary:
         """Return the table with the named sites as its groups."""
+        table = table.model_copy(update=server.state[by_site.RESULT_FIELDS])
         if SITE_IDS not in server.model:
-            return table.model_copy(update={"by_site": True, "few_silent_sites": True})
+            return table
 
         groups = site_tables.groups(self.statistics, server, total, pooled_lines=server.state[TOTAL + "lines"])
         differences = {name: standardized_difference([site.columns[name] for site in groups]) for name in table.columns}
-        changes = {"by_site": True, "groups": groups, "differences": differences}
-        if total["rest/near"] > 0.5:
-            changes["near"] = True
-        return table.model_copy(update=changes)
+        return table.model_copy(update={"groups": groups, "differences": differences})
 
     def _with_factors(self, data: SiteData) -> SiteData:
         """Return the data with a column for each factor, which `Statistics` then describes like any other."""

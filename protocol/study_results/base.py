@@ -69,6 +69,7 @@ class Result(Values):
         missing_as_unlisted: The variables with missing values that `in` has counted as not in its list.
         by_site: Whether the question asked for the results of the sites that share their totals.
         few_silent_sites: Whether it has none, because they would reveal those of the few sites that don't.
+        near_at_site: Whether it has none, because they would describe a few people together with earlier results.
         min_people: The minimum cell size, in people: the largest that any of its sites requires.
         padded: Whether sites left out a few more people, to keep the result apart from others.
         near: Whether it differs from another result by fewer people than `min_people`.
@@ -96,6 +97,7 @@ class Result(Values):
     missing_as_unlisted: list[str] = []
     by_site: bool = False
     few_silent_sites: bool = False
+    near_at_site: bool = False
     min_people: int = MIN_PEOPLE
     padded: bool = False
     near: bool = False
@@ -111,6 +113,11 @@ class Result(Values):
     def to_dict(self) -> dict[str, Any]:
         """Return the result as `--json` prints it."""
         return self.model_dump(mode="json", exclude_unset=True)
+
+    @property
+    def names_sites(self) -> bool:
+        """Whether the sites that share their totals have sent their own numbers for this result."""
+        return self.by_site and not self.few_silent_sites and not self.near_at_site
 
     @property
     def where_text(self) -> str:
@@ -152,6 +159,8 @@ class Result(Values):
 
         if self.few_silent_sites:
             yield "few_silent_sites", {}
+        if self.near_at_site:
+            yield "near_at_site", {"limit": self.min_people}
         if self.padded:
             yield "padded", {"limit": self.min_people}
         if self.near_question:

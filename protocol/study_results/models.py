@@ -287,7 +287,7 @@ class Fit(Model):
         if undescribed := [estimate.label for estimate in self.estimates if estimate.term not in described_terms]:
             yield "no_heterogeneity", {"terms": "; ".join(undescribed)}
 
-        if not self.by_site or self.few_silent_sites:
+        if not self.names_sites:
             if any(sites.sites < self.sites for sites in self.heterogeneity):
                 yield "heterogeneity_sites", {}
             return

@@ -175,7 +175,7 @@ class Summary(Result):
             yield "counts_rows", {"people": self.people}
         if self.by:
             yield "complete", {"columns": self.label(self.by)}
-        if self.by_site and not self.few_silent_sites and len(self.groups) < self.sites:
+        if self.names_sites and len(self.groups) < self.sites:
             yield "unnamed_sites", {"unnamed": self.sites - len(self.groups), "sites": self.sites}
         yield from self._quartile_notes()
         yield from self._test_notes()

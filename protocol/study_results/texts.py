@@ -45,6 +45,8 @@ NOTES = {
     "are not in the pooled model.",
     "few_silent_sites": "There are no results by site, because subtraction would reveal those of the one to three "
     "sites that don't share their totals. These can agree with murmur client totals yes.",
+    "near_at_site": "There are no results by site: together with earlier results by site, they could describe fewer "
+    "than {limit} people at one site. The result for all sites together is not affected.",
     "unnamed_sites": "{unnamed} of the {sites} sites are only in the total: they don't share their totals, have too "
     "few people, or are left out so that subtraction doesn't reveal such a site.",
     "hidden_at_sites": "What is suppressed at one site is suppressed at a second one, or at all.",
@@ -150,7 +152,7 @@ INTERNAL_WARNINGS = (
 WARNINGS = (
     *("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", "worse_than_guessing"),
     *("hazards_global", "no_site_check", "missing_as_unlisted", "people", "near_events", "dropped"),
-    *("few_silent_sites", "overdispersion", "linear_rate"),
+    *("few_silent_sites", "near_at_site", "overdispersion", "linear_rate"),
     *HISTORY_WARNINGS,
 )
 HIDDEN_COLUMNS = {  # why a column has no statistics

@@ -51,13 +51,14 @@ from murmur.protocol.run_kinds import ANALYSIS
 from murmur.protocol.studies import ENOUGH_PEOPLE, MIN_SITES, MOST_COUNTS, MOST_MIN_PEOPLE, question_text
 from murmur.protocol.study_results import Result
 from murmur.studies.design import Array
-from murmur.studies.disclosure.memory import PEOPLE, Memory, Snapshot, members
+from murmur.studies.disclosure.memory import PEOPLE, Memory, NamedSum, Snapshot, members
 from murmur.studies.result import read_dictionary, result_tensors
 from murmur.studies.site import StudyTable
 from murmur.tables.study import Study
 
-from . import differences, neighbours, padding, totals
+from . import differences, named_rows, neighbours, padding, totals
 from .cells import MOST, WIDESPREAD_RULE, Counts, SiteData
+from .named_rows import NamedRows
 
 # N = rows, S = row sets
 
@@ -69,6 +70,7 @@ ANSWERS = "answers"  # the sum of the seeds of the sites that share their totals
 # Empty tensors in the model mark the phase, because `sends` may only depend on names and shapes.
 COUNTED = "counted"
 PUBLISHED = "published"
+NEAR_BY_SITE = "near_by_site"  # in the model if sites are named although one is near, because none demands padding
 
 
 class Phase(StrEnum):
@@ -111,11 +113,15 @@ class Census:
         rows: The counts of each row set, by the keys of `Analysis.rows`.
         cells: The counts of the cells, by the keys of `Analysis.cells`.
         used: The names of the row sets that may be used.
+        has_near_site: Whether results by site would describe a few people, together with earlier ones.
+        pads: Whether any site demands protection from near results, instead of a warning.
     """
 
     rows: Mapping[str, Counts]
     cells: Mapping[Hashable, Counts]
     used: frozenset[str]
+    has_near_site: bool = False
+    pads: bool = False
 
     def require(self, name: str, having: str, remedy: str) -> Counts:
         """Return the counts of a row set that the analysis can't do without.
@@ -166,6 +172,20 @@ class _SiteRound:
     def members_of_sets(self) -> list[Array]:
         """Return the people in each row set, in the form in which the site remembers them."""
         return [members(self.snapshot, mask) for mask in self.data.rows.values()]
+
+    def named_sums(self, all_rows: Sequence[NamedRows]) -> list[NamedSum]:
+        """Return the sums of a result by site, without those over row sets that the verdict does not allow."""
+        labels = dict(zip(self.data.rows, self.verdict["labels"].long().tolist(), strict=True))
+        is_used = dict(zip(self.data.rows, self.verdict["used"].tolist(), strict=True))
+        used_rows = [rows for rows in all_rows if is_used[rows.row_set]]
+        return [named_rows.named_sum(rows, labels[rows.row_set], self.snapshot, self.data) for rows in used_rows]
+
+    def is_near_by_site(self, all_rows: Sequence[NamedRows], memory: Memory) -> bool:
+        """Return whether a result by site would describe a few of this site's people, together with earlier ones."""
+        limit = int(self.verdict["limit"])
+        if named_rows.is_near_older_format(all_rows, self.snapshot, memory, limit):
+            return True
+        return any(named_rows.is_near(named, memory, limit) for named in self.named_sums(all_rows))
 
     def usable_data(self) -> SiteData:
         """Return the data with no rows in the row sets that the verdict does not allow."""
@@ -252,9 +272,9 @@ class Analysis(Algorithm, ABC):
         """Whether the question asks sites for results under their names."""
         return False
 
-    def named_rows(self, data: SiteData) -> Array:
-        """Return the (N,) mask of the rows that such a result of this site is about."""
-        return data.known()
+    def named_rows(self, data: SiteData) -> list[NamedRows]:
+        """Return the rows that such a result counts at this site, and those over which it sums each column."""
+        return []
 
     def check_options(self, min_people: int) -> None:
         """Raise OperatorError at a site if an option is below the site's minimum cell size."""
@@ -335,6 +355,7 @@ class Analysis(Algorithm, ABC):
             "draws": Sent((set_count, len(padding.SHARES_L)), MOST),  # only while rows are padded
             "tags": Sent((differences.SLOTS,), MOST),
             "neighbour": Sent((neighbours.QUESTION_BYTES,), MOST),  # the question with the verdict's tag
+            "near sites": Sent((), MOST),  # 1 if a result by site would be near earlier ones; see named_rows.py
         }
 
     def _sum_count(self, site_round: _SiteRound) -> Tensors:
@@ -352,10 +373,13 @@ class Analysis(Algorithm, ABC):
         )
         if table.memory:  # without a coordinator, a site has none
             reveals_totals = table.totals_agreed or (data.shares_totals and not self._has_small_cell(site_round))
-            sums |= _remember_and_compare(site_round, table.memory, self.question, reveals_totals=reveals_totals)
+            sums |= _remember_and_compare(site_round, table.memory, self, reveals_totals=reveals_totals)
         if verdict and verdict["confirm"]:
-            cells = self.cells(site_round.usable_data())
-            sums["cells"] = data.count(chain(*cells.values()))
+            usable_data = site_round.usable_data()
+            sums["cells"] = data.count(chain(*self.cells(usable_data).values()))
+            if table.memory and self.names_sites:
+                is_near = site_round.is_near_by_site(self.named_rows(usable_data), table.memory)
+                sums["near sites"] = torch.tensor(is_near)
 
         zeros = {name: torch.zeros(sent.shape) for name, sent in self._declare_count().items()}
         return Tensors(zeros | sums)
@@ -394,7 +418,7 @@ class Analysis(Algorithm, ABC):
 
         if _confirms(verdict, previous):
             server.state["near_question"] = neighbours.decode_question(total["neighbour"], _site_count(total))
-            census = self._census(sets, verdict["used"], total["cells"])
+            census = self._census(sets, verdict["used"], total)
             if not self.adapt(server, census):
                 self.begin(server, census)
                 server.model[COUNTED] = torch.zeros(0)
@@ -410,15 +434,17 @@ class Analysis(Algorithm, ABC):
         index_of = {name: index for index, name in enumerate(self.blank().rows)}
         return {index_of[total]: [index_of[group] for group in groups] for total, groups in groups_of_totals}
 
-    def _census(self, sets: Counts, used_S: Tensor, cell_totals: Tensor) -> Census:
+    def _census(self, sets: Counts, used_S: Tensor, total: Tensors) -> Census:
         """Give names to the counts, which sites send in the order of `rows` and `cells`."""
         blank = self.blank()
         sizes = {key: len(masks) for key, masks in self.cells(blank).items()}
-        totals_by_key = zip(sizes, cell_totals.split([*sizes.values()]), strict=True)
+        totals_by_key = zip(sizes, total["cells"].split([*sizes.values()]), strict=True)
         return Census(
             rows={name: sets[index] for index, name in enumerate(blank.rows)},
-            cells={key: replace(sets, total=total) for key, total in totals_by_key},
+            cells={key: replace(sets, total=counts) for key, counts in totals_by_key},
             used=frozenset(name for name, usable in zip(blank.rows, used_S, strict=True) if usable),
+            has_near_site=bool(total["near sites"]),
+            pads=bool(total["pads"]),
         )
 
     # Phase.COMPUTE, whose declaration is the subclass's `declare`
@@ -434,13 +460,12 @@ class Analysis(Algorithm, ABC):
             _check_remembered(memory, site_round.labels, site_round.members_of_sets())
             # Log a near answer only once, in the first round after the counting.
             is_first_round = round_number == verdict["round"] + 1
-            if verdict["near"].any() and is_first_round:
+            if (verdict["near"].any() or NEAR_BY_SITE in model) and is_first_round:
                 memory.log_near(self.question, neighbours.question_with_tag(memory, int(verdict["neighbour"])))
 
-            if SITE_IDS in model and data.shares_totals:
-                data = _compare_named(site_round, memory, data, self.named_rows(data))
-                if data.is_near and not data.withholds_near and is_first_round:
-                    memory.log_near(self.question, "")
+            if SITE_IDS in model:
+                may_be_near = NEAR_BY_SITE in model and not site_round.table.pads
+                _remember_named(site_round, memory, self.named_rows(data), may_be_near=may_be_near)
         return self.compute(model, data)
 
     def _step_compute(self, server: Server, total: Tensors) -> None:
@@ -584,7 +609,9 @@ def _confirms(verdict: Tensors, previous: Tensors) -> bool:
     return all(previous[name].equal(verdict[name]) for name in ("confirm", "labels", "used"))
 
 
-def _remember_and_compare(site_round: _SiteRound, memory: Memory, question: str, *, reveals_totals: bool) -> Tensors:
+def _remember_and_compare(
+    site_round: _SiteRound, memory: Memory, analysis: Analysis, *, reveals_totals: bool
+) -> Tensors:
     """Remember the row sets that have a label, then return the sums of a counting round that need the site's memory."""
     table = site_round.table
     data = site_round.data
@@ -593,7 +620,7 @@ def _remember_and_compare(site_round: _SiteRound, memory: Memory, question: str,
     sets = site_round.members_of_sets()
     for name, label, set_members in zip(data.rows, site_round.labels, sets, strict=False):
         if label:
-            memory.remember(label, set_members, question if name != EVERYONE else "")
+            memory.remember(label, set_members, analysis.question if name != EVERYONE else "")
 
     # A site that has agreed to reveal its totals never reports a difference as its totals.
     min_people_for_totals = math.inf if reveals_totals else table.min_people
@@ -601,7 +628,12 @@ def _remember_and_compare(site_round: _SiteRound, memory: Memory, question: str,
     sums = Tensors(
         fingerprints=torch.tensor([memory.fingerprint(set_members) for set_members in sets]),
         differences=differences.compare(
-            sets, memory.remembered_sets(), min_people_for_totals, repeated_rows=repeated_rows
+            sets,
+            memory.remembered_sets(),
+            min_people_for_totals,
+            repeated_rows=repeated_rows,
+            names_sites=analysis.names_sites,
+            named_labels=memory.named_labels(),
         ),
         tags=neighbours.tags_by_slot(memory),
     )
@@ -615,14 +647,15 @@ def _remember_and_compare(site_round: _SiteRound, memory: Memory, question: str,
     return sums
 
 
-def _compare_named(site_round: _SiteRound, memory: Memory, data: SiteData, rows: Array) -> SiteData:
-    """Return the data with `is_near` and `withholds_near` for these rows, and remember them unless withheld."""
-    set_members = members(site_round.snapshot, rows)
-    is_near = memory.is_near_named(set_members, int(site_round.verdict["limit"]))
-    withholds_near = is_near and site_round.table.pads
-    if not withholds_near:
-        memory.remember_named(set_members)
-    return replace(data, is_near=is_near, withholds_near=withholds_near)
+def _remember_named(
+    site_round: _SiteRound, memory: Memory, all_rows: Sequence[NamedRows], *, may_be_near: bool
+) -> None:
+    """Remember the sums of a result by site. Raise OperatorError if another run has made them near since the count."""
+    new_sums = [named for named in site_round.named_sums(all_rows) if not memory.has_named(named)]
+    if new_sums and not may_be_near and site_round.is_near_by_site(all_rows, memory):
+        raise OperatorError("another analysis by site ran at the same time: ask again").without_data()
+    for named in new_sums:
+        memory.remember_named(named)
 
 
 def _check_remembered(memory: Memory, labels: Sequence[int], sets: Sequence[Array]) -> None:

@@ -5,6 +5,7 @@ It first applies the rules for small cells to its own rows. A pooled result minu
 
 - The *silent* sites, which don't share their totals, must be none or enough.
 - If a site withholds a small cell, a second site that has enough such people *covers* it, and is withheld too.
+- If any site's rows are near those of earlier results, no site is named; see named_rows.py.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.studies import MIN_SITES
 from murmur.studies.design import Array
 
-from .analysis import SITE_IDS, Census
+from .analysis import NEAR_BY_SITE, SITE_IDS, Census
 from .cells import Counts, SiteData
 
 # S = sites
@@ -28,6 +29,7 @@ from .cells import Counts, SiteData
 MIN_SILENT_SITES = 4  # the six numbers of a term's heterogeneity would determine the estimates of three
 SILENT = "silent"  # the key of the cell that counts the silent sites
 SITE_NAMES = "site_names"  # in the server's state, in the order of the blocks
+RESULT_FIELDS = "by_site_fields"  # in the server's state: what the result says about the naming of sites
 
 
 def silent_cell(data: SiteData, rows: Array) -> dict[Hashable, list[Array]]:
@@ -37,10 +39,21 @@ def silent_cell(data: SiteData, rows: Array) -> dict[Hashable, list[Array]]:
 
 
 def invite(server: Server, census: Census) -> None:
-    """Give each site a block, unless the named sites would reveal too few silent ones."""
-    if not has_few(census.cells[SILENT].sites[0]):
-        server.state[SITE_NAMES] = sorted(server.asked)
-        server.model[SITE_IDS] = torch.tensor([*map(_site_id, server.state[SITE_NAMES])], dtype=torch.float64)
+    """Give each site a block, unless the named sites would reveal a few silent sites or a few people."""
+    few_silent_sites = bool(has_few(census.cells[SILENT].sites[0]))
+    fields = {"by_site": True, "few_silent_sites": few_silent_sites}
+    server.state[RESULT_FIELDS] = fields
+    if few_silent_sites:
+        return
+    if census.has_near_site and census.pads:
+        fields["near_at_site"] = True
+        return
+
+    if census.has_near_site:
+        fields["near"] = True
+        server.model[NEAR_BY_SITE] = torch.zeros(0)
+    server.state[SITE_NAMES] = sorted(server.asked)
+    server.model[SITE_IDS] = torch.tensor([*map(_site_id, server.state[SITE_NAMES])], dtype=torch.float64)
 
 
 def has_few(silent_sites: Tensor) -> Tensor:

@@ -57,8 +57,6 @@ class SiteData:
             used has no rows.
         site: The site's name.
         shares_totals: Whether the site has agreed to results under its name.
-        is_near: Whether such a result would differ from an earlier one by too few of this site's people.
-        withholds_near: Whether that is so, and the site or the study demands protection instead of a warning.
     """
 
     columns: Mapping[str, Array]
@@ -67,8 +65,6 @@ class SiteData:
     rows: Mapping[str, Array] = field(default_factory=dict[str, Array])
     site: str = ""
     shares_totals: bool = False
-    is_near: bool = False
-    withholds_near: bool = False
 
     def known(self, *names: str) -> Array:
         """Return the (N,) mask of the rows that have a value in all of these columns; without names, of all rows."""

@@ -4,7 +4,8 @@ secret              the key of fingerprints and of the choice of padded people
 rows.npz            the study's columns, as they were frozen
 sets/<label>        the members of each row set that the site has answered for
 questions/<label>   the first question that used this set
-named/<print>       the members of each row set for which the site has answered under its name
+by_site/            the rows of each sum in a result by site, as <label>-<column>-<fingerprint>
+named/              instead, from Murmur 0.4.0: the members of these results
 near.log            the exact answers that were too near an earlier one
 """
 
@@ -17,9 +18,11 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
+from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.studies import NEAR_LOG
 from murmur.protocol.system.files import whole_file
 from murmur.studies.design import Array
@@ -33,6 +36,20 @@ ROW_IDS = "row_ids"  # a hash that recognizes each row in a later table
 RELEASE = "release"  # the study's release for which the table was frozen
 
 
+class NamedSum(NamedTuple):
+    """A site's part of one column in a result by site.
+
+    Attributes:
+        column: The column's name.
+        label: The label of the row set, which stands for the rows of all sites.
+        entries: (rows, 2) for each row, an id of the row with its value, and an id of its person.
+    """
+
+    column: str
+    label: int
+    entries: Array
+
+
 class Memory:
     """A site's stored state for one study. Every change is on disk before the call returns."""
 
@@ -41,7 +58,7 @@ class Memory:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         (folder / "sets").mkdir(exist_ok=True)
         (folder / "questions").mkdir(exist_ok=True)
-        (folder / "named").mkdir(exist_ok=True)
+        (folder / "by_site").mkdir(exist_ok=True)
         if not (folder / "secret").exists():
             self._write("secret", secrets.token_bytes(32))
         self._secret = (folder / "secret").read_bytes()
@@ -81,20 +98,27 @@ class Memory:
         if question and not (self._folder / f"questions/{label}").exists():
             self._write(f"questions/{label}", question.encode())
 
-    def remember_named(self, members: Array) -> None:
-        """Store the members of a row set for which the site answers under its name."""
-        name = f"named/{self.fingerprint(members)}"
-        if not (self._folder / name).exists():
-            self._write(name, members.tobytes())
+    def remember_named(self, named: NamedSum) -> None:
+        """Store a sum of a result by site."""
+        self._write(self._file_name(named), named.entries.tobytes())
 
-    def is_near_named(self, members: Array, limit: int) -> bool:
-        """Return whether these members differ from those of such a row set, but by fewer people than the limit."""
-        named_sets = (np.fromfile(path, np.uint64) for path in self._folder.glob("named/[0-9]*"))
-        # A person with other rows in the two sets counts twice in their difference, so each side is counted alone.
-        differences = (
-            max(len(np.setdiff1d(members, other)), len(np.setdiff1d(other, members))) for other in named_sets
-        )
-        return any(0 < people < limit for people in differences)
+    def has_named(self, named: NamedSum) -> bool:
+        """Return whether this very sum is stored."""
+        return (self._folder / self._file_name(named)).exists()
+
+    def other_named_sums(self, named: NamedSum) -> list[Array]:
+        """Return the entries of all other stored sums of the same column."""
+        paths = {*self._folder.glob(f"by_site/[0-9]*-{_column_id(named.column)}-*")}
+        paths.discard(self._folder / self._file_name(named))
+        return [np.fromfile(path, np.uint64).reshape(-1, 2) for path in sorted(paths)]
+
+    def named_labels(self) -> set[int]:
+        """Return the labels of the row sets that a result by site has used."""
+        return {int(path.name.partition("-")[0]) for path in self._folder.glob("by_site/[0-9]*")}
+
+    def older_named_sets(self) -> list[Array]:
+        """Return the members of each result for which Murmur 0.4.0 has named this site."""
+        return [np.fromfile(path, np.uint64) for path in self._folder.glob("named/[0-9]*")]
 
     def fingerprint(self, members: Array) -> int:
         """Return 40 bits that are the same for the same members, and say nothing else without the secret."""
@@ -115,6 +139,9 @@ class Memory:
             now = datetime.now(UTC).isoformat(timespec="seconds")
             single_line = " ".join(entry.split())
             file.write(f"{now} {single_line}\n")
+
+    def _file_name(self, named: NamedSum) -> str:
+        return f"by_site/{named.label}-{_column_id(named.column)}-{self.fingerprint(named.entries)}"
 
     def _write(self, name: str, data: bytes) -> None:
         with whole_file(self._folder / name, mode=0o600) as file:
@@ -140,6 +167,10 @@ def changed_people(before: Snapshot, after: Snapshot) -> int:
     old = _count_records(before, columns)
     new = _count_records(after, columns)
     return max((old - new).total(), (new - old).total())
+
+
+def _column_id(name: str) -> str:
+    return sha256_hex(name.encode())[:16]
 
 
 def _count_records(table: Snapshot, columns: list[str]) -> Counter[bytes]:

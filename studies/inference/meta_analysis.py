@@ -86,7 +86,7 @@ class MetaAnalysis:
         shapes: Shapes = {"status": status_shape}
         if SITE_IDS in model:
             site_count = len(model[SITE_IDS])
-            shapes |= {"own status": (site_count, *status_shape), "sizes": (site_count,), "near": ()}
+            shapes |= {"own status": (site_count, *status_shape), "sizes": (site_count,)}
         return shapes
 
     def status_sums(self, model: Tensors, data: SiteData, selected_rows: Array, complete_rows: Array) -> Tensors:
@@ -102,7 +102,6 @@ class MetaAnalysis:
                 "status": status * (not data.shares_totals),
                 "own status": by_site.in_own_block(model, data, status),
                 "sizes": by_site.in_own_block(model, data, by_site.size(data) * has_enough_rows),
-                "near": torch.tensor(float(data.is_near and not data.withholds_near)),
             }
         )
 
@@ -269,7 +268,6 @@ class MetaAnalysis:
         has_small_cell = no_terms
         if SITE_IDS in model:
             has_small_cell = own_fit.terms_with_small_cells(design, data, rows, fit, limit_of(model))
-            has_small_cell |= data.withholds_near
 
         status = _Status(
             compares, has_estimate, lacks_estimate, lacks_estimate & has_large_share, has_small_cell, lacks_values

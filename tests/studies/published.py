@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 
 from murmur.protocol.study_results import Fit, RiskFit, Summary, SurvivalCurves
+from murmur.studies.disclosure.cells import SiteData
 from murmur.studies.formulas.selection import conditions
 from murmur.studies.statistics import BARS
 
@@ -63,6 +64,7 @@ class Reading:
         self.everyone = np.ones(len(self.people), bool)
 
         self.sums: list[_Sum] = []
+        self.summed_rows = defaultdict[str, list[np.ndarray]](list)  # the rows of each published sum, by column
         self.within_sites: list[np.ndarray] = []  # terms of which only the differences within sites count
         self.unread = dict(_numbers(result.to_dict()))
         readers = {
@@ -121,6 +123,7 @@ class Reading:
     def _read_flow_chart(self, analysed: np.ndarray) -> np.ndarray:
         """Read the counts of the filter and of the analysed rows, and return the rows that meet the filter."""
         self._count("rows", analysed)
+        self.summed_rows[SHARED].append(analysed)
         self._count("screened", self.everyone)
         remaining = self.everyone
         for index, condition in enumerate(conditions(self.result.where, self.analysis.parsed_dictionary)):
@@ -149,6 +152,7 @@ class Reading:
             else:
                 (part,) = (part for part, code in self.analysis.group_codes.items() if code == group.code)
             self._count(f"groups/{index}/rows", self.row_sets[part + "all rows"])
+            self.summed_rows[SHARED].append(self.row_sets[part + "all rows"])
             self._read_columns(f"groups/{index}/", part, group.columns)
 
     def _read_columns(self, prefix: str, part: str, summaries: Any) -> None:
@@ -163,6 +167,8 @@ class Reading:
             values = np.where(known, self.columns[name], 0)
             by_outcome = [other for other in summaries if name == dictionary.outcome and summaries[other].by_outcome]
 
+            if summary.mean is not None or any(summary.counts.values()):
+                self.summed_rows[name].append(known)
             self._count(f"{path}/known", known, name, *by_outcome)
             for level, code in enumerate(column.categories):
                 self._count(f"{path}/counts/{code}", known & (values == level), name, *by_outcome)
@@ -201,6 +207,8 @@ class Reading:
         outcome = np.where(complete, design.outcome.scaled_values(self.columns, len(complete)), 0)
         selected = self._read_flow_chart(complete)
         self._count("events", outcome)
+        for name in design.columns:
+            self.summed_rows[name].append(complete)
         self._count_people(complete)
 
         # Without the number of unused rows, nothing relates the missing values of two columns.
@@ -237,11 +245,25 @@ class Reading:
         names = [term.name for term in self.analysis.design.terms]
         for index, site in enumerate(self.result.site_fits):
             at_site = complete & (self.sites == site.site)
+            if site.lacking:
+                at_site = self._rows_without(site.lacking) & (self.sites == site.site)
+            for name in {SHARED, *self.analysis.design.columns} - {*site.lacking}:
+                self.summed_rows[name].append(at_site)
+            if site.lacking:  # its rows are not in the pooled terms
+                assert self.unread.pop(f"site_fits/{index}/rows", at_site.sum()) == at_site.sum()
+                self.unread.pop(f"site_fits/{index}/events", None)
+                continue
+
             self._count(f"site_fits/{index}/rows", at_site)
             self._count(f"site_fits/{index}/events", at_site * outcome)
             for name in ("constant", *(estimate.term for estimate in site.estimates)):
                 term = terms[names.index(name)] * at_site
                 self.sums += [_Sum("terms", term), _Sum("terms", term * outcome)]
+
+    def _rows_without(self, lacking: Sequence[str]) -> np.ndarray:
+        """The rows that meet the filter, and are complete except in these columns."""
+        data = SiteData(self.columns, self.people)
+        return self.analysis.selected_rows(data) & data.known(*{*self.analysis.design.columns} - {*lacking})
 
     def _read_brier_score(self, terms_PN: np.ndarray, outcome: np.ndarray, complete: np.ndarray) -> None:
         """With the estimates, the Brier score gives the sum of the risks over the events."""
@@ -274,6 +296,20 @@ def isolated_in_report(readings: Sequence[Reading]) -> set[int]:
         if one.topic != "terms" or not reading.result.time
     ]
     return isolated_people(np.array(by_person), readings[0].result.min_people)
+
+
+def isolated_in_sequence(readings: Sequence[Reading]) -> dict[str, set[int]]:
+    """Return, by column, a few people whose values any combination of these results gives.
+
+    It combines sums over whole sets of rows. docs/reference/disclosure.md says that their categories are not compared.
+    """
+    lines_by_column = defaultdict[str, list[np.ndarray]](list)
+    for reading in readings:
+        for name, masks in reading.summed_rows.items():
+            lines_by_column[name] += [np.bincount(reading.people, rows) for rows in masks]
+    limit = readings[0].result.min_people
+    isolated = {name: isolated_people(np.array(lines), limit) for name, lines in lines_by_column.items()}
+    return {name: people for name, people in isolated.items() if people}
 
 
 def _numbers(value: Any, path: str = "") -> Iterator[tuple[str, float]]:

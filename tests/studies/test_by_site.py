@@ -200,7 +200,7 @@ def test_a_small_count_is_suppressed_at_two_sites_only(tmp_path: Path):
     assert suppressed == {"a": ["II", "III"], "b": [], "c": ["II", "III"], "d": [], "e": []}
 
 
-@pytest.mark.parametrize(("pads", "sites"), [(False, "abcde"), (True, "bde")])
+@pytest.mark.parametrize(("pads", "sites"), [(False, "abcde"), (True, "")])
 def test_rows_that_differ_by_a_few_people_at_one_site_are_noticed(tmp_path: Path, pads: bool, sites: str):
     def add_the_oldest(tables: dict[str, list[Row]]) -> None:
         for site, count in {"b": 8, "c": 2, "d": 8}.items():

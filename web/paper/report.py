@@ -39,6 +39,9 @@ Entry = Result | CrudeEstimates  # what has a number in a report
 METHODS = {
     "federated": "We analysed the data of {sites} sites with Murmur, without pooling them. Each site computed sums "
     "from its own rows, and secure aggregation revealed only their totals over all sites.",
+    "by_site": "We analysed the data of {sites} sites with Murmur, without pooling them. Each site computed sums from "
+    "its own rows, which were added by secure aggregation. For {by_site}, the sites that had agreed to it also "
+    "revealed their own statistics or estimates under their names.",
     "local": "We analysed the tables of {sites} sites with Murmur on one machine. Each result was checked for small "
     "cells by itself, so the difference between two results can describe fewer than {limit} people.",
     "all": "Counts below the minimum cell size of {limit} people were suppressed or rounded, as was any number of the "
@@ -158,14 +161,19 @@ def methods(results: Sequence[Entry], *, is_local: bool = False) -> str:
     # Count the sites without usable rows too, unless the result lacks their names.
     site_count = max(len(result.site_names) or result.sites for result in all_results)
 
-    padded = [number for number, entry in enumerate(results, 1) if any(result.padded for result in _results_in(entry))]
+    numbered = [(number, _results_in(entry)) for number, entry in enumerate(results, 1)]
+    padded = [number for number, parts in numbered if any(result.padded for result in parts)]
+    by_site = [number for number, parts in numbered if any(result.names_sites for result in parts)]
 
-    general_topics = ["local" if is_local else "federated", "all"]
+    if is_local:
+        general = [METHODS["local"].format(sites=site_count, limit=limit)]
+    elif by_site:
+        general = [METHODS["by_site"].format(sites=site_count, by_site=results_text(by_site))]
+    else:
+        general = [METHODS["federated"].format(sites=site_count)]
+    general.append(METHODS["all"].format(limit=limit))
     if padded:
-        general_topics.append("padded")
-    general = [
-        METHODS[topic].format(sites=site_count, limit=limit, padded=results_text(padded)) for topic in general_topics
-    ]
+        general.append(METHODS["padded"].format(limit=limit, padded=results_text(padded)))
 
     topics: list[str] = []
     for result in results:
