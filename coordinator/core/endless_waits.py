@@ -7,7 +7,7 @@ from collections.abc import Collection
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.reasons import Reason, Why
-from murmur.rounds.planned_recipe import planned_recipe
+from murmur.rounds.round_settings import train_of_round
 
 from ..store import Store
 from ..store.attempts import Attempt
@@ -42,7 +42,8 @@ def first_attempt(start: Start) -> Attempt | None:
         state=State.SELECTING,
         threshold=0,
         state_at=0.0,
-        recipe=planned_recipe(recipe, plan, round=1),
+        recipe=recipe,
+        train=train_of_round(recipe, plan, round=1),
         dp=recipe.dp_of_round(),
         base=start.sha256,
         base_bytes=start.bytes,

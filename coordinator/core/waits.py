@@ -9,7 +9,6 @@ from murmur.protocol.algorithms import header_entry
 from murmur.protocol.encoding import fingerprint
 from murmur.protocol.messages import Kind
 from murmur.protocol.reasons import OFFER_WAITS, Reason, Why
-from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_kinds import RunKind
 
 from ..store import Store
@@ -121,12 +120,12 @@ def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
     # The agent must have exactly this file of the algorithm.
     if custom is not None and header_entry(custom.name, custom.sha256) not in site.capabilities:
         return Why.UPGRADE_NEEDED(algorithm=custom.text)
-    if _is_scaffold_with_momentum(attempt.recipe) and _SCAFFOLD not in site.capabilities:
+    if _is_scaffold_with_momentum(attempt) and _SCAFFOLD not in site.capabilities:
         return Why.UPGRADE_NEEDED(algorithm="scaffold with momentum")
     if reported and reported.code in (Why.BUSY, Why.QUEUED):
         return None
     return reported
 
 
-def _is_scaffold_with_momentum(recipe: Recipe) -> bool:
-    return recipe.strategy.name == "scaffold" and bool(recipe.train.optimizer_options.get("momentum"))
+def _is_scaffold_with_momentum(attempt: Attempt) -> bool:
+    return attempt.recipe.strategy.name == "scaffold" and bool(attempt.train.optimizer_options.get("momentum"))

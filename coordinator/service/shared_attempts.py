@@ -52,7 +52,7 @@ class SharedAttempt:
         if self.attempt.kind != Kind.TRAIN:
             return Layout(())
         model = read_layout(self._blobs.path(self.attempt.base))
-        return self.assignment.sent_layout(model).update(self.attempt.recipe.train.wire)
+        return self.assignment.sent_layout(model).update(self.attempt.train.wire)
 
     @cached_property
     def session(self) -> ServerSession:

@@ -140,3 +140,19 @@ def test_trackers_get_past_a_run_without_a_model_and_a_deleted_one(world: World,
     assert send_events(sink, console, lambda *_: None, console.events(0)) == []
     console.delete_run(run, "ada")
     assert len(send_events(sink, console, lambda *_: None, console.events(0))) == 2  # its start and its end
+
+
+@pytest.mark.parametrize(
+    ("strategy", "train", "first_rate"),
+    [("fedavg", {"lr_decay": 0.5}, 0.4), ("scaffold", {"schedule": "cosine", "warmup": 0.5}, 0.2)],
+)
+def test_the_run_keeps_its_schedule(world: World, agents: list[Agent], strategy: str, train: Any, first_rate: float):
+    creator = agents[0]
+    run = start(world, [creator], rounds=4, strategy={"name": strategy}, train={"lr": 0.4, **train}, **PLAIN)
+    chosen = world.store.runs.recipe(run)
+    assert creator.poll()
+    creator.send(ONES)
+    world.restart()
+    world.tick()
+    assert creator.poll() and (creator.assignment.round, creator.assignment.train.lr) == (1, first_rate)
+    assert world.store.runs.recipe(run) == chosen

@@ -1,7 +1,7 @@
-"""The recipe of a single round, with the algorithm's changes and the round's learning rate.
+"""The training settings of a single round, with the algorithm's changes and the round's learning rate.
 
 Schedules over rounds are applied here and nowhere else. Clients only see another `train.lr`, so agents of every release
-and all backends of a simulation follow them.
+and all backends of a simulation follow them. The result is a `Train`, so it can't be stored as a run's `Recipe`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from murmur.protocol.recipe_training import Train, changed_train
 SMALLEST_LR = 1e-12  # agents refuse a rate of 0, and SCAFFOLD divides by it
 
 
-def planned_recipe(recipe: Recipe, plan: RoundPlan, round: int) -> Recipe:
-    """Return a run's recipe with the training settings of one round.
+def train_of_round(recipe: Recipe, plan: RoundPlan, round: int) -> Train:
+    """Return the training settings of one round.
 
     Args:
         recipe: The run's recipe.
@@ -30,7 +30,7 @@ def planned_recipe(recipe: Recipe, plan: RoundPlan, round: int) -> Recipe:
         factor = train.schedule_factor(rounds_trained, recipe.rounds)
         train = _with_factor(train, factor).model_copy(update={"schedule": "constant", "warmup": 0.0})
 
-    return recipe if train is recipe.train else recipe.model_copy(update={"train": train})
+    return train
 
 
 def _with_decay(train: Train, rounds_trained: int) -> Train:

@@ -14,7 +14,7 @@ from murmur.aggregation.algorithm.installed import installed, make
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipe_training import Train
-from murmur.rounds.planned_recipe import SMALLEST_LR, planned_recipe
+from murmur.rounds.round_settings import SMALLEST_LR, train_of_round
 from murmur.simulation import Federation, from_arrays, simulate
 from murmur.simulation.partitioning import iid
 from tests.coordinator.harness import World, plain_round
@@ -42,14 +42,14 @@ def clients() -> Federation:
 def test_clients_only_see_the_rate_of_their_round(train: dict[str, Any], name: str, rates: list[float]) -> None:
     run = recipe(train, strategy={"name": name})
     for round, rate in enumerate(rates):  # from the first model to the final evaluation
-        planned = planned_recipe(run, RoundPlan(), round).train
+        planned = train_of_round(run, RoundPlan(), round)
         assert planned.lr == pytest.approx(rate)
         assert planned.model_dump() == Train(lr=planned.lr).model_dump()
 
 
 def test_a_schedule_over_steps_is_left_to_the_clients() -> None:
     run = recipe({"schedule": "cosine"})
-    assert planned_recipe(run, RoundPlan(), 3) is run
+    assert train_of_round(run, RoundPlan(), 3) is run.train
 
 
 def test_runs_that_differ_only_in_their_decay_repeat_their_first_round() -> None:
@@ -58,7 +58,7 @@ def test_runs_that_differ_only_in_their_decay_repeat_their_first_round() -> None
 
 def test_an_algorithms_rate_decays_with_the_training_rounds() -> None:
     plan = RoundPlan(train={"lr": 0.4}, rounds_measured=3)
-    assert planned_recipe(recipe({"lr_decay": 0.5}), plan, 6).train.lr == 0.1
+    assert train_of_round(recipe({"lr_decay": 0.5}), plan, 6).lr == 0.1
 
 
 @pytest.mark.integration
