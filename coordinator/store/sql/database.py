@@ -8,6 +8,7 @@ time, SERIALIZABLE with retries 50 %; row locks cost less, but each new method c
 
 from __future__ import annotations
 
+import logging
 import re
 import sqlite3
 import threading
@@ -25,7 +26,10 @@ from murmur.protocol.errors import Unavailable
 
 from .. import tables
 from .engine import open_engine
+from .frozen_sessions import LOCK_TIMEOUT, end_frozen_sessions
 from .group_commit import GroupCommit
+
+log = logging.getLogger(__name__)
 
 TEMPORARY_ERRORS = ("locked", "busy", "full", "disk I/O", "unable to open", "readonly")  # in SQLite's messages
 WRITE_LOCK = 0x6D75726D7572  # "murmur"; an arbitrary number that no other lock uses
@@ -155,12 +159,23 @@ class Database:
                 yield connection
             return
 
-        with self._writer.begin() as connection:
+        with self._ending_frozen_sessions(), self._writer.begin() as connection:
             if durable:
                 _take_write_lock(connection)
             else:
                 connection.exec_driver_sql("SET LOCAL synchronous_commit TO off")
             yield connection
+
+    @contextmanager
+    def _ending_frozen_sessions(self) -> Generator[None]:
+        """If the block times out on a lock, disconnect frozen coordinators, so that the next write succeeds."""
+        try:
+            yield
+        except OperationalError as error:
+            is_lock_timeout = getattr(error.orig, "sqlstate", None) == LOCK_TIMEOUT
+            if is_lock_timeout and (sessions := self.scalar_without_queuing(end_frozen_sessions(WRITE_LOCK))):
+                log.warning("disconnected a coordinator that froze during a write", extra={"sessions": sessions})
+            raise
 
     def close(self) -> None:
         if self._group_commit is not None:

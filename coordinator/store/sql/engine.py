@@ -25,8 +25,8 @@ TIMEOUTS = {
     "keepalives_count": 2,
     "tcp_user_timeout": 15_000,
 }
-# Disconnects a process that is suspended during a write before other processes' lock timeouts expire.
-SESSION = "SET idle_in_transaction_session_timeout = '10s'; SET lock_timeout = '20s'"
+FROZEN_S = 10  # a process that is suspended for so long during a write is disconnected
+SESSION = f"SET idle_in_transaction_session_timeout = '{FROZEN_S}s'; SET lock_timeout = '{2 * FROZEN_S}s'"
 READ_ONLY = "25006"  # PostgreSQL's error for writing to a standby
 
 

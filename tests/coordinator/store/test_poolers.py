@@ -28,6 +28,7 @@ pytestmark = [
 CONFIGURATION = """
 [databases]
 postgres = host={server} user=murmur
+ordinary = host={server} user=ordinary
 [pgbouncer]
 unix_socket_dir = {folder}
 auth_type = any
