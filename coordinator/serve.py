@@ -21,6 +21,7 @@ from murmur.protocol.joining import SYSTEM
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.system.folders import require_shared_memory
 from murmur.protocol.system.host_names import valid_host_names
+from murmur.web.request_limits import LimitedConnection
 
 from . import tls
 from .admin_commands import admin_command
@@ -115,6 +116,8 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
 
     config = uvicorn.Config(
         app,
+        http=LimitedConnection,
+        ws="none",
         log_config=None,
         access_log=False,
         timeout_keep_alive=75,  # longer than agents pause between polls, to avoid new TLS handshakes

@@ -34,6 +34,7 @@ from murmur.protocol.errors import (
     Unavailable,
 )
 from murmur.web.pages.rendering import environment, static_app
+from murmur.web.request_limits import LimitedBodies
 from murmur.web.security import MAX_FORM_BYTES, SESSION_S, OnlyHosts, SecurityHeaders, SessionCookie, check_form
 from murmur.web.text.language import _, use_language
 from murmur.web.text.language_button import address, choose, language_of
@@ -124,7 +125,7 @@ class _Site:
             Mount("/static", static_app()),
         ]
         hosts = (f"127.0.0.1:{port}", f"localhost:{port}")
-        middleware = [Middleware(SecurityHeaders), Middleware(OnlyHosts, hosts=hosts)]
+        middleware = [Middleware(LimitedBodies), Middleware(SecurityHeaders), Middleware(OnlyHosts, hosts=hosts)]
         self.app = Starlette(routes=routes, middleware=middleware)
 
     def _handler(

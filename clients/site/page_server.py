@@ -86,11 +86,14 @@ class SitePage:
             return
         import uvicorn
 
+        from murmur.web.request_limits import LimitedConnection
+
         from .page_routes import site_app
 
         app = site_app(self._site, port=self.port, key=self._key, closing=self._closing.is_set)
         config = uvicorn.Config(
             app,
+            http=LimitedConnection,
             ws="none",
             lifespan="off",
             log_config=None,

@@ -10,7 +10,6 @@ from pydantic import BaseModel, ConfigDict, Field
 from starlette.concurrency import run_in_threadpool
 
 from murmur.protocol.encoding import sha256_hex
-from murmur.protocol.errors import TooLarge
 from murmur.protocol.messages import Digest, UploadState
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views.roles import Account
@@ -51,10 +50,8 @@ async def append(
 ) -> UploadState:
     """Add the body's bytes at `Upload-Offset`; 409 names the byte to continue from."""
     piece = bytearray()
-    async for chunk in chunks_of(request):
+    async for chunk in chunks_of(request, PIECE_BYTES):
         piece += chunk
-        if len(piece) > PIECE_BYTES:
-            raise TooLarge(f"a piece has at most {PIECE_BYTES} bytes")
 
     upload = _upload_name(who, sha256)
     offset = await run_in_threadpool(p.blobs.append, upload, upload_offset, bytes(piece), limit_bytes=size)

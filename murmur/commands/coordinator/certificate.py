@@ -18,9 +18,8 @@ def explain_browser_warning(certificates: tls.Certificates) -> str:
         "coordinator issued its own certificate. Agents verify it automatically.\n"
         "Continue if the browser shows this SHA-256 fingerprint for the certificate:\n"
         f"  {tls.fingerprint(certificates.chain)}\n"
-        "To avoid the warning, import this file into the browser as an authority:\n"
-        f"  {certificates.ca.absolute()}\n"
-        "Or use your organization's certificate, with --tls-cert and --tls-key."
+        "To avoid the warning, use your organization's certificate, with --tls-cert\n"
+        "and --tls-key."
     )
 
 

@@ -45,8 +45,8 @@ def test_serve_prints_the_fingerprint_of_the_certificate_that_browsers_see(serve
 
 
 def test_the_printed_authority_verifies_the_sign_in_page_whose_command_gives_a_link(served):
-    authority = re.search(r"as an authority:\n +(.+)", served.output)[1]
-    trust = ssl.create_default_context(cafile=authority)
+    assert "import" not in served.output  # the CA is not limited to the coordinator's names
+    trust = ssl.create_default_context(cafile=served.data / "tls" / "ca.pem")
     with httpx.Client(verify=trust, trust_env=False, timeout=60) as browser:
         assert "murmur coordinator login" in browser.get(f"{served.url}/login").text
         link = murmur("coordinator", "login", "--data", served.data).out.strip()
