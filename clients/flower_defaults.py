@@ -6,6 +6,8 @@ The agent imports neither flwr nor torch, so it runs this file as a process.
 from __future__ import annotations
 
 import logging
+import os
+import re
 import sys
 import threading
 from collections.abc import Mapping
@@ -16,7 +18,7 @@ from typing import Any
 
 from murmur.engine.flower.project import read_project
 from murmur.engine.task.offline import switch_off_downloads
-from murmur.protocol.flower_apps import TRAIN_SETTINGS, AppRun
+from murmur.protocol.flower_apps import TRAIN_SETTINGS, AppRun, Obstacle
 from murmur.protocol.system.children import start_python
 from murmur.protocol.system.flower import telemetry_off
 from murmur.protocol.task_references import FLOWER
@@ -27,6 +29,12 @@ log = logging.getLogger(__name__)
 
 TIMEOUT_S = 60.0  # for a ServerApp's first message; after that, pyproject.toml alone counts
 POLL_S = 0.1  # between two checks whether the process has ended
+PRIVACY_WRAPPER = re.compile(rb"^[^#\n]*(DifferentialPrivacy(Client|Server)Side|DPFedAvg)", re.MULTILINE)
+UNKNOWN_NOISE = Obstacle(
+    problem="its code names a wrapper for differential privacy, and its ServerApp did not start at the site",
+    remedy="Start the run with --task flower:APP",
+    unless=("dp.mode",),
+)
 
 
 def app_runs(tasks: Mapping[str, TaskEntry], stopped: threading.Event) -> dict[str, AppRun]:
@@ -64,7 +72,17 @@ def _probe_in_subprocess(name: str, entry: TaskEntry, stopped: threading.Event) 
             log.warning("the app's strategy and settings are not known", extra={"task": name})
 
         lines = answer.read_text().splitlines() if answer.exists() else []
-    return AppRun.model_validate_json(lines[-1]) if lines else AppRun()
+
+    run = AppRun.model_validate_json(lines[-1]) if lines else AppRun()
+    if not run.strategy and _names_privacy_wrapper(Path(entry.reference.removeprefix(FLOWER))):
+        return run.model_copy(update={"obstacles": (UNKNOWN_NOISE,)})
+    return run
+
+
+def _names_privacy_wrapper(folder: Path) -> bool:
+    """Return whether the code in an app's folder or package names one of Flower's wrappers, outside of comments."""
+    paths = [*folder.glob("*.py"), *folder.glob("*/*.py")]
+    return any(PRIVACY_WRAPPER.search(path.read_bytes()) for path in paths if os.access(path, os.R_OK))
 
 
 def _write_settings(entry: TaskEntry, path: Path) -> None:

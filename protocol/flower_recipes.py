@@ -11,7 +11,7 @@ from .errors import OperatorError
 from .flower_apps import NAMES_STRATEGY, TRAIN_SETTINGS, UNKNOWN_STRATEGY, AppRun, Noise, Rule, Sampling
 from .flower_messages import FlowerMessages
 from .recipe import Recipe, apply_changes, parse_recipe
-from .recipe_privacy import SMALLEST_SUM
+from .recipe_privacy import SMALLEST_SUM, Dp
 from .recipe_rounds import Cohort, Strategy
 from .recipe_training import Train
 from .run_kinds import RunKind
@@ -97,7 +97,7 @@ def adopt_from_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Adoption:
     source_by_key: dict[str, str] = {}
     for site, app in _credible_apps(sites, recipe.task).items():
         adoption = adopt(app, chosen, clients=len(sites), masked=recipe.secure.on)
-        for key, value in sorted(adoption.defaults.items()):
+        for key, value in adoption.defaults.items():
             source = source_by_key.setdefault(key, site)
             if result.defaults.setdefault(key, value) != value:
                 examples = f"{result.defaults[key]} at {source}, {value} at {site}"
@@ -114,7 +114,7 @@ def _credible_apps(sites: Sequence[ClientView], task: str) -> dict[str, AppRun]:
 
     Otherwise a single site could decide a run's algorithm and its noise.
     """
-    reports = {site.id: app for site in sites if (app := _reported_app(site, task))}
+    reports = {site.id: app for site in sites if (app := reported_app(site, task))}
     with_server_app = {site for site, app in reports.items() if app.strategy or app.only_answers}
     connected = sum(bool(site.info.get("tasks")) for site in sites)
     if 2 * len(with_server_app) > connected:
@@ -126,7 +126,8 @@ def _credible_apps(sites: Sequence[ClientView], task: str) -> dict[str, AppRun]:
     return {site: AppRun(train=app.train, differences=differences) for site, app in reports.items()}
 
 
-def _reported_app(site: ClientView, task: str) -> AppRun | None:
+def reported_app(site: ClientView, task: str) -> AppRun | None:
+    """Return the run of the Flower app that a site has as this task; None if it has reported none."""
     if (app := site.info.get("apps", {}).get(task)) is not None:
         return AppRun.model_validate(app)
     if defaults := site.info.get("defaults", {}).get(task):  # all that agents of earlier releases report
@@ -180,7 +181,7 @@ class _Adopter:
         if app.noise:
             self._adopt_noise(app.noise, size)
         elif app.strategy:
-            self._offer("dp.mode", "off")
+            self._adopt_no_noise()
         self._say("Not run", ", ".join(app.not_run))
         self._say("The recipe replaces", "; ".join(self._replaced))
         return self._result
@@ -320,6 +321,12 @@ class _Adopter:
     def _has_noise(self) -> bool:
         """Whether the run takes the app's noise."""
         return self._app.noise is not None and self._chosen.get("dp.mode") not in ("off", "local")
+
+    def _adopt_no_noise(self) -> None:
+        self._offer("dp.mode", "off")
+        if "dp.mode" not in self._chosen:  # spelled out, so that `flower_noise` doesn't take it for the user's choice
+            defaults = {f"dp.{name}": value for name, value in Dp().model_dump().items()}
+            self._result.defaults |= {key: value for key, value in defaults.items() if key not in self._chosen}
 
     def _adopt_noise(self, noise: Noise, size: int) -> None:
         if not self._has_noise:

@@ -83,6 +83,10 @@ class Why(Enum):
     FILE_MISSING = "a file there is missing or unreadable: {why}"
     TASK_MISSING = "it lacks the task {task}"
     UPGRADE_NEEDED = "upgrade needed: it lacks the algorithm {algorithm}"
+    APP_NEEDS_NOISE = (
+        "its Flower app asks for differential privacy that the run lacks: start a new run from your recipe file, or "
+        "set dp.replaces_app = true to do without"
+    )
     TASK_DIFFERS = "its task has other code than the run requires"
     AWAITS_CODE = "its staff have not accepted the offered code yet"
     CODE_DENIED = "its staff have denied the offered code"

@@ -145,6 +145,11 @@ class Dp(Section):
         le=1e6,
         description="adaptive: noise in the number of unclipped updates; 0: a twentieth of cohort.size",
     )
+    replaces_app: bool = Field(
+        default=False,
+        exclude_if=lambda replaces_app: not replaces_app,  # programs of earlier releases reject it
+        description='Train even if a Flower app asks for more noise; writing mode = "off" sets this',
+    )
 
     @property
     def of_clients(self) -> bool:

@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterable
 from murmur.aggregation.algorithm.revisions import identity
 from murmur.protocol.algorithms import header_entry
 from murmur.protocol.encoding import fingerprint
+from murmur.protocol.flower_apps import AppRun
+from murmur.protocol.flower_noise import drops_noise
 from murmur.protocol.messages import Kind
 from murmur.protocol.reasons import OFFER_WAITS, Reason, Why
 from murmur.protocol.run_kinds import RunKind
@@ -22,7 +24,15 @@ from .rounds import State
 LATER = frozenset({Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING})
 # What a site lacks for a run. The coordinator sees this without a report.
 LACKS = frozenset(
-    {Why.TASK_MISSING, Why.TASK_DIFFERS, Why.AGENT_TOO_OLD, Why.NO_TRAINING_DATA, Why.UPGRADE_NEEDED, *OFFER_WAITS}
+    {
+        Why.TASK_MISSING,
+        Why.TASK_DIFFERS,
+        Why.AGENT_TOO_OLD,
+        Why.NO_TRAINING_DATA,
+        Why.UPGRADE_NEEDED,
+        Why.APP_NEEDS_NOISE,
+        *OFFER_WAITS,
+    }
 )
 # An analysis counts people for at least two rounds before it computes. By then each site has polled again, so its
 # report is of the mapping that the run uses. A change after this round outdates the result.
@@ -117,6 +127,9 @@ def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
         return reported
     if absence := why_absent(site):
         return absence
+    app = site.apps.get(attempt.recipe.task)
+    if app and drops_noise(attempt.recipe, AppRun.model_validate(app)):
+        return Why.APP_NEEDS_NOISE()
     # The agent must have exactly this file of the algorithm.
     if custom is not None and header_entry(custom.name, custom.sha256) not in site.capabilities:
         return Why.UPGRADE_NEEDED(algorithm=custom.text)

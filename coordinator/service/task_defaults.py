@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_messages import FlowerMessages
-from murmur.protocol.flower_recipes import adopt_from_sites, sites_without
+from murmur.protocol.flower_noise import drops_noise, with_recorded_choice
+from murmur.protocol.flower_recipes import adopt_from_sites, reported_app, sites_with_task, sites_without
 from murmur.protocol.messages import FLOWER_MESSAGES
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.task_defaults import with_defaults_for_sites
@@ -24,9 +25,26 @@ def with_task_defaults(recipe: Recipe, clients: Sequence[ClientView]) -> tuple[R
     recipe, note = with_defaults_for_sites(recipe, clients)
     adoption = adopt_from_sites(recipe, clients)
     recipe = adoption.complete(recipe)
+    recipe = _with_checked_noise(recipe, sites_with_task(recipe, clients))
     if recipe.train.flower:
         recipe = _for_older_agents(recipe, sites_without(FLOWER_MESSAGES, recipe, clients))
     return recipe, [*filter(None, [note]), *adoption.lines, *adoption.differences]
+
+
+def _with_checked_noise(recipe: Recipe, sites: Sequence[ClientView]) -> Recipe:
+    """Record the user's choice about a Flower app's noise. Raise OperatorError if no site could train without one."""
+    apps = [reported_app(site, recipe.task) for site in sites if site.info.get("knows")]
+    if apps and not any(apps):  # the task is no Flower app
+        return recipe
+
+    recipe = with_recorded_choice(recipe)
+    if apps and all(app and drops_noise(recipe, app) for app in apps):
+        raise OperatorError(
+            "the sites' Flower app asks for differential privacy that this recipe lacks: start from a recipe without "
+            "[dp], with --task flower:APP, or set dp.replaces_app = true to do without",
+            key="dp.mode",
+        )
+    return recipe
 
 
 def _for_older_agents(recipe: Recipe, older: Sequence[str]) -> Recipe:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from sqlalchemy import and_, func, or_, select, update
@@ -37,6 +37,7 @@ class Site:
         capabilities: The features and algorithms of its agent.
         suspended_by: The admin who keeps it out of all rounds, or None.
         availability: What the site itself reports.
+        apps: The `AppRun` of each task that is a Flower app, as JSON.
     """
 
     name: str
@@ -47,6 +48,7 @@ class Site:
     suspended_by: str | None
     availability: Availability
     public_key: bytes = b""
+    apps: Mapping[str, Any] = field(default_factory=dict[str, Any])
 
     @property
     def totals_agreed(self) -> frozenset[str]:
@@ -98,6 +100,7 @@ class Sites:
                 suspended_by=row.suspended_by,
                 availability=_availability_of(row),
                 public_key=row.public_key,
+                apps=row.info.get("apps", {}),
             )
             for row in rows
         ]

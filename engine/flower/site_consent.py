@@ -6,11 +6,16 @@ setting of a query. For these, the site's own copy of the ServerApp decides.
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import Callable, Collection, Mapping
+from pathlib import PurePosixPath
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_messages import FlowerMessages
+
+log = logging.getLogger(__name__)
 
 METRIC_KEYS = ("weight_key", "loss_key")  # they choose which of a reply's numbers leave the site
 
@@ -40,14 +45,17 @@ def accepted_messages(
             if not is_query and not _has_text(value):
                 continue
             own_config = own_messages().config(kind, int(round))
-            if _is_path(value):
-                del settings[key]
-                settings |= {key: own_config[key]} if key in own_config else {}
-            elif own_config.get(key) != value:
+            if own_config.get(key) == value:
+                continue
+            if not _is_path(value, own_config.get(key)):
                 raise OperatorError(
                     f"the run sends {key} = {value!r}, and this site's ServerApp does not: give the site the same "
                     f"run_config, or set {key} in its option config"
                 ).without_data()
+
+            log.warning("this site's ServerApp decides a path, instead of the run", extra={"setting": key})
+            del settings[key]
+            settings |= {key: own_config[key]} if key in own_config else {}
         return settings
 
     by_kind = {
@@ -61,5 +69,9 @@ def _has_text(value: Any) -> bool:
     return any(isinstance(member, str) for member in (value if isinstance(value, list) else [value]))
 
 
-def _is_path(value: Any) -> bool:
-    return isinstance(value, str) and "/" in value
+def _is_path(value: Any, own_value: Any) -> bool:
+    """Return whether a value is an absolute path: "/home/ada/out" is one, and "mmol/L" and "/min" are not."""
+    if not isinstance(value, str) or not value.startswith("/"):
+        return False
+    is_within_folder = len(PurePosixPath(value).parts) > 2
+    return is_within_folder or os.path.exists(value) or os.path.exists(str(own_value))

@@ -70,4 +70,8 @@ def cloned_recipe(original: RunView, changes: dict[str, Any]) -> Recipe:
     excluded = {"seed"} if original.recipe.secure.on else set[str]()
     values = original.recipe.model_dump(mode="json", exclude=excluded)
     values |= original.model_dump(include={"description", "tags"})
+    if changes.get("dp__mode") == "off":  # among all other keys of [dp], it would not count as the user's choice
+        values["dp"] = {}
+    elif "dp__mode" in changes:
+        values["dp"].pop("replaces_app", None)
     return parse_recipe(apply_changes(values, changes), where=f"run {original.id}")

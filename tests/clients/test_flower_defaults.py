@@ -5,6 +5,8 @@ import pytest
 
 from murmur.clients.flower_defaults import app_runs
 from murmur.clients.settings import TaskEntry
+from murmur.protocol.flower_noise import drops_noise
+from murmur.protocol.recipe import Recipe
 
 PROJECT = """
 [tool.flwr.app]
@@ -40,3 +42,12 @@ def test_settings_come_from_the_server_app_or_else_from_the_project(tmp_path: Pa
         assert "/of/this/site" not in repr(found)
     else:
         assert found["app"].rule is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("prefix", "needs_noise"), [("", True), ("# ", False)])
+def test_a_server_app_that_does_not_start_still_asks_for_its_noise(tmp_path: Path, prefix: str, needs_noise: bool):
+    (tmp_path / "pyproject.toml").write_text(PROJECT)
+    (tmp_path / "hub.py").write_text(f"import os; os._exit(1)\n{prefix}DifferentialPrivacyServerSideFixedClipping()")
+    runs = app_runs({"t": TaskEntry(reference=f"flower:{tmp_path}")}, threading.Event())
+    assert drops_noise(Recipe(name="t", task="t"), runs["t"]) == needs_noise

@@ -75,6 +75,7 @@ FIELD_TITLES = {  # labels of settings with abbreviated names
     "degree": "Sites to mask with",
     "corrupt": "Share that may collude",
     "dropout": "Share that may drop out",
+    "replaces_app": "Replace a Flower app's noise",
     "budget": "Epsilon budget",
     "patience": "Rounds without improvement",
 }

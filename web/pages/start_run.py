@@ -79,6 +79,8 @@ class Starting:
         if source:
             run = self._console.run(source, rounds=0).run
             values = run.recipe.model_dump(mode="json") | run.model_dump(include={"description", "tags"})
+            if run.recipe.dp.mode == "off" and not run.recipe.dp.replaces_app:
+                del values["dp"]  # a filled field would count as the choice to train without a Flower app's noise
             if run.recipe.secure.on:  # sites refuse a second sum of the same updates over other clients
                 values["seed"] = new_seed()
             initial_hashes = [version.sha256 for version in self._console.versions(source, n=0) if not version.deleted]

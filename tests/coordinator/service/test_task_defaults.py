@@ -63,7 +63,7 @@ def test_values_that_equal_murmurs_defaults_win_too_and_a_stored_recipe_stays_as
     sites = sites_with(*[PRIVATE] * 8)
     chosen = {"rounds": 10, "strategy": {"name": "fedavg"}, "cohort": {"size": 0}, "dp": {"mode": "off"}}
     recipe = started(sites, **chosen)
-    assert recipe.model_dump() == Recipe(name="t", task="t").model_dump()
+    assert recipe.model_dump() == Recipe(name="t", task="t", dp={"replaces_app": True}).model_dump()
     assert started(sites, **recipe.model_dump()).model_dump() == recipe.model_dump()
 
 

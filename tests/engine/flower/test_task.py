@@ -308,6 +308,9 @@ def test_a_real_site_takes_numbers_from_a_recipe_but_no_text_or_metric_of_its_ch
         state_after(task, train={"1": {}}, weight_key="age")
     with pytest.raises(OperatorError, match=r"sends power = 'all'.*set power in its option config"):
         state_after(task, train={"1": {"power": "all"}})
+    for text in ("mmol/L", "/min", "org/model", "2026/12/31", "https://example.org/a"):
+        with pytest.raises(OperatorError, match=f"sends power = '{text}'"):
+            state_after(task, train={"1": {"power": text}})
     pinned = load_task(f"flower:{tmp_path}", {"config": {"power": 7}})
     assert state_after(pinned, train={"1": {"power": "all"}}) == 7
 

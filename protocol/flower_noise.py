@@ -1,0 +1,35 @@
+"""Keeps a run from training a Flower app with less differential privacy than the app asks for, unless by choice.
+
+A run takes the app's noise at its start. But a site may connect later, or have another copy of the app. So each round
+compares the recipe with each site's app. A stored recipe has all defaults, so `dp.replaces_app` records the choice.
+"""
+
+from __future__ import annotations
+
+from .flower_apps import AppRun
+from .recipe import Recipe
+from .recipe_privacy import Dp
+
+_DEFAULTS = Dp()
+
+
+def drops_noise(recipe: Recipe, app: AppRun) -> bool:
+    """Return whether the run would train with less noise than the app's, only because of Murmur's defaults."""
+    dp = recipe.dp
+    if dp.replaces_app or not recipe.rounds:
+        return False
+    if dp.mode == "off":
+        return app.noise is not None or any("dp.mode" in obstacle.unless for obstacle in app.obstacles)
+    if app.noise is None or dp.noise_multiplier != _DEFAULTS.noise_multiplier:
+        return False
+    return dp.noise_multiplier < app.noise.mean_sd * recipe.cohort.size
+
+
+def with_recorded_choice(recipe: Recipe) -> Recipe:
+    """Set `dp.replaces_app` if the user has named the mode "off", or a noise that equals Murmur's default."""
+    dp = recipe.dp
+    is_spelled_out = dp.model_fields_set >= _DEFAULTS.model_dump().keys()  # as in a clone, where nobody chose these
+    key = "mode" if dp.mode == "off" else "noise_multiplier"
+    if is_spelled_out or key not in dp.model_fields_set or getattr(dp, key) != getattr(_DEFAULTS, key):
+        return recipe
+    return recipe.model_copy(update={"dp": dp.model_copy(update={"replaces_app": True})})

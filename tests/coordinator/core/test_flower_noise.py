@@ -1,0 +1,82 @@
+"""A run starts before its sites have reported a Flower app that asks for noise."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from murmur.client.starting import cloned_recipe, recipe_json
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.flower_apps import AppRun, Noise, Rule, Sampling
+from murmur.protocol.flower_recipes import adopt
+from murmur.protocol.messages import CREATE
+from murmur.protocol.reasons import Why
+from murmur.protocol.recipe import Recipe, parse_recipe
+
+from ..harness import INFO, SLOW_ON_POSTGRES, Agent, World, service
+
+pytestmark = SLOW_ON_POSTGRES
+WITHOUT_NOISE = AppRun(strategy="FedAvg", rule=Rule(), sampling=Sampling())
+PRIVATE = WITHOUT_NOISE.model_copy(update={"noise": Noise(clip_norm=0.5, mean_sd=0.5, clients=4)})
+RECIPE = {"name": "t", "task": "t"}
+FOR_NOISE = RECIPE | {"cohort": {"size": 4}, "strategy": {"weighting": "uniform"}}
+
+
+@pytest.fixture(autouse=True)
+def only_enrolled(agents: list[Agent]) -> None:
+    for agent in agents:
+        agent.knows = ()
+        agent.poll()
+
+
+def start(world: World, recipe: Recipe) -> str:
+    return service(world).start_run(parse_recipe(recipe_json(recipe)), None, by="ada")
+
+
+def any_gets_work(world: World, agents: list[Agent]) -> bool:
+    for agent in agents:
+        agent.knows = (CREATE,)
+        agent.info = INFO.model_copy(update={"apps": {"t": PRIVATE}})
+        agent.poll()
+    world.tick()
+    assignments = [assignment for agent in agents if (assignment := agent.poll())]
+    assert not any("replaces_app" in assignment.model_dump_json() for assignment in assignments)  # for older agents
+    return bool(assignments)
+
+
+@pytest.mark.parametrize(
+    ("values", "trains"),
+    [
+        (RECIPE, False),
+        (parse_recipe(RECIPE).model_dump(), False),
+        (adopt(WITHOUT_NOISE, RECIPE, clients=4, masked=True).apply({**RECIPE}), False),
+        (FOR_NOISE | {"dp": {"mode": "central"}}, False),
+        (FOR_NOISE | {"dp": {"mode": "central", "noise_multiplier": 1.0}}, True),
+        (RECIPE | {"dp": {"mode": "off"}}, True),
+    ],
+    ids=["defaults", "stored", "other copy", "default noise", "chosen noise", "chosen off"],
+)
+def test_sites_train_with_less_noise_only_by_choice(world: World, agents: list[Agent], values: Any, trains: bool):
+    start(world, parse_recipe(values))
+    assert any_gets_work(world, agents) == trains
+    reasons = [wait.why.code for wait in service(world).clients()[0].waits]
+    assert (Why.APP_NEEDS_NOISE in reasons) != trains
+
+
+def test_a_new_run_takes_the_noise(world: World, agents: list[Agent]):
+    start(world, parse_recipe(RECIPE))
+    assert not any_gets_work(world, agents)
+    dp = world.store.runs.recipe(start(world, parse_recipe(RECIPE))).dp
+    assert (dp.mode, dp.clip_norm, dp.noise_multiplier) == ("central", 0.5, 2.0)
+    assert any_gets_work(world, agents)
+
+
+@pytest.mark.parametrize("choice", [{"dp__mode": "off"}, {"dp__replaces_app": True}])
+def test_a_clone_needs_the_choice_too(world: World, agents: list[Agent], choice: dict[str, Any]):
+    original = world.store.runs.view(start(world, parse_recipe(RECIPE)))
+    assert not any_gets_work(world, agents)
+    with pytest.raises(OperatorError, match=r"set dp\.replaces_app = true"):
+        start(world, cloned_recipe(original, {}))
+    start(world, cloned_recipe(original, choice))
+    assert any_gets_work(world, agents)
