@@ -45,7 +45,7 @@ from torch import Tensor
 from murmur import Sent, Server, Tensors
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.families import RISK_DIFFERENCE, SANDWICHES
-from murmur.protocol.studies import MIN_SITES
+from murmur.protocol.studies import ENOUGH_PEOPLE, MIN_SITES
 from murmur.protocol.study_results import Fit
 from murmur.studies import precise_sums, report
 from murmur.studies.design import Array, Design, parse_design
@@ -98,6 +98,7 @@ from murmur.studies.result import outcome_fields, read_dictionary
 
 MIN_CLUSTERS = 10  # sites, if errors are clustered by them
 COMPLETE = "complete"  # the row set: selected rows that have all values
+OWN = "own"  # the row set of the sites' own fits: the same, except at a named site that lacks a column
 CROSS = "cross"  # the decision "cross.<index>": sites count this variable or interaction by outcome
 
 # Empty tensors in the model mark the end of each phase, because `declare` may only depend on names and shapes.
@@ -185,7 +186,18 @@ class Regression(Merging):
     # Disclosure control, before the first phase
 
     def rows(self, data: SiteData) -> dict[str, Array]:
-        return {COMPLETE: self._complete_rows(data)}
+        complete_rows = self._complete_rows(data)
+        if not self.by_site:
+            return {COMPLETE: complete_rows}
+
+        own_rows = own_fit.own_rows(self.design, data, self.selected_rows(data), complete_rows).rows
+        may_be_named = data.shares_totals and len(np.unique(data.people[own_rows])) >= ENOUGH_PEOPLE
+        return {COMPLETE: complete_rows, OWN: own_rows if may_be_named else complete_rows}
+
+    def after_padding(self, row_sets: dict[str, Array]) -> dict[str, Array]:
+        if self.by_site and row_sets[COMPLETE].any():
+            row_sets[COMPLETE] = row_sets[OWN] = row_sets[COMPLETE] & row_sets[OWN]
+        return row_sets
 
     def cells(self, data: SiteData) -> dict[Hashable, list[Array]]:
         """Return the cells for invalid values, missing values, the terms' groups and the filter's exclusions."""
@@ -210,9 +222,9 @@ class Regression(Merging):
         return self.by_site
 
     def named_rows(self, data: SiteData) -> list[NamedRows]:
-        rows = own_fit.own_rows(self.design, data, self.selected_rows(data), data.rows[COMPLETE]).rows
+        rows = self._own_rows(data)
         of_columns = [NamedRows(name, COMPLETE, rows & data.known(name)) for name in self.design.columns]
-        return [NamedRows(ROW_COUNT, COMPLETE, rows), *of_columns]
+        return [NamedRows(ROW_COUNT, COMPLETE, rows), NamedRows(ROW_COUNT, OWN, rows), *of_columns]
 
     def decide(self, census: Census) -> list[str]:
         """Merge rare levels as long as a term remains, and count by outcome what has no small category."""
@@ -316,6 +328,9 @@ class Regression(Merging):
         if within_sites:
             yield from comparisons.causes(design, places, census)
 
+    def _own_rows(self, data: SiteData) -> Array:
+        return data.rows[COMPLETE] | data.rows[OWN] if self.by_site else data.rows[COMPLETE]
+
     def _complete_rows(self, data: SiteData) -> Array:
         has_value = (~np.isnan(variable.values(data.columns)) for variable in self.design.variables)
         return np.logical_and.reduce([self.selected_rows(data), *has_value])
@@ -379,7 +394,7 @@ class Regression(Merging):
             case Phase.CHECK:
                 return self._sum_check(model, data)
             case Phase.FIXED_EFFECTS | Phase.RANDOM_EFFECTS:
-                sums = self._meta_analysis.fit_sums(model, data, self.selected_rows(data), data.rows[COMPLETE])
+                sums = self._meta_analysis.fit_sums(model, data, self._own_rows(data), data.rows[COMPLETE])
                 return precise_sums.whole_and_fraction(**sums)
 
     def advance(self, server: Server, total: Tensors) -> Fit | None:
@@ -483,7 +498,7 @@ class Regression(Merging):
         sample = self._sample(data)
         sums = Tensors()
         if self.site_effects:
-            sums |= self._meta_analysis.status_sums(model, data, self.selected_rows(data), data.rows[COMPLETE])
+            sums |= self._meta_analysis.status_sums(model, data, self._own_rows(data), data.rows[COMPLETE])
 
         performance_sums = Tensors()
         for fit in active_fits(model):

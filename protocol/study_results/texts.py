@@ -46,7 +46,8 @@ NOTES = {
     "few_silent_sites": "There are no results by site, because subtraction would reveal those of the one to three "
     "sites that don't share their totals. These can agree with murmur client totals yes.",
     "near_at_site": "There are no results by site: together with earlier results by site, they could describe fewer "
-    "than {limit} people at one site. The result for all sites together is not affected.",
+    "than {limit} people at one site, or a site that doesn't share its totals. Other filters or missing values "
+    "cause this; the same rows as before can be shown by site.",
     "unnamed_sites": "{unnamed} of the {sites} sites are only in the total: they don't share their totals, have too "
     "few people, or are left out so that subtraction doesn't reveal such a site.",
     "hidden_at_sites": "What is suppressed at one site is suppressed at a second one, or at all.",

@@ -185,7 +185,10 @@ class _SiteRound:
         limit = int(self.verdict["limit"])
         if named_rows.is_near_older_format(all_rows, self.snapshot, memory, limit):
             return True
-        return any(named_rows.is_near(named, memory, limit) for named in self.named_sums(all_rows))
+        if self.table.pads and named_rows.selects_few(all_rows, self.data, limit):
+            return True
+        is_silent = not self.data.shares_totals
+        return any(named_rows.is_near(named, memory, limit, is_silent=is_silent) for named in self.named_sums(all_rows))
 
     def usable_data(self) -> SiteData:
         """Return the data with no rows in the row sets that the verdict does not allow."""
@@ -258,6 +261,12 @@ class Analysis(Algorithm, ABC):
     def enclosing_sets(self) -> Mapping[str, str]:
         """Return each row set that is a part of another, with that one. Whoever it loses to padding, the part loses."""
         return {}
+
+    def after_padding(self, row_sets: dict[str, Array]) -> dict[str, Array]:
+        """Return a site's padded row sets, in which each part has lost the same people as its enclosing set."""
+        for part, whole in self.enclosing_sets().items():
+            row_sets[part] = row_sets[part] & row_sets[whole]
+        return row_sets
 
     def adapt(self, server: Server, census: Census) -> bool:
         """Put into `server.model` how the cells change, and return whether they do, so that sites count them again."""
@@ -530,9 +539,7 @@ class Analysis(Algorithm, ABC):
         padded_sets = padding.leave_out(memory, data.people, [*row_sets.values()], verdict["salts"], verdict["padding"])
         padded_sets = totals.join(padded_sets, self._totals(), verdict["joined"])
         padded_by_name = dict(zip(row_sets, padded_sets, strict=True))
-        for part, whole in self.enclosing_sets().items():
-            padded_by_name[part] = padded_by_name[part] & padded_by_name[whole]
-        return replace(data, rows=padded_by_name)
+        return replace(data, rows=self.after_padding(padded_by_name))
 
 
 def _next_verdict(server: Server, total: Tensors, sets: Counts, groups_of_totals: totals.Totals) -> Tensors:

@@ -114,7 +114,10 @@ class Memory:
 
     def named_labels(self) -> set[int]:
         """Return the labels of the row sets that a result by site has used."""
-        return {int(path.name.partition("-")[0]) for path in self._folder.glob("by_site/[0-9]*")}
+        labels = {int(path.name.partition("-")[0]) for path in self._folder.glob("by_site/[0-9]*")}
+        if older_sets := {members.tobytes() for members in self.older_named_sets()}:
+            labels |= {label for label, members in self.remembered_sets().items() if members.tobytes() in older_sets}
+        return labels
 
     def older_named_sets(self) -> list[Array]:
         """Return the members of each result for which Murmur 0.4.0 has named this site."""

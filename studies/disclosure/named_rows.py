@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from murmur.protocol.studies import ENOUGH_PEOPLE
 from murmur.studies.design import Array
 
 from .cells import SiteData
@@ -44,20 +45,30 @@ def named_sum(rows: NamedRows, label: int, snapshot: Snapshot, data: SiteData) -
     return NamedSum(rows.column, label, entries[entries[:, 0].argsort()])
 
 
-def is_near(new: NamedSum, memory: Memory, limit: int) -> bool:
-    """Return whether adding and subtracting this sum and earlier ones can leave fewer people than the limit."""
+def is_near(new: NamedSum, memory: Memory, limit: int, *, is_silent: bool) -> bool:
+    """Return whether adding and subtracting this sum and earlier ones can leave a few people, or a silent site."""
     earlier = memory.other_named_sums(new)
     if not earlier:
         return False
 
     # Within one result, a second site covers a site with too few people. A result on other rows can reveal the cover.
     all_sums = [*earlier, new.entries]
-    if any(0 < len(np.unique(entries[:, 1])) < limit for entries in all_sums):
+    people_R = [len(np.unique(entries[:, 1])) for entries in all_sums]
+    if any(0 < people < limit for people in people_R):
+        return True
+    # A children's hospital is all that the unnamed sites lose between everyone and the adults.
+    if is_silent and min(people_R) < ENOUGH_PEOPLE <= max(people_R):
         return True
 
     membership_RG, people_G = _groups(all_sums)
     is_large_G = people_G >= limit
     return _small_combinations(membership_RG, is_large_G) > _small_combinations(membership_RG[:-1], is_large_G)
+
+
+def selects_few(all_rows: Iterable[NamedRows], data: SiteData, limit: int) -> bool:
+    """Return whether a question selects only a few of a site's people, which would make all later results near."""
+    selections = (rows.mask for rows in all_rows if rows.column == ROW_COUNT and not rows.mask.all())
+    return any(0 < len(np.unique(data.people[mask])) < limit for mask in selections)
 
 
 def is_near_older_format(all_rows: Iterable[NamedRows], snapshot: Snapshot, memory: Memory, limit: int) -> bool:

@@ -100,7 +100,9 @@ class Federation:
         analysis = replace(analysis, release=self.release)
         sites = self.sites.items()
         return {
-            site: analysis._read_table(table, self.verdict, site, shares_totals=False).usable_data()
+            site: analysis._read_table(
+                table, self.verdict, site, shares_totals=site in self.sharing_totals
+            ).usable_data()
             for site, table in sites
         }
 

@@ -17,7 +17,6 @@ import numpy as np
 import pytest
 
 from murmur.protocol.study_results import Fit, RiskFit, Summary, SurvivalCurves
-from murmur.studies.disclosure.cells import SiteData
 from murmur.studies.formulas.selection import conditions
 from murmur.studies.statistics import BARS
 
@@ -246,7 +245,7 @@ class Reading:
         for index, site in enumerate(self.result.site_fits):
             at_site = complete & (self.sites == site.site)
             if site.lacking:
-                at_site = self._rows_without(site.lacking) & (self.sites == site.site)
+                at_site = self.row_sets["own"] & (self.sites == site.site)
             for name in {SHARED, *self.analysis.design.columns} - {*site.lacking}:
                 self.summed_rows[name].append(at_site)
             if site.lacking:  # its rows are not in the pooled terms
@@ -259,11 +258,6 @@ class Reading:
             for name in ("constant", *(estimate.term for estimate in site.estimates)):
                 term = terms[names.index(name)] * at_site
                 self.sums += [_Sum("terms", term), _Sum("terms", term * outcome)]
-
-    def _rows_without(self, lacking: Sequence[str]) -> np.ndarray:
-        """The rows that meet the filter, and are complete except in these columns."""
-        data = SiteData(self.columns, self.people)
-        return self.analysis.selected_rows(data) & data.known(*{*self.analysis.design.columns} - {*lacking})
 
     def _read_brier_score(self, terms_PN: np.ndarray, outcome: np.ndarray, complete: np.ndarray) -> None:
         """With the estimates, the Brier score gives the sum of the risks over the events."""
@@ -307,7 +301,7 @@ def isolated_in_sequence(readings: Sequence[Reading]) -> dict[str, set[int]]:
     for reading in readings:
         for name, masks in reading.summed_rows.items():
             lines_by_column[name] += [np.bincount(reading.people, rows) for rows in masks]
-    limit = readings[0].result.min_people
+    limit = max((reading.result.min_people for reading in readings), default=0)
     isolated = {name: isolated_people(np.array(lines), limit) for name, lines in lines_by_column.items()}
     return {name: people for name, people in isolated.items() if people}
 

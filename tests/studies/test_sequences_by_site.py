@@ -140,8 +140,7 @@ def test_three_results_do_not_give_the_patient_between_two_filters(tmp_path: Pat
 @pytest.mark.parametrize("filters", [("", "age < 18"), ("age < 18", "")])
 def test_another_result_does_not_reveal_the_cover_of_a_few_people(tmp_path: Path, filters: tuple[str, str]):
     study = ward(tmp_path, {"a": 60, "b": 1, "c": 30, "d": 30})
-    first, second = names(study, *filters)
-    assert first and not second
+    assert dict(zip(filters, names(study, *filters), strict=True)) == {"": "abcd", "age < 18": ""}
 
 
 def test_a_release_does_not_show_a_sites_only_edit(tmp_path: Path):
@@ -180,3 +179,21 @@ def test_the_results_of_the_previous_release_still_count(tmp_path: Path):
     (study.folder / "b" / "named").mkdir()
     members(study.sites["b"].memory.frozen_table(), np.ones(70, bool)).tofile(study.folder / "b" / "named" / "1")
     assert names(study, "age >= 18", "") == ["", "abc"]
+
+
+@pytest.mark.parametrize("site", "ab")
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_own_fit_of_a_site_without_a_column_is_compared_with_pooled_results(tmp_path: Path, site: str, order: int):
+    study = ward(tmp_path, dict.fromkeys("abcd", 0) | {site: 1})
+    edit(study, "b", slice(None), weight=None)
+    adults = plan.regression(study.study, "died ~ age + weight", by_site=True, where="age >= 18")
+    questions = [plan.regression(study.study, "died ~ age"), adults]
+    readings = [read(study, question) for question in questions[::order]]
+    assert len(readings[::order][1].result.site_fits) == 4
+    assert isolated_in_sequence(readings) == {}
+
+
+def test_two_results_do_not_give_the_totals_of_a_silent_site(tmp_path: Path):
+    study = ward(tmp_path, dict.fromkeys("abcde", 0) | {"a": 60, "f": 30, "g": 30})
+    study.sharing_totals = ("f", "g")
+    assert names(study, "", "age >= 18") == ["fg", ""]

@@ -44,9 +44,9 @@ METHODS = {
     "revealed their own statistics or estimates under their names.",
     "local": "We analysed the tables of {sites} sites with Murmur on one machine. Each result was checked for small "
     "cells by itself, so the difference between two results can describe fewer than {limit} people.",
-    "all": "Counts below the minimum cell size of {limit} people were suppressed or rounded, as was any number of the "
-    "same result that would reveal them. Regressions and survival analyses used complete cases. Tests are two-sided, "
-    "and confidence intervals (CI) have a level of 95 %.",
+    "all": "Counts below the minimum cell size of {limit} people were suppressed or rounded, as was any count of the "
+    "same result that would reveal them by subtraction. Regressions and survival analyses used complete cases. Tests "
+    "are two-sided, and confidence intervals (CI) have a level of 95 %.",
     "padded": "So that no person's values follow from the difference between two results, the sites left out a few "
     "randomly chosen people from any analysis that would otherwise have differed from another, or from the whole data "
     "set, by fewer than {limit} people (padding). This affected {padded}. Padded tables and figures are marked, and "
