@@ -81,7 +81,7 @@ def _probe_in_subprocess(name: str, entry: TaskEntry, stopped: threading.Event) 
 
 def _names_privacy_wrapper(folder: Path) -> bool:
     """Return whether the code in an app's folder or package names one of Flower's wrappers, outside of comments."""
-    paths = [*folder.glob("*.py"), *folder.glob("*/*.py")]
+    paths = [*folder.glob("*.py"), *folder.glob("*/*.py"), *folder.glob("src/*/*.py")]
     return any(PRIVACY_WRAPPER.search(path.read_bytes()) for path in paths if os.access(path, os.R_OK))
 
 

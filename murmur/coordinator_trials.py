@@ -10,6 +10,7 @@ from pathlib import Path
 from murmur.client import Client
 from murmur.privacy.dp.plan import event_of
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.flower_noise import with_recorded_choice
 from murmur.protocol.flower_recipes import Adoption, adopt_from_sites
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.reasons import Reason, Why, read
@@ -145,7 +146,8 @@ class CoordinatorTrials:
 
     def _start_from_current_model(self, attempt: RunningTrial) -> str:
         recipe = self._recipe_of(attempt, self._seed_offset)
-        same_runs = (run for run in self._client.runs(name=recipe.name) if run.recipe == recipe)
+        stored_forms = (recipe, with_recorded_choice(recipe))
+        same_runs = (run for run in self._client.runs(name=recipe.name) if run.recipe in stored_forms)
         if active_id := next((run.id for run in same_runs if run.state not in OVER), None):
             return active_id
         with self._first_model(recipe) as path:

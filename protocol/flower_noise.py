@@ -6,6 +6,8 @@ compares the recipe with each site's app. A stored recipe has all defaults, so `
 
 from __future__ import annotations
 
+from typing import Any
+
 from .flower_apps import AppRun
 from .recipe import Recipe
 from .recipe_privacy import Dp
@@ -25,11 +27,25 @@ def drops_noise(recipe: Recipe, app: AppRun) -> bool:
     return dp.noise_multiplier < app.noise.mean_sd * recipe.cohort.size
 
 
+def chosen_dp_values(dp: Dp) -> dict[str, Any]:
+    """Return a stored run's [dp] without the defaults that nobody chose, for a form or a clone that changes it."""
+    values = dp.model_dump(exclude_defaults=True, exclude={"replaces_app"})
+    if dp.mode != "off":
+        values["clip_norm"] = dp.clip_norm
+    if dp.replaces_app:
+        values[_deciding_key(dp)] = getattr(dp, _deciding_key(dp))
+    return values
+
+
 def with_recorded_choice(recipe: Recipe) -> Recipe:
     """Set `dp.replaces_app` if the user has named the mode "off", or a noise that equals Murmur's default."""
     dp = recipe.dp
     is_spelled_out = dp.model_fields_set >= _DEFAULTS.model_dump().keys()  # as in a clone, where nobody chose these
-    key = "mode" if dp.mode == "off" else "noise_multiplier"
+    key = _deciding_key(dp)
     if is_spelled_out or key not in dp.model_fields_set or getattr(dp, key) != getattr(_DEFAULTS, key):
         return recipe
     return recipe.model_copy(update={"dp": dp.model_copy(update={"replaces_app": True})})
+
+
+def _deciding_key(dp: Dp) -> str:
+    return "mode" if dp.mode == "off" else "noise_multiplier"

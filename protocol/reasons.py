@@ -85,7 +85,7 @@ class Why(Enum):
     UPGRADE_NEEDED = "upgrade needed: it lacks the algorithm {algorithm}"
     APP_NEEDS_NOISE = (
         "its Flower app asks for differential privacy that the run lacks: start a new run from your recipe file, or "
-        "set dp.replaces_app = true to do without"
+        "clone this one with --set dp.mode=off to do without"
     )
     TASK_DIFFERS = "its task has other code than the run requires"
     AWAITS_CODE = "its staff have not accepted the offered code yet"

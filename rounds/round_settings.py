@@ -33,6 +33,14 @@ def train_of_round(recipe: Recipe, plan: RoundPlan, round: int) -> Train:
     return train
 
 
+def lr_before_schedule(recipe: Recipe, plan: RoundPlan, train: Train) -> float:
+    """Return the run's rate if a schedule has changed it to that of `train`, and otherwise 0.
+
+    A site needs it to apply the same factor to a task's own rate.
+    """
+    return recipe.train.lr if train.lr != recipe.train.lr and "lr" not in plan.train else 0.0
+
+
 def _with_decay(train: Train, rounds_trained: int) -> Train:
     decays = rounds_trained
     if train.lr_decay_after:

@@ -49,6 +49,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         model=model,
         update=work.update,
         train=assignment.train,
+        run_lr=assignment.run_lr,
         mu=assignment.mu,
         metrics=assignment.metrics,
         seed=assignment.seed,

@@ -49,8 +49,8 @@ def accepted_messages(
                 continue
             if not _is_path(value, own_config.get(key)):
                 raise OperatorError(
-                    f"the run sends {key} = {value!r}, and this site's ServerApp does not: give the site the same "
-                    f"run_config, or set {key} in its option config"
+                    f"the run sends {key} = {value!r}, and this site's ServerApp does not: give the run and the site "
+                    f"the same run_config, or set {key} in its option config"
                 ).without_data()
 
             log.warning("this site's ServerApp decides a path, instead of the run", extra={"setting": key})

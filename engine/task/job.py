@@ -64,6 +64,7 @@ class Job:
         algorithm: The local algorithm.
         train_s: A time limit for training, or 0. After it and at least one step, the current model is sent.
         rounds: The run's number of rounds, or 0 if an older coordinator does not send it.
+        run_lr: The recipe's learning rate, if a schedule over rounds has changed it to `train.lr`; otherwise 0.
         custom: The run's custom algorithm, if it runs at sites.
         code: That algorithm's object, or the path of the site's file for it.
         random_only: Whether "create" refuses a model with loaded or computed weights.
@@ -95,6 +96,7 @@ class Job:
     algorithm: Algorithm = "plain"
     train_s: float = 0.0
     rounds: int = 0
+    run_lr: float = 0.0
     custom: CustomAlgorithm | None = None
     code: Any = None
     random_only: bool = True

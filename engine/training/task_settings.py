@@ -123,10 +123,15 @@ def complete_job(session: Session, job: Job) -> Job:
 
     if job.kind == "train" and optimizer_of(session.task):
         created = session_optimizer(session)
+        if job.run_lr:  # whether the recipe sets a rate shows only before the schedule
+            train = train.model_copy(update={"lr": job.run_lr})
         # Whoever has written `overrides` has compared the rates, which may since have changed with the round.
         compares_lr = "lr" not in train.overrides
         session.findings.add(*_unused_optimizer_settings(train, created, rules, compares_lr=compares_lr))
         train = _with_optimizer(train, created, rules)
+        if job.run_lr:
+            train = train.model_copy(update={"lr": job.train.lr * (train.lr / job.run_lr)})
+            job = replace(job, run_lr=0.0)
     return job if train is job.train else replace(job, train=train)
 
 

@@ -9,6 +9,7 @@ from murmur.client.model_upload import UNKNOWN_ROUTE_STATUSES, SendRequest, repe
 from murmur.client.transport import parse_json
 from murmur.protocol.errors import MurmurError
 from murmur.protocol.flower_apps import TRAIN_SETTINGS
+from murmur.protocol.flower_noise import chosen_dp_values
 from murmur.protocol.recipe import Recipe, apply_changes, parse_recipe
 from murmur.protocol.task_defaults import may_be_built_in
 from murmur.protocol.views import RunView
@@ -70,8 +71,6 @@ def cloned_recipe(original: RunView, changes: dict[str, Any]) -> Recipe:
     excluded = {"seed"} if original.recipe.secure.on else set[str]()
     values = original.recipe.model_dump(mode="json", exclude=excluded)
     values |= original.model_dump(include={"description", "tags"})
-    if changes.get("dp__mode") == "off":  # among all other keys of [dp], it would not count as the user's choice
-        values["dp"] = {}
-    elif "dp__mode" in changes:
-        values["dp"].pop("replaces_app", None)
+    if changes.keys() & {"dp__mode", "dp__noise_multiplier"}:  # among all other keys, these would not count as chosen
+        values["dp"] = chosen_dp_values(original.recipe.dp)
     return parse_recipe(apply_changes(values, changes), where=f"run {original.id}")

@@ -30,6 +30,7 @@ def make_job(
         model=work.version,
         update=update,
         train=assignment.train,
+        run_lr=assignment.run_lr,
         mu=assignment.mu,
         metrics=assignment.metrics,
         seed=assignment.seed,

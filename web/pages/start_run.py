@@ -13,6 +13,7 @@ from starlette.responses import RedirectResponse, Response
 
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import MurmurError, NotFound
+from murmur.protocol.flower_noise import chosen_dp_values
 from murmur.protocol.mistakes import Mistake
 from murmur.protocol.recipe import Recipe, new_seed
 from murmur.protocol.views import RunEstimate, VersionView
@@ -79,8 +80,7 @@ class Starting:
         if source:
             run = self._console.run(source, rounds=0).run
             values = run.recipe.model_dump(mode="json") | run.model_dump(include={"description", "tags"})
-            if run.recipe.dp.mode == "off" and not run.recipe.dp.replaces_app:
-                del values["dp"]  # a filled field would count as the choice to train without a Flower app's noise
+            values["dp"] = chosen_dp_values(run.recipe.dp)  # a filled field counts as the user's choice
             if run.recipe.secure.on:  # sites refuse a second sum of the same updates over other clients
                 values["seed"] = new_seed()
             initial_hashes = [version.sha256 for version in self._console.versions(source, n=0) if not version.deleted]
