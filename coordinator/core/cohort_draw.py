@@ -70,6 +70,10 @@ class CohortDraw:
                 return adapted._replace(note=note)
             return self._why_refused(available, possible, refusal)
 
+        # Missing sites are not the cause if another run's sum forbids the round with them, too.
+        if self._earlier.all and not self._earlier.of_this_round:
+            return self.why_never(possible) or usual
+
         # Sites may be missing only because they were in a sum of this round, which can't be repeated now.
         unbound = self._draw(possible, ()) if self._earlier.of_this_round else None
         if not isinstance(unbound, Cohort):

@@ -95,6 +95,14 @@ def test_a_revoked_site_of_the_earlier_sum_is_not_waited_for_silently(world: Wor
     first_round(world, sites[:3], layout=OTHER_MODEL)
 
 
+def test_a_run_that_another_has_overtaken_does_not_blame_the_missing_site(world: World, sites: list[Member]):
+    service(world).suspend("d", "ada", suspended=True)
+    waiting = start(world, **MASKED, cohort={"min": 4})
+    first_round(world, sites[:3])
+    assert why_waiting(world, waiting).code is Why.NO_SUM_ACCEPTED
+    assert not service(world).run(waiting).waits
+
+
 def test_a_site_that_leaves_a_bound_round_makes_it_wait(world: World, sites: list[Member]):
     first_round(world, sites)
     second = start(world, **MASKED, cohort={"attempts": 1})
