@@ -136,7 +136,8 @@ def test_no_run_fails_and_every_wait_has_its_true_cause(tmp_path: Path, seed: in
     for step in range(31 * DAY):
         world.now += STEP_S
         if step % DAY == 0 and step // DAY in RUNS:
-            runs.append(world.start(**RUNS[step // DAY]))
+            # Each run has its own first model: sums of three and of five sites from one model would reveal two.
+            runs.append(world.start(first_value=len(runs) / 8, **RUNS[step // DAY]))
         if draw.random() < 0.03:
             world.restart()
         for name, site in sites.items():
@@ -162,8 +163,8 @@ def test_no_run_fails_and_every_wait_has_its_true_cause(tmp_path: Path, seed: in
     assert [world.store.runs.view(run).state for run in runs] == ["finished"] * 5
     assert causes == {Why.AWAITS_APPROVAL, Why.OUTSIDE_HOURS, Why.BUSY, Why.STOPPED_BY_STAFF, Why.AGENT_SHUT_DOWN}
     assert all(track.lost == 0 for track in world.store.records.all().values())
-    for run in runs:
-        alone = 0.0
+    for number, run in enumerate(runs):
+        alone = number / 8
         for version in world.store.runs.versions(run)[-2::-1]:
             updates = [update_of(name, alone) for name in version.who]
             alone += sum(value * weight for value, weight in updates) / sum(weight for _, weight in updates)

@@ -14,6 +14,9 @@ class WithLocalHead(Line):
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 1), nn.Flatten(0))
 
+    def predictions(self, output: Tensor, target: Tensor) -> tuple[str, Tensor, Tensor]:
+        return "regression", output, target
+
 
 class WarmUp(nn.Module):
     """Scales its input by a factor that rises with each training step."""
