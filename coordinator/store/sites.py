@@ -158,11 +158,7 @@ class Sites:
                         update(assignment).where(assignment.c.id == part.id).values(progress_at=transaction.now)
                     )
 
-            if availability.site and availability.takes_no_work:
-                _drop_from_open_rounds(transaction, name, availability.site.why)
-                end_late_work(transaction, availability.site.why, assignment.c.client == name)
-            if availability.unconfirmed:
-                _drop_from_rounds_with_new_keys(transaction, name, availability)
+            _drop_if_unable(transaction, name, availability)
         return availability != before
 
     def suspend(self, name: str, suspended: bool, *, by: str) -> None:
@@ -222,8 +218,31 @@ def set_suspended(transaction: Transaction, name: str, suspended: bool, *, by: s
         _drop_from_open_rounds(transaction, name, Why.SUSPENDED(by=by))
 
 
+def drop_departed(transaction: Transaction, key: Key) -> None:
+    """Drop the clients of a new cohort that have left since it was drawn, as if they had left a moment later."""
+    restricted_members = (
+        select(client.c.id, client.c.suspended_by, client.c.availability, _HAS_CURRENT_REPORT.label("reports"))
+        .join(assignment, assignment.c.client == client.c.id)
+        .where(*in_attempt(key), or_(client.c.suspended_by.is_not(None), _HAS_CURRENT_REPORT))
+        .order_by(client.c.id)
+    )
+    for row in transaction.execute(restricted_members).all():
+        if row.suspended_by:
+            _drop_from_open_rounds(transaction, row.id, Why.SUSPENDED(by=row.suspended_by))
+        _drop_if_unable(transaction, row.id, _availability_of(row))
+
+
 def _availability_of(row: Any) -> Availability:
     return Availability.model_validate(row.availability) if row.reports else AVAILABLE
+
+
+def _drop_if_unable(transaction: Transaction, name: str, availability: Availability) -> None:
+    """Drop a client from the open rounds that it has given up, by its own report."""
+    if availability.site and availability.takes_no_work:
+        _drop_from_open_rounds(transaction, name, availability.site.why)
+        end_late_work(transaction, availability.site.why, assignment.c.client == name)
+    if availability.unconfirmed:
+        _drop_from_rounds_with_new_keys(transaction, name, availability)
 
 
 def _drop_from_open_rounds(transaction: Transaction, name: str, why: Reason) -> None:

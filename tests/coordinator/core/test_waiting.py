@@ -56,6 +56,32 @@ def test_a_site_gets_its_request_before_round_1_and_may_take_days(world: World, 
     assert report(c, decisions={run: "approved"}).runs == ()
 
 
+@pytest.mark.parametrize("how", ["shut_down", "suspended"])
+def test_a_site_that_leaves_while_the_cohort_is_drawn_uses_no_attempt(
+    world: World, three: list[Agent], monkeypatch: pytest.MonkeyPatch, how: str
+):
+    choose = world.store.rounds.choose
+
+    def leave_and_choose(*arguments, **keywords):
+        if how == "suspended":
+            world.store.sites.suspend("b", True, by="ada")
+        else:
+            report(three[1], site=Wait(code=how))
+        return choose(*arguments, **keywords)
+
+    run = world.start(**MASKED, cohort=ONCE)
+    with monkeypatch.context() as patch:
+        patch.setattr(world.store.rounds, "choose", leave_and_choose)
+        world.tick()
+    world.tick()
+    assert world.state(run) == "selecting"
+
+    world.store.sites.suspend("b", False, by="ada")
+    report(three[1])
+    masked_round(world, three, [1, 2, 3], [1, 1, 1])
+    assert world.model(run)["b"] == pytest.approx(2, abs=1e-4)
+
+
 def test_a_denied_run_fails_only_if_too_few_others_exist(world: World, agents: list[Agent]):
     run = world.start(**PLAIN)
     report(agents[3], decisions={run: "denied"})
