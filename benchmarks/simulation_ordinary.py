@@ -130,7 +130,7 @@ def _measure(workload: Workload, images: Tensor, classes: Tensor, rounds: int) -
         train={"lr": RATE, "batch_size": BATCH, **workload.train},
         on_round=compare,
         progress=False,
-        **workload.arguments,
+        **{"backend": "vectorized", **workload.arguments},  # with the kernels of a long run
     )
     if history.unsuited:
         note(f"{workload.model} was trained sequentially: {history.unsuited}")

@@ -60,9 +60,7 @@ class Compiled:
         self._dtype = network.tensors[network.first_names[0]].dtype
 
     @staticmethod
-    def of(
-        module: nn.Module, example: Shape, recipe: Recipe, device: torch.device, *, with_images: bool
-    ) -> Compiled | None:
+    def of(module: nn.Module, example: Shape, recipe: Recipe, device: torch.device) -> Compiled | None:
         """Return a trainer for the module and examples of this shape, or None if they are unsupported.
 
         Training must use SGD on a CPU, without Nesterov momentum, dampening or clipping, and numba must be installed.
@@ -72,7 +70,7 @@ class Compiled:
             return None
 
         network = Network.of(module, example)
-        if network is None or (network.image_layers and not with_images):
+        if network is None:
             return None
         if network.image_layers and network.arrange(recipe.train.batch_size).workspace > MAX_IMAGE_WORKSPACE:
             return None

@@ -34,11 +34,14 @@ _TRIAL_CLIENTS = 3  # the largest clients, with which a trial step checks that t
 class GroupTrainer:
     """A `Trainer` for any model that `BatchedModel` supports. Its methods raise Unsuited for others."""
 
-    def __init__(self, session: Session, recipe: Recipe, layout: Layout, *, if_faster: bool) -> None:
+    def __init__(
+        self, session: Session, recipe: Recipe, layout: Layout, *, if_faster: bool, uses_kernels: bool
+    ) -> None:
         """Wrap the session's model, whose tensors have this layout.
 
         Args:
             if_faster: Whether to raise Unsuited if sequential training is expected to be faster.
+            uses_kernels: Whether convolutions may use compiled code.
         """
         self._module = session.module
         self._loss = StepLoss(session.objective)
@@ -46,6 +49,7 @@ class GroupTrainer:
         self._recipe = recipe
         self._specs = layout.update().tensors
         self._if_faster = if_faster
+        self._uses_kernels = uses_kernels
         self._buffers = Buffers(self._device)
         self._model: BatchedModel | None = None  # created when it is first needed
 
@@ -98,7 +102,10 @@ class GroupTrainer:
         self._module.train()
         if self._model is None:
             largest = sorted(trainings, key=attrgetter("size"), reverse=True)[:_TRIAL_CLIENTS]
-            model = BatchedModel(self._module, self._recipe, self._buffers, self._device).choose_method(largest)
+            model = BatchedModel(
+                self._module, self._recipe, self._buffers, self._device, uses_kernels=self._uses_kernels
+            )
+            model.choose_method(largest)
             if self._if_faster and model.is_slower_than_sequential(largest[0]):
                 raise Unsuited("that is faster for a model of this size and kind")
             self._model = model

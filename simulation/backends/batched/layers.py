@@ -45,6 +45,7 @@ class GroupState:
         uses: How often each linear layer was called with stacked weights. It is read after the trial step's one pass.
         convolve_at_once: Whether to compute the convolutions of all clients at once, which is faster on GPUs and
             slower on CPUs.
+        uses_kernels: Whether convolutions may use compiled code.
     """
 
     active: int = 0
@@ -56,6 +57,7 @@ class GroupState:
     rows_per_example: dict[str, float] = field(default_factory=dict[str, float])
     uses: dict[str, int] = field(default_factory=dict[str, int])
     convolve_at_once: bool = False
+    uses_kernels: bool = False
 
     def set_step(self, step: GroupStep) -> None:
         self.active = step.active
@@ -124,7 +126,7 @@ def _with_prefix(module: nn.Module, batched: nn.Module, state: GroupState) -> nn
             prefix.append((functional.relu_, ()))  # in place, because no other layer uses these values
         elif type(layer) in _MAX_POOLS and convolution and previous_layer is functional.relu_:
             # `pooled` returns one function for convolution, ReLU and pooling, or None if it does not support them.
-            if fused := pooled(convolution, layer):  # replaces the convolution and its ReLU
+            if state.uses_kernels and (fused := pooled(convolution, layer)):  # replaces the convolution and its ReLU
                 _, weight_names = prefix[-2]
                 prefix[-2:] = [(fused, weight_names)]
             else:

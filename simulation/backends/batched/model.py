@@ -63,13 +63,15 @@ class BatchedModel:
     than inputs, because their products are then smaller than the examples.
     """
 
-    def __init__(self, module: nn.Module, recipe: Recipe, buffers: Buffers, device: torch.device) -> None:
+    def __init__(
+        self, module: nn.Module, recipe: Recipe, buffers: Buffers, device: torch.device, *, uses_kernels: bool
+    ) -> None:
         """Wrap the module that holds the version's weights. `buffers` provides memory that all groups reuse."""
         self._module = module
         self._recipe = recipe
         self._buffers = buffers
         self._device = device
-        self._state = GroupState(convolve_at_once=replays(device))  # faster only on GPUs, where steps are replayed
+        self._state = GroupState(convolve_at_once=replays(device), uses_kernels=uses_kernels)
         self._parameters = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
         self._has_dropout = any(isinstance(layer, nn.Dropout) and layer.p for layer in module.modules())
         self._statistics = statistics_of(module)
