@@ -28,9 +28,9 @@ def measure(scale: Scale) -> list[Figure]:
     first, last, reads = (5, 10, 2) if scale.quick else (100, 2000, 40)
     with tempfile.TemporaryDirectory(dir=scale.folder) as folder:
         coordinator = Coordinator(Path(folder), scale.postgres)
-        store = Store(coordinator.url, clock=time.time)
-        begin(store, CLIENTS, rounds=2 * last)
         with coordinator:
+            store = Store(coordinator.url, clock=time.time)
+            begin(store, CLIENTS, rounds=2 * last)  # after the start, which would refuse a run without model files
             found: dict[str, list[float]] = {}
             for begun, until in ((1, first), (first + 1, last)):
                 commit(store, begun, until, CLIENTS)

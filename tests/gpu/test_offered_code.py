@@ -53,13 +53,19 @@ def install_stand_in(folder: Path, monkeypatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(folder))
 
 
+@pytest.fixture
+def first_model(tmp_path) -> None:
+    """Drawn before the test is forked, because a forked process can't use a GPU that earlier tests have used."""
+    initial_model(load_task(write_files(OFFER, tmp_path / "author"), {"data": ""}), 0, tmp_path / "model")
+
+
+@pytest.mark.usefixtures("first_model")
 def test_a_round_in_the_sandbox_uses_both_gpus(tmp_path, monkeypatch):
     install_stand_in(tmp_path / "packages", monkeypatch)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
     (tmp_path / "data").touch()
     values = {"name": "a", "coordinator": "https://example.org", "tasks": {"t": {"offers": str(tmp_path / "data")}}}
     settings = parse_settings(values, tmp_path)
-    initial_model(load_task(write_files(OFFER, tmp_path / "author"), {"data": ""}), 0, tmp_path / "model")
     train = Train(lr=0.25, steps=1, batch_size=16, precision="fp32")
     job = Job(id="a", kind="train", model=tmp_path / "model", update=tmp_path / "update", train=train, mu=0.0,
               metrics=("on_gpu", "gpus"), seed=0, round=1, client="a", run="r", task_sha256=OFFER.sha256)  # fmt: skip

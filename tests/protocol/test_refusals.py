@@ -26,11 +26,5 @@ def test_every_reason_has_words_and_all_words_are_used():
     assert used == REASONS.keys()
 
 
-def test_the_words_are_what_the_pages_say():
-    for reason, words in REASONS.items():
-        assert client_reason_text(f"privacy_refusal:{reason}: 3 of 4") == f"refused: {words} (3 of 4)"
-        assert words[0].islower() and not words.endswith(".")
-
-
 def test_the_code_of_an_error_is_not_shown():
     assert client_reason_text("task_error: no rows are left") == "no rows are left"

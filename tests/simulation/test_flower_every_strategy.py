@@ -99,7 +99,10 @@ def test_a_strategy_that_needs_only_the_sum_gives_flowers_model_under_masks(tmp_
 
 @pytest.mark.integration
 @pytest.mark.parametrize("strategy", SINGLE_UPDATES)
-def test_a_strategy_that_needs_single_updates_gives_flowers_model_without_masks(tmp_path: Path, strategy: str):
+def test_a_strategy_that_needs_single_updates_gives_flowers_model_without_masks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, strategy: str
+):
+    monkeypatch.setattr("gc.collect", lambda: 0)  # Flower calls it for each client, which takes most of the time
     app = app_with(tmp_path, strategy)
     with pytest.raises(OperatorError, match=f"{class_of(strategy)}.* needs each client's update.*--plain"):
         app.in_murmur(masked=True)

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -30,7 +31,8 @@ def local(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
     home = tmp_path_factory.mktemp("home")
     (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}")
 
-    with pytest.MonkeyPatch.context() as patch:
+    # Ray adds RAY_AUTH_MODE to the environment, with which the clusters of later tests would not start.
+    with mock.patch.dict(os.environ), pytest.MonkeyPatch.context() as patch:
         patch.setenv("HOME", str(home))
         patch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # despite its name, it selects loopback on Linux too
         ray = cluster._import_ray()  # pyright: ignore[reportPrivateUsage]: with telemetry off
