@@ -123,6 +123,7 @@ def _measure(workload: Workload, images: Tensor, classes: Tensor, rounds: int) -
         last = time.process_time()
         plain_s.append(last - between)
 
+    arguments: dict[str, Any] = {"backend": "vectorized", **workload.arguments}  # with the kernels of a long run
     history = simulate(
         from_arrays(images, classes, model, by=partition),
         rounds=1 + rounds,
@@ -130,7 +131,7 @@ def _measure(workload: Workload, images: Tensor, classes: Tensor, rounds: int) -
         train={"lr": RATE, "batch_size": BATCH, **workload.train},
         on_round=compare,
         progress=False,
-        **{"backend": "vectorized", **workload.arguments},  # with the kernels of a long run
+        **arguments,
     )
     if history.unsuited:
         note(f"{workload.model} was trained sequentially: {history.unsuited}")

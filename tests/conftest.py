@@ -6,6 +6,7 @@ import gc
 import inspect
 import logging
 import os
+import random
 import re
 import shutil
 import signal
@@ -16,6 +17,8 @@ from importlib.metadata import version
 from pathlib import Path
 from types import ModuleType
 
+import hypothesis
+import numpy as np
 import pytest
 from filelock import FileLock
 from jinja2 import FileSystemBytecodeCache
@@ -24,24 +27,18 @@ from sqlalchemy import Engine
 
 from .bubblewrap import needs_bubblewrap
 from .ordinary_user import can_leave_root, run_as_nobody
-from .time_limit import pytest_runtest_setup  # noqa: F401
+from .seed import SEED
+from .sets import (  # noqa: F401
+    pytest_addoption,
+    pytest_collection_modifyitems,
+    pytest_ignore_collect,
+    pytest_itemcollected,
+)
 
-
-def pytest_itemcollected(item: pytest.Function) -> None:
-    """Add the markers that follow from others: a test with PostgreSQL or several ranks is an integration test."""
-    given = item.callspec.params if hasattr(item, "callspec") else {}
-    in_ranks = "in_ranks" in item.fixturenames or given.get("where") == "in_ranks"
-    if in_ranks or given.get("database") == "postgres":
-        item.add_marker("integration")
-    if item.get_closest_marker("release"):
-        item.add_marker("slow")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests for the other kind of GPU: a real one or the stand-in."""
-    other_kind = "real_gpu" if "STAND_IN_GPUS" in os.environ else "stand_in_gpu"
-    config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(other_kind)])
-    items[:] = [item for item in items if not item.get_closest_marker(other_kind)]
+hypothesis.settings.register_profile(
+    "repeatable", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("repeatable")
 
 
 def pytest_configure() -> None:
@@ -90,6 +87,15 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
     run_as_nobody(partial(pyfuncitem.obj, **arguments), arguments["tmp_path"])
     return True
+
+
+@pytest.fixture(autouse=True)
+def seeded() -> None:
+    """Give each test the same random numbers, whichever tests ran before it."""
+    random.seed(SEED)
+    np.random.seed(SEED)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(SEED)
 
 
 @pytest.fixture(autouse=True)

@@ -1,6 +1,6 @@
 """Run a command on this machine's GPUs, or on two stand-in GPUs if it has none.
 
-    python tests/on_gpu.py pytest -m gpu tests/gpu
+    python tests/on_gpu.py pytest --gpu tests/gpu
 
 If neither is possible, the command does not run, so that GPU tests never pass without a GPU.
 """

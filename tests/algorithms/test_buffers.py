@@ -12,7 +12,7 @@ from murmur import Algorithm, simulate
 
 from ..simulation.zoo import Case, layers, sites
 
-pytestmark = pytest.mark.also_on_gpu
+pytestmark = [pytest.mark.slow, pytest.mark.also_on_gpu]
 
 NORMED = Case(layers(lambda: nn.BatchNorm1d(4)))
 

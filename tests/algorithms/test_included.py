@@ -32,7 +32,7 @@ from murmur.protocol.recipe_rounds import Strategy
 from murmur.simulation import History, from_arrays, simulate
 from murmur.simulation.partitioning import iid
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 Run = Callable[..., History]

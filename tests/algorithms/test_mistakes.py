@@ -20,6 +20,8 @@ from murmur.protocol.recipe_privacy import Dp
 from murmur.simulation import History, from_arrays, simulate
 from murmur.simulation.partitioning import iid
 
+pytestmark = pytest.mark.slow
+
 Run = Callable[..., History]
 CLIENTS, EXAMPLES = Dp(mode="central", noise_multiplier=1), Dp(mode="local")
 

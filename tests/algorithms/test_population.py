@@ -14,7 +14,7 @@ from murmur.algorithms.feddyn import FedDyn
 from murmur.algorithms.scaffold import Scaffold
 from murmur.protocol.recipe import Recipe, parse_recipe
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 class Site:

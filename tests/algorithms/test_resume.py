@@ -20,7 +20,7 @@ from murmur.simulation.algorithms import algorithm_for_resume, load_included_alg
 from murmur.simulation.partitioning import iid
 from murmur.simulation.run_store import RunStore
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 class Mine(FedDyn):

@@ -34,7 +34,7 @@ from murmur.tables.study import load_study
 from tests.studies.describing import describe
 from tests.studies.evaluating import evaluate
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 RESULTS = Path(__file__).with_name("results.json")
 OPTIONS: dict[str, list[dict[str, Any]]] = {  # one run for each; by default one run with the default options

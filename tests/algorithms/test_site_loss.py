@@ -13,7 +13,7 @@ from murmur import Algorithm, simulate
 
 from ..simulation.zoo import CE, Case, sites
 
-pytestmark = pytest.mark.also_on_gpu
+pytestmark = [pytest.mark.slow, pytest.mark.also_on_gpu]
 
 
 def run(work: Callable[[Any], None], case: Case | None = None, **train: Any) -> Any:

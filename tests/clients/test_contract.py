@@ -35,6 +35,7 @@ def trained(job: Job, folder: Path, contract: Any, fault: str = "") -> Result:
         return trainer.run(job)
 
 
+@pytest.mark.slow
 def test_a_site_whose_values_lie_outside_a_range_trains_nothing(job: Job, tmp_path: Path) -> None:
     with pytest.raises(ContractViolated) as caught:
         trained(job, tmp_path, COLUMNS | {"ranges": {"bp": [None, 300], "age": [-9, 9]}})

@@ -8,6 +8,8 @@ from murmur.clients.settings import TaskEntry
 from murmur.protocol.flower_noise import drops_noise
 from murmur.protocol.recipe import Recipe
 
+pytestmark = pytest.mark.slow
+
 PROJECT = """
 [tool.flwr.app]
 components = {clientapp = "hub:client", serverapp = "hub:app"}
@@ -29,7 +31,6 @@ def main(grid, context):
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("server", "lr"), [(HALVES, 0.25), ("import os; os._exit(1)", 0.5)], ids=["sends", "dies"])
 def test_settings_come_from_the_server_app_or_else_from_the_project(tmp_path: Path, server: str, lr: float):
     (tmp_path / "pyproject.toml").write_text(PROJECT)
@@ -44,7 +45,6 @@ def test_settings_come_from_the_server_app_or_else_from_the_project(tmp_path: Pa
         assert found["app"].rule is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("prefix", "needs_noise"), [("", True), ("# ", False)])
 def test_a_server_app_that_does_not_start_still_asks_for_its_noise(tmp_path: Path, prefix: str, needs_noise: bool):
     (tmp_path / "pyproject.toml").write_text(PROJECT)

@@ -68,6 +68,7 @@ def test_an_evaluation_that_would_tell_nothing_is_not_made(double, party):
     assert charges(party) == charges(party, "beta") == []
 
 
+@pytest.mark.slow
 def test_a_training_beyond_the_budget_does_not_begin(double, party):
     # 100 examples in batches of 32: 4 steps with probability 0.32 at z = 1 are an epsilon of 4.98.
     coordinator = double(masked=False)

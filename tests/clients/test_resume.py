@@ -349,6 +349,7 @@ def test_a_killed_rank_costs_one_start_from_the_checkpoint(errors, checkpoint, r
 # Heartbeats
 
 
+@pytest.mark.slow
 def test_who_waits_for_its_turn_shows_how_far_the_job_in_front_is(plain, coordinator, tmp_path, identities):
     second = CoordinatorDouble(tmp_path / "second", identities, masked=False, attempt=2)
     trainer = plain.trainers["alpha"]

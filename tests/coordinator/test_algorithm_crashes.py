@@ -15,7 +15,7 @@ from murmur.protocol.messages import Assignment, Kind
 from .crash_plan import TURNS, Plan
 from .schedules import Crash, memory_folder, stage
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 class Obedient(Plan):

@@ -24,6 +24,8 @@ from murmur.protocol.recipe import parse_recipe
 from ..small_disk import small_disk
 from .harness import Agent, World
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world(tmp_path: Path) -> World:

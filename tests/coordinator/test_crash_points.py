@@ -14,7 +14,7 @@ import pytest
 from .crash_plan import TURNS, Plan
 from .schedules import Crash, check, memory_folder, stage
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def play(folder: Path, *, at: int, secure: bool) -> tuple[int, str]:

@@ -10,7 +10,7 @@ from sqlalchemy import text
 from .harness import World
 from .schedules import memory_folder, run_schedule
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,8 @@ from murmur.protocol.errors import OperatorError, StorageDenied
 from . import s3_server
 from .pairs import add_runs, contents, old_federation, open_store, start
 
+pytestmark = pytest.mark.slow
+
 BUCKET = "s3://bucket/models"
 
 

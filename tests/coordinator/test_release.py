@@ -31,9 +31,10 @@ from murmur.protocol.tensors import masked_layout
 from murmur.protocol.views.run_lists import RunQuery
 
 from ..fixtures.release import FOLDER, Member, recall, restore
-from .harness import MODEL, SLOW_ON_POSTGRES, World, masked_round, plain_file
+from .harness import MODEL, World, masked_round, plain_file
 
-pytestmark = SLOW_ON_POSTGRES
+pytestmark = pytest.mark.slow
+
 
 DAY_S = 86_400.0
 

@@ -3,10 +3,13 @@
 import json
 from pathlib import Path
 
+import pytest
 from fastapi import FastAPI
 
 from murmur.coordinator.api.http import Parts
 from murmur.coordinator.serve import _grant_operator_access
+
+pytestmark = pytest.mark.slow
 
 
 def start(parts: Parts) -> str:

@@ -37,7 +37,7 @@ from ..fixtures.release import identity
 from .harness import Agent, World, plain_file
 from .schedules import weights_of
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 NAMES = ("a", "b", "c", "d")
 CLIENTS = st.sampled_from(NAMES)

@@ -17,6 +17,8 @@ from murmur.protocol.errors import OperatorError
 
 from .harness import World
 
+pytestmark = pytest.mark.slow
+
 
 def rows(url: str) -> dict[str, list[tuple[object, ...]]]:
     """All rows of a database, by table."""

@@ -154,6 +154,7 @@ def parts_of(app: TestClient) -> Parts:
     return app.app.state.parts  # pyright: ignore
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", SCRIPTS)
 def test_agents_of_the_previous_release_take_a_round_with_this_coordinator(which: str, app: TestClient):
     agents = OldAgents(app)

@@ -17,6 +17,8 @@ from murmur.commands.bundle.command import pack
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.task_files import task_files
 
+pytestmark = pytest.mark.slow
+
 HOSPITALS = Path(__file__).parents[2] / "examples" / "hospitals"
 ENGINE = """#!/bin/sh
 case $1 in

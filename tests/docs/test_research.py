@@ -22,6 +22,8 @@ from .outputs import ANY_NUMBERS, matches
 from .processes import screen
 from .reader import FILE_NAME, blocks
 
+pytestmark = pytest.mark.slow
+
 TOLERANCE = 0.02  # of a metric, for the rounding of other CPUs
 
 
@@ -55,7 +57,6 @@ def output_of(block: Example) -> str:
     return printed.getvalue()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("digits")
 def test_the_examples_of_simulation_run() -> None:
     classes = np.arange(2000) % 10
@@ -65,7 +66,6 @@ def test_the_examples_of_simulation_run() -> None:
     follow("simulation.md")
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("digits")
 @pytest.mark.parametrize("guide", ["slow-clients.md", "algorithms.md", "flower.md"])
 def test_the_examples_of_a_guide_run(guide: str) -> None:
@@ -92,7 +92,6 @@ def test_the_algorithms_of_the_guide_and_the_reference_work() -> None:
     assert names["Mean"](columns=2).columns == 2
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 def test_the_examples_of_the_references_run() -> None:
     dataset = Rows({"age": [40, 60] * 30, "dose": [1, 2] * 30, "ill": [0, 1] * 30, "hospital": [*"abc"] * 20})

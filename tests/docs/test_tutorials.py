@@ -23,7 +23,7 @@ from .outputs import ANY_NUMBERS, matches
 from .processes import screen
 from .reader import TUTORIALS, blocks, follow, follow_blocks
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 TRAINING_TOLERANCE = 0.02  # another CPU rounds differently, which can change one of 76 predictions
 
 
@@ -66,7 +66,6 @@ def test_output_may_differ_only_by_omissions_and_the_tolerance(shown: str, toler
     assert matches(shown, "run a-1f\nround 1 loss 0.52\ndone\n", tolerance) == expected
 
 
-@pytest.mark.slow
 def test_the_task_and_the_study_of_the_readme_work() -> None:
     """The blocks before the task are the demo's, which tests/e2e/test_hospitals.py compares."""
     steps = dropwhile(lambda block: block.language != "python", blocks(ROOT / "README.md"))
@@ -110,6 +109,7 @@ def test_a_script_becomes_a_task_that_agents_and_a_simulation_train() -> None:
     follow("pytorch", TRAINING_TOLERANCE)
 
 
+@pytest.mark.release
 def test_an_algorithm_is_compared_with_fedavg() -> None:
     """The last step needs Fashion-MNIST, so it runs one round on made-up images, and only its header counts."""
     follow("algorithm", TRAINING_TOLERANCE, until="--test-task")
@@ -145,6 +145,7 @@ def test_three_files_of_answers_lead_to_an_adapter(tmp_path: Path, monkeypatch: 
     assert json.loads(Path("adapter/adapter_config.json").read_text())["r"] == 8
 
 
+@pytest.mark.release
 def test_three_folders_of_scans_lead_to_masks() -> None:
     """Each site stores its axes in another order."""
     for number, (site, stored) in enumerate({"north": "SRP", "south": "RAS", "west": "LPS"}.items()):

@@ -19,7 +19,7 @@ from murmur.protocol.recipe import load_recipe
 from ..command import murmur
 from .sites import NAMES, TASKS, Sites, begun
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 Arrays = dict[str, np.ndarray[Any, Any]]
 

@@ -15,7 +15,7 @@ from murmur.client import Client, find_access
 from ..command import murmur
 from .sites import begun, enroll_arguments
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM = shutil.which("chromium")
@@ -23,7 +23,6 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "study"
 TABLES = {"london": "london.xlsx", "berlin": "berlin.csv", "lyon": "lyon.csv"}
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_upload_publish_invite_release_ask_download(tmp_path: Path):
     with begun(tmp_path, "") as sites, Client(find_access(sites.data)) as api, playwright.sync_playwright() as p:

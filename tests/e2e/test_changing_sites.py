@@ -22,7 +22,7 @@ from murmur.protocol.views import RunDetail
 from ..command import Done, murmur
 from .sites import Sites, begun
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 TASK = """
 import torch

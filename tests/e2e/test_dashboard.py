@@ -15,7 +15,7 @@ from murmur.clients.site.record import FILE, Record
 from ..command import murmur
 from .sites import begun, enroll_arguments
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM = shutil.which("chromium")
@@ -23,7 +23,6 @@ HOSPITALS = Path(__file__).parents[2] / "examples" / "hospitals"
 POLICIES = {"cleveland": "create_models = false", "hungarian": "", "va": ""}
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")
 def test_invite_approve_start_watch_promote_download(tmp_path: Path):
     recipe, task = 'name = "again"\ntask = "heart"\nrounds = 1\nseed = 0\n', f"{HOSPITALS}/task.py:Heart"

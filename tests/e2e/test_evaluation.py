@@ -17,7 +17,7 @@ from murmur.protocol.recipe import load_recipe
 from ..command import murmur
 from .sites import begun
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 TASK = """
 import torch
@@ -32,7 +32,6 @@ class Risk:
 RECIPE = 'name = "risk"\ntask = "t"\nrounds = 1\nmetrics = ["loss"]\ncohort.hold_out = ["d"]\ntrain.lr = 0.5'
 
 
-@pytest.mark.integration
 def test_a_version_is_measured_under_masks_and_at_an_external_site(tmp_path: Path):
     (task := tmp_path / "task.py").write_text(TASK)
     tasks = [runpy.run_path(str(task))["Risk"](seed) for seed in range(4)]

@@ -24,7 +24,7 @@ from ..waiting import wait_until
 from ..web.markup import text_of
 from .sites import processes_of
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 ROUNDS = 3
@@ -123,7 +123,7 @@ def simulated(secure: Any) -> dict[str, np.ndarray[Any, Any]]:
     return {name: tensor.numpy() for name, tensor in history.state_dict().items()}
 
 
-@pytest.mark.parametrize("secure", ["real", pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("secure", ["real", pytest.param(False, marks=pytest.mark.release)])
 def test_the_simulator_ends_in_the_coordinators_model(secure: Any, request: pytest.FixtureRequest):
     found = simulated(secure)
     model = request.getfixturevalue("masked" if secure else "plain").model
@@ -132,7 +132,6 @@ def test_the_simulator_ends_in_the_coordinators_model(secure: Any, request: pyte
         np.testing.assert_array_equal(found[name], array, err_msg=name)
 
 
-@pytest.mark.slow
 def test_masked_and_plain_runs_end_in_the_same_model(plain: Done):
     masked = simulated("real")  # bit-identical to the masked demo, as the test above shows
     assert masked.keys() == plain.model.keys()
@@ -142,7 +141,7 @@ def test_masked_and_plain_runs_end_in_the_same_model(plain: Done):
         assert not np.array_equal(masked[name], array) or array.size < 2
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_two_training_processes_reach_the_accuracy_of_one(tmp_path: Path, plain: Done):
     result, model, *_ = demo(tmp_path / "demo", "--rounds", str(ROUNDS), "--plain", "--processes", "2")
     for name, array in plain.model.items():
@@ -150,7 +149,6 @@ def test_two_training_processes_reach_the_accuracy_of_one(tmp_path: Path, plain:
     assert result["mean"]["federated"] == pytest.approx(plain.result["mean"]["federated"], abs=0.01)
 
 
-@pytest.mark.slow
 def test_the_demo_prints_what_the_readme_shows_and_its_commands_work(tmp_path: Path):
     environment = os.environ | {"COLUMNS": "80"}
     command = [sys.executable, "-m", "murmur", "demo"]
@@ -180,7 +178,6 @@ def test_the_demo_prints_what_the_readme_shows_and_its_commands_work(tmp_path: P
     assert "3.45 (2.18 to 5.46)" in (tmp_path / "murmur-demo" / "forest.svg").read_text()
 
 
-@pytest.mark.slow
 def test_ctrl_c_ends_every_process_of_the_demo(tmp_path: Path):
     folder = tmp_path / "demo"
     command = [sys.executable, "-m", "murmur", "demo", "--no-study", "--rounds", "500", "--dir", str(folder)]
@@ -201,7 +198,7 @@ def test_a_folder_that_is_not_a_demos_is_not_deleted(tmp_path: Path):
     assert (tmp_path / "thesis.tex").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [1, 8])  # with 8, the lead is the smallest of twenty seeds
 def test_the_demos_comparison_holds_for_other_seeds(seed: int):
     from murmur import simulate

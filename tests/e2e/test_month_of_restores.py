@@ -7,7 +7,6 @@ list of all sums that were computed, which no restore touches. `coordinator/test
 
 from __future__ import annotations
 
-import os
 import random
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -25,16 +24,17 @@ from murmur.protocol.reasons import Why
 
 from ..clients.conftest import NAMES
 from ..command import murmur
+from ..seed import SEED
 from .consortium import CENTRAL, LOCAL, PLAIN, Consortium, InlineWorker, until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 DAYS = 30
 ROUNDS = 5
 KEPT_BACKUPS = 3
 FIRST_VALUE = -1  # of the first model that the repeated experiments share
 DISTURBANCES = ("restore_coordinator", "restore_site", "reinstall", "go_on_holiday")
-SEEDS = [int(seed) for seed in os.environ.get("MURMUR_SEED", "1,2").split(",")]
+SEEDS = [SEED, SEED + 1]
 
 
 class Month:

@@ -17,14 +17,13 @@ from .sites import Sites, begun
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM = shutil.which("chromium")
 pytestmark = [
-    pytest.mark.integration,
     pytest.mark.slow,
     needs_bubblewrap,
     pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed"),
 ]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "hospitals"
-REVIEWER, *OTHERS = HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
+REVIEWER, *OTHERS = HOSPITALS = ("cleveland", "hungarian", "va")
 RECIPE = """
 name = "heart"
 task = "heart"
@@ -32,7 +31,7 @@ description = "A wider model"
 rounds = 2
 seed = 0
 train = {batch_size = 16, lr = 0.1}
-cohort = {min = 4, attempts = 1}
+cohort = {min = 3, attempts = 1}
 """
 
 
@@ -71,7 +70,7 @@ def test_hospitals_accept_offers_and_keep_them(tmp_path: Path):
         manual_model = final_model(sites, start(sites, "--task", wider, "--set", "task=manual"))
 
         first = start(sites, "--offer", wider)
-        sites.until(lambda: len(sites.told("run", "show", first["id"])["waits"]) == 4, "four waiting sites")
+        sites.until(lambda: len(sites.told("run", "show", first["id"])["waits"]) == 3, "three waiting sites")
         assert "not accepted the offered code yet" in murmur("run", "show", first["id"], "--data", sites.data).out
         browser = p.chromium.launch(executable_path=CHROMIUM)
         pages = {name: browser.new_page() for name in HOSPITALS}

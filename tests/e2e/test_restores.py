@@ -26,7 +26,7 @@ from ..clients.conftest import NAMES
 from ..command import murmur
 from .consortium import CENTRAL, LOCAL, PLAIN, Consortium, InlineWorker, until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 A, B, C, D = NAMES[:4]
 
@@ -362,7 +362,7 @@ def test_a_run_that_can_do_without_a_reinstalled_site_continues(sites: Consortiu
 # All of it, in a random order
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [1, 2])
 def test_no_run_fails_and_no_ledger_is_below_the_truth(sites: Consortium, seed: int):
     """Each run gets more rounds after a backup, and is then disturbed."""

@@ -10,7 +10,7 @@ from ..command import murmur
 from ..scripts import TRAIN, largest_difference, plain_fedavg, write
 from .sites import Sites, begun
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 NAMES = ("a", "b", "c")
 RECIPE = """

@@ -31,7 +31,7 @@ from ..command import murmur
 from .servers import free_ports, server
 from .sites import NAMES, TASKS, begun, enroll_arguments
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM, NGINX, NODE = map(shutil.which, ("chromium", "nginx", "node"))
@@ -73,7 +73,6 @@ def nginx_configuration(folder: Path, port: int, coordinator: Path) -> Path:
     return folder / "nginx.conf"
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not (CHROMIUM and NGINX and NODE and PACKAGE.exists()), reason="see this file's docstring")
 def test_single_sign_on_a_second_factor_and_training_behind_nginx(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     port, provider_port = free_ports(2)

@@ -26,7 +26,7 @@ from joserfc.jwk import RSAKey
 from ..command import murmur
 from .servers import free_ports, server
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 PORTAL = Path("/usr/share/lemonldap-ng/portal")
 SECRET = "for-tests"
@@ -150,7 +150,6 @@ def deployment(tmp_path: Path) -> Iterator[Deployment]:
         yield deployment
 
 
-@pytest.mark.slow
 def test_groups_in_signed_user_info_give_the_roles(deployment: Deployment):
     with deployment.coordinator(roles={"admin": "timelords", "viewer": "users"}, require_acr="loa-1 loa-2"):
         assert deployment.sign_in("dwho") == deployment.sign_in("rtyler") == ""
@@ -162,7 +161,7 @@ def test_groups_in_signed_user_info_give_the_roles(deployment: Deployment):
     assert deployment.roles()["dwho"] == "researcher"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("settings", "refusal"),
     [

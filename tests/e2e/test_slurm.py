@@ -11,7 +11,6 @@ from ..command import murmur
 from .sites import NAMES, Sites, begun
 
 pytestmark = [
-    pytest.mark.integration,
     pytest.mark.slow,
     pytest.mark.skipif(not slurm.is_available(), reason="needs Slurm and root"),
 ]

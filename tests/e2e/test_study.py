@@ -20,7 +20,7 @@ from murmur.tables.study import change_mapping, load_mapping
 from ..command import murmur
 from .sites import Sites, begun
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 DATA = Path(__file__).parents[2] / "examples" / "hospitals" / "data"
 STUDY = """
@@ -66,7 +66,6 @@ def admit(sites: Sites, hospital: str) -> None:
     sites.join(hospital)
 
 
-@pytest.mark.integration
 def test_commands_that_only_ask_a_coordinator_import_no_torch(tmp_path: Path) -> None:
     (tmp_path / "heart.toml").write_text(STUDY)
     with begun(tmp_path, "") as sites:
@@ -78,7 +77,7 @@ def test_commands_that_only_ask_a_coordinator_import_no_torch(tmp_path: Path) ->
             assert last_words in errors and "| murmur.cli\n" in errors and " torch\n" not in errors
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_study_tried_on_one_machine_continues_at_real_sites_where_questions_wait_at_a_terminal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,7 +165,6 @@ def test_a_study_tried_on_one_machine_continues_at_real_sites_where_questions_wa
         assert not any("outdated" in result for result in sites.told("study", "report", "heart", "--to", "stored"))
 
 
-@pytest.mark.slow
 def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ from safetensors.numpy import load_file
 from ..command import murmur
 from .sites import NAMES, begun
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 RECIPE = """
@@ -37,7 +37,6 @@ class Table:
 """
 
 
-@pytest.mark.slow
 def test_three_sites_fit_a_line_through_all_their_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = ROOT / "examples" / "sums" / "linear_regression.py"
     table = tmp_path / "table.py"

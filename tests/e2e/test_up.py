@@ -25,7 +25,7 @@ from ..scripts import TRAIN, write
 from ..waiting import wait_until
 from .sites import processes_of
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def free_port() -> str:
@@ -50,7 +50,6 @@ def begun(folder: Path, *arguments: str) -> Iterator[list[str]]:
     wait_until(lambda: not processes_of(folder), 5, "no process is left")
 
 
-@pytest.mark.slow
 def test_a_task_runs_on_this_machine_and_the_next_up_continues(tmp_path: Path):
     folder, task = tmp_path / "up", tmp_path / "task.py"
     task.write_text(TASK)
@@ -100,7 +99,6 @@ class Slope:
 """
 
 
-@pytest.mark.slow
 def test_sites_train_on_shares_with_one_warning_and_the_next_up_uses_the_changed_task(tmp_path: Path):
     command = [sys.executable, "-m", "murmur", "up", "task.py:Slope", "--sites", "4", "--port", free_port(), "--exit"]
     command += ["--set", "rounds=1", "--set", "train.lr=0.1", "--set", "train.batch_size=10"]
@@ -136,7 +134,7 @@ def stored_baselines(folder: Path) -> BaselineValues:
     return BaselineValues.model_validate_json(stored)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_sites_with_two_processes_use_the_tasks_optimizer_and_loader_and_are_compared(tmp_path: Path):
     (tmp_path / "task.py").write_text(SLOPE + WITH_ADAM)
     command = [sys.executable, "-m", "murmur", "up", "task.py:Slope", "--sites", "3", "--port", free_port(), "--exit"]
@@ -176,7 +174,6 @@ def test_up_refuses_before_it_starts_a_process(arguments: list[str], message: st
     assert not (tmp_path / "logs").exists()
 
 
-@pytest.mark.slow
 def test_a_split_that_differs_in_each_process_is_refused(tmp_path: Path):
     (tmp_path / "order.py").write_text("import numpy\nROWS = numpy.random.default_rng().permutation(10)")
     task = "from order import ROWS\n" + SLOPE.replace("[:, None] / 10", "[ROWS, None] / 10")
@@ -186,7 +183,6 @@ def test_a_split_that_differs_in_each_process_is_refused(tmp_path: Path):
     assert done.returncode == 1 and "another order" in " ".join(done.stderr.split())
 
 
-@pytest.mark.slow
 def test_a_script_for_torchrun_trains_with_two_processes_at_each_site_and_is_compared(tmp_path: Path):
     start = "dist = torch.distributed\ndist.init_process_group()\nprint('processes', dist.get_world_size())"
     source = TRAIN.replace("import murmur", f"import murmur\n{start}")

@@ -13,7 +13,7 @@ from murmur.commands.client.after_round import stop_after_round
 from ..command import murmur
 from .sites import NAMES, begun
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 RECIPE = 'name = "t"\ntask = "t"\nrounds = 2\nmetrics = ["loss"]\n[cohort]\nattempts = 1\n'
 TASK = """
 from pathlib import Path

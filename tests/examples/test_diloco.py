@@ -17,7 +17,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import load_recipe
 from murmur.simulation import simulate
 
-pytestmark = [pytest.mark.integration, pytest.mark.integration]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import load_recipe
 from murmur.simulation import find_federation, simulate
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ import torch
 
 from murmur.protocol.errors import OperatorError
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -75,6 +75,7 @@ def curves(
     sys.modules.pop("task", None)
 
 
+@pytest.mark.release
 def test_the_command_has_a_chart_for_each_data_set_and_part_of_stragglers(
     curves: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 from ..command import murmur
 from ..docs.examples import ROOT, examples
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 EXAMPLE = ROOT / "examples" / "niid_bench"
 

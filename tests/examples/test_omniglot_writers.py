@@ -13,7 +13,7 @@ import pytest
 
 from murmur.protocol.errors import OperatorError
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 WRITERS, ALPHABETS, CHARACTERS = 6, 2, 10  # of each alphabet
 

@@ -14,7 +14,7 @@ import pytest
 
 from murmur.protocol.errors import OperatorError
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from murmur import Algorithm
 from murmur.protocol.errors import OperatorError
 from murmur.simulation import History, simulate
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 Load = Callable[[str], ModuleType]
 CUTS = [150, 400, 700, 1100]  # five sites of different sizes

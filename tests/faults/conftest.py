@@ -1,4 +1,3 @@
-import os
 import random
 import socket
 from collections.abc import Callable, Iterator
@@ -6,15 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from ..seed import SEED
 from .federation import SITES, Coordinator, Federation, Launcher
 
 
 @pytest.fixture
 def draw() -> random.Random:
-    """Random numbers from a printed seed; set MURMUR_SEED to reproduce a failure."""
-    seed = int(os.environ.get("MURMUR_SEED") or random.randrange(1 << 32))
-    print(f"MURMUR_SEED={seed}")
-    return random.Random(seed)
+    return random.Random(SEED)
 
 
 @pytest.fixture(scope="session")
@@ -24,9 +21,9 @@ def launcher() -> Iterator[Launcher]:
     launcher.close()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
-    """The three agents, started once."""
+    """The three agents, started once for each file. Idle agents would slow down all later tests."""
     federation = Federation(tmp_path_factory.mktemp("sites"))
     federation.rest()
     federation.start(*SITES)

@@ -15,7 +15,7 @@ from murmur.coordinator.settings import Settings
 from .conftest import free_port
 from .federation import Coordinator, Federation, Launcher, check_exact, finish, recipe, wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 DAY_S = 86_400.0
 
@@ -59,7 +59,6 @@ def inside(launcher: Launcher, federation: Federation, tmp_path: Path) -> Iterat
     assert one.end() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("jump_s", [DAY_S, -DAY_S], ids=["ahead", "back"])
 def test_a_clock_change_during_a_run_loses_nothing(inside: Inside, federation: Federation, jump_s: float):
     """Signatures are refused meanwhile, because they contain the time. But no client is dropped and nothing expires."""
@@ -79,7 +78,6 @@ def test_a_clock_change_during_a_run_loses_nothing(inside: Inside, federation: F
     check_exact(inside, run, rounds)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wrong_s", [DAY_S, -DAY_S], ids=["ahead", "back"])
 def test_a_clock_that_is_set_right_between_two_starts_loses_nothing(
     inside: Inside, federation: Federation, wrong_s: float

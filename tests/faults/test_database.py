@@ -14,7 +14,7 @@ from murmur.client import find_access
 from .. import postgres
 from .federation import Coordinator, Federation, check_exact, finish, recipe, wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 class Visitor:
@@ -62,7 +62,6 @@ def invited(url: str) -> set[str]:
     return names
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("locked_s", [3.0, 30.0])
 def test_a_locked_sqlite_is_waited_for(
     coordinator: Callable[..., Coordinator], federation: Federation, locked_s: float
@@ -96,7 +95,6 @@ def restarting() -> Iterator[postgres.Server]:
         yield server
 
 
-@pytest.mark.slow
 def test_a_restarted_postgresql_is_waited_for(
     restarting: postgres.Server, coordinator: Callable[..., Coordinator], federation: Federation
 ):

@@ -9,7 +9,7 @@ import pytest
 from ..small_disk import small_disk
 from .federation import Coordinator, Federation, check_exact, finish, recipe, wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 SIZE = "192m"  # 5 % of it, 9.6 MB, are reserved for the database, whose log may grow to 4 MB before a checkpoint
 
@@ -38,10 +38,10 @@ ROOM = 40 << 20  # bytes that are free at the start: enough for the run, and qui
 @pytest.mark.parametrize(
     ("secure", "leave"),
     [
-        pytest.param(False, RESERVE, id="plain, the reserve is touched", marks=pytest.mark.slow),
-        pytest.param(True, NOTHING, id="masked, not a byte is free", marks=pytest.mark.slow),
-        pytest.param(True, RESERVE, id="masked, the reserve is touched", marks=pytest.mark.slow),
-        pytest.param(False, NOTHING, id="plain, not a byte is free", marks=pytest.mark.slow),
+        pytest.param(False, RESERVE, id="plain, the reserve is touched"),
+        pytest.param(True, NOTHING, id="masked, not a byte is free"),
+        pytest.param(True, RESERVE, id="masked, the reserve is touched", marks=pytest.mark.release),
+        pytest.param(False, NOTHING, id="plain, not a byte is free", marks=pytest.mark.release),
     ],
 )
 def test_a_run_waits_for_disk_space_and_resumes_by_itself(

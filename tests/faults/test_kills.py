@@ -10,7 +10,7 @@ from murmur.protocol.views import EventView
 
 from .federation import Coordinator, Federation, check_exact, finish, recipe, wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 EVENTS = {False: 11, True: 27}  # of an uninterrupted round, plain and masked
 
@@ -43,7 +43,7 @@ def test_a_coordinator_killed_at_random_instants_ends_in_the_same_model(
     killed(coordinator(), federation, draw, kills=2, rounds=2, secure=True)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "masked"])
 def test_fifty_kills_end_in_the_same_model(
     coordinator: Callable[..., Coordinator], federation: Federation, draw: random.Random, secure

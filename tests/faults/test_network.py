@@ -12,7 +12,7 @@ from murmur.clients.agent.transfers import PIECE_BYTES
 from .door import Weather
 from .federation import Coordinator, Federation, check_exact, finish, recipe, wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CONNECTION_BYTES = 100_000  # with a model and an update of 66 kB each, a reset hits both
 
@@ -42,12 +42,12 @@ def repeats(draw: random.Random) -> Weather:
     ("weather", "rounds", "secure"),
     [
         (cuts, 4, False),
-        pytest.param(repeats, 4, False, marks=pytest.mark.slow),
-        pytest.param(cuts, 10, True, marks=pytest.mark.slow),
-        pytest.param(resets, 10, True, marks=pytest.mark.slow),
-        pytest.param(crawls, 1, False, marks=pytest.mark.slow),
-        pytest.param(crawls, 2, True, marks=pytest.mark.slow),
-        pytest.param(lags, 2, True, marks=pytest.mark.slow),
+        (repeats, 4, False),
+        (cuts, 10, True),
+        (resets, 10, True),
+        pytest.param(crawls, 1, False, marks=pytest.mark.release),
+        (crawls, 2, True),
+        (lags, 2, True),
     ],
 )
 def test_a_bad_network_changes_nothing_in_the_model(
@@ -94,8 +94,8 @@ def resent(pieces: list[tuple[str, int, int]]) -> list[int]:
 @pytest.mark.parametrize(
     "loudly",
     [
-        pytest.param(True, id="reset", marks=pytest.mark.slow),
-        pytest.param(False, id="forgotten by a firewall", marks=pytest.mark.slow),
+        pytest.param(True, id="reset"),
+        pytest.param(False, id="forgotten by a firewall"),
     ],
 )
 def test_a_poll_whose_connection_was_lost_takes_no_work_from_the_next_one(

@@ -12,12 +12,11 @@ from murmur.coordinator.core.conductor import AWAY_S
 from .door import Weather
 from .federation import SITES, Coordinator, Federation, check_exact, finish, recipe, wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 PATIENCE_S = 2.0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "masked"])
 def test_no_client_is_dropped_for_the_time_that_the_coordinator_was_suspended(
     lasting: Coordinator, federation: Federation, draw: random.Random, secure: bool
@@ -37,7 +36,6 @@ def test_no_client_is_dropped_for_the_time_that_the_coordinator_was_suspended(
     check_exact(one, run, rounds, secure=secure)
 
 
-@pytest.mark.slow
 def test_a_killed_agent_that_is_started_again_takes_part_in_the_same_round(
     lasting: Coordinator, federation: Federation, draw: random.Random
 ):
@@ -54,7 +52,6 @@ def test_a_killed_agent_that_is_started_again_takes_part_in_the_same_round(
     check_exact(one, run, rounds)
 
 
-@pytest.mark.slow
 def test_a_stopped_agent_keeps_its_place_until_it_is_killed_and_wakes_as_a_zombie_that_changes_nothing(
     lasting: Coordinator, federation: Federation
 ):

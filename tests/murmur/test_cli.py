@@ -17,7 +17,7 @@ from ..command import RECIPE, TASK, murmur
 from ..small_disk import small_disk
 from ..waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 
@@ -132,7 +132,6 @@ def test_a_run_is_paused_resumed_and_stopped_while_it_is_watched(data: Path, run
     assert again.code == 1 and "the run is stopped" in again.err
 
 
-@pytest.mark.slow
 def test_a_latin_1_terminal_gets_a_hyphen_for_a_dash(data: Path, run: str):
     for command in (("run", "list"), ("coordinator", "clients")):
         done = subprocess.run(
@@ -293,7 +292,6 @@ def test_manifests_are_fetched_by_those_who_may_read_them(data: Path, run: str, 
     assert refused.code == 4 and "not selected for this run" in refused.err
 
 
-@pytest.mark.slow
 def test_models_are_in_the_folder_set_by_blobs(tmp_path: Path):
     (tmp_path / "task.py").write_text(TASK)
     (tmp_path / "recipe.toml").write_text(RECIPE)

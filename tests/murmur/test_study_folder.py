@@ -22,6 +22,8 @@ from murmur.tables.study import load_mapping, load_mapping_and_dictionary
 
 from ..command import Done, murmur
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[2] / "examples" / "study"
 HEART = ("london.xlsx", "berlin.csv", "lyon.csv", "--from", "redcap_dictionary.csv", "--outcome", "ill")
 TABLES = ("a.csv", "b.csv", "c.csv")
@@ -61,7 +63,6 @@ def change_column(table: str, position: int, change: Callable[[str], object]) ->
     Path(table).write_text("\n".join(",".join(row) for row in (header, *rows)))
 
 
-@pytest.mark.integration
 def test_three_spreadsheets_become_a_report_after_one_confirmation():
     done = try_study(*HEART, answers="y\n")
     assert done.code == 0 and done.out.count("[y/n]") == 1 and len(done.out.splitlines()) < 45
@@ -79,7 +80,6 @@ def test_no_report_is_written_if_the_matches_are_rejected():
     assert load_mapping(Path("heart/berlin.toml")).columns["age"].guess
 
 
-@pytest.mark.integration
 def test_a_script_gets_a_report_that_names_the_guesses_until_it_confirms_them():
     assert "add --yes" in try_study(*HEART).out
     assert "check or confirm" in Path("heart/report/report.html").read_text()
@@ -107,7 +107,6 @@ def test_a_continuous_outcome_gets_a_linear_regression_and_a_table_without_group
     assert (table_one.kind, fit.to_dict()["family"]) == ("statistics", "linear")
 
 
-@pytest.mark.integration
 def test_the_event_of_two_codes_is_stated_in_a_script_and_asked_once_at_a_terminal():
     for table in TABLES:
         change_column(table, 4, lambda ill: int(ill) + 1)
@@ -119,7 +118,6 @@ def test_the_event_of_two_codes_is_stated_in_a_script_and_asked_once_at_a_termin
     assert prepare_study(TABLES, "heart").outcomes_without_event() == []
 
 
-@pytest.mark.integration
 def test_a_named_event_is_kept_for_later_commands():
     for table in TABLES:
         change_column(table, 4, lambda ill: int(ill) + 1)
@@ -127,7 +125,6 @@ def test_a_named_event_is_kept_for_later_commands():
     assert "ill = 1: logistic regression" in try_study(*TABLES, "--formula", "ill ~ weight").out
 
 
-@pytest.mark.integration
 def test_the_first_report_passes_over_row_numbers_follow_up_times_and_redundant_columns():
     rng = random.Random(0)
     for site in "abc":
@@ -147,7 +144,6 @@ def test_the_first_report_passes_over_row_numbers_follow_up_times_and_redundant_
     assert study.report([time.reason.split("'")[1].replace("…", "age")])[-1].family == "cox"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("term", ["site", "factor(site)", "(1 | site)"])
 def test_the_centre_in_a_formula_gives_the_estimate_of_the_pooled_rows_with_that_term(term: str, pooled: np.ndarray):
     intercepts = np.eye(len(TABLES)).repeat(60, axis=0)
@@ -204,7 +200,6 @@ def report_table(name: str) -> list[list[str]]:
     return [[cell.strip() for cell in row] for row in csv.reader(file.read_text("utf-8-sig").splitlines())]
 
 
-@pytest.mark.integration
 def test_the_first_report_counts_codes_by_level_and_keeps_rows_that_lack_a_late_value():
     rows = write_trial(
         {
@@ -229,7 +224,6 @@ def test_the_first_report_counts_codes_by_level_and_keeps_rows_that_lack_a_late_
         assert (label, alive.split()[0], dead.split()[0]) == (str(code), str(counts[False]), str(counts[True]))
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("missing_ill", "missing_healthy", "is_suppressed"), [(1, 1, True), (2, 18, True), (9, 9, False)]
 )
@@ -280,7 +274,6 @@ def test_one_high_value_that_resembles_a_rare_code_is_a_value(cells: list[int], 
     assert ("stay" in prepare_study(TABLES, "heart", outcome="age").unusable_columns()) == is_code
 
 
-@pytest.mark.integration
 def test_the_advice_about_overdispersion_can_be_followed_with_the_same_command():
     arguments = (*TABLES, "--formula", "age ~ ill", "--family", "poisson")
     assert "scaled or robust" in try_study(*arguments).out
@@ -291,7 +284,6 @@ def test_the_likely_event_is_not_the_category_that_begins_with_a_negation():
     assert likely_events(Column(categories=("moderate or severe", "none or mild"))) == ["moderate or severe"]
 
 
-@pytest.mark.integration
 def test_rows_without_an_outcome_do_not_make_crude_counts_safe():
     outcomes = iter([1] * 2 + [0] * 18 + [""] * 12 + [0, 1] * 150)
     blanks = iter([True] * 20)
@@ -304,7 +296,6 @@ def test_rows_without_an_outcome_do_not_make_crude_counts_safe():
     assert prepare_study(TABLES, "heart", outcome="ill").write_report().crude.uncounted == ["ill ~ stage"]
 
 
-@pytest.mark.integration
 def test_codes_that_a_regression_or_the_groups_use_as_numbers_are_not_counted_by_level():
     write_trial({name: lambda rng: rng.randint(0, 4) for name in ("score", "dose", "grade")})
     formulas = ["score ~ dose + factor(grade)"]
@@ -369,7 +360,6 @@ def test_a_number_that_is_constant_in_a_group_has_no_deviation_there():
     assert table.groups[1].columns["stay"].deviation == 0
 
 
-@pytest.mark.integration
 def test_a_second_command_prints_no_note_of_an_earlier_model():
     write_trial(
         {
@@ -393,7 +383,6 @@ def test_a_short_table_as_r_prints_it_is_read():
     assert read_table("a.txt").columns["pop"] == ["3059", "800", "710"]
 
 
-@pytest.mark.integration
 def test_a_status_with_three_codes_is_not_regressed_linearly():
     for table in TABLES:
         change_column(table, 2, lambda age: int(age) % 3)
@@ -410,7 +399,6 @@ def test_the_unit_of_a_follow_up_time_is_asked_once():
     assert study.dictionary.columns["age"].unit == "days" and not any(site.unconfirmed for site in study.sites)
 
 
-@pytest.mark.integration
 def test_crude_estimates_equal_single_regressions_and_codes_get_one_for_each_level():
     for table in TABLES:
         change_column(table, 3, lambda weight: 1 + int(float(weight)) % 3)
@@ -455,7 +443,6 @@ def test_a_table_in_another_unit_is_doubted_until_it_has_a_factor():
     assert not prepare_study(TABLES, "heart").sites[1].unconfirmed
 
 
-@pytest.mark.integration
 def test_a_red_column_refuses_only_a_formula_that_has_it_until_its_map_is_corrected():
     replace_in("berlin.csv", "B001;29;m", "B001;290;m")
     assert try_study(*HEART, "--yes", "--formula", "ill ~ sex").code == 0
@@ -470,7 +457,6 @@ def test_a_red_column_refuses_only_a_formula_that_has_it_until_its_map_is_correc
     assert "290 → missing" in next(match for match in study.sites[1].columns.matches if match.name == "age").changes
 
 
-@pytest.mark.integration
 def test_an_unmatched_column_is_named_and_left_out_until_the_map_has_it():
     change_column("c.csv", 2, lambda age: int(age) * 365)  # so that its values don't give it away
     replace_in("c.csv", "site,id,age,weight", "site,id,x1,weight")
@@ -482,7 +468,6 @@ def test_an_unmatched_column_is_named_and_left_out_until_the_map_has_it():
     assert "180 complete rows" in try_study(*TABLES, "--formula", "ill ~ age").out
 
 
-@pytest.mark.integration
 def test_a_second_run_keeps_edited_questions_and_replaces_the_report():
     try_study(*TABLES, "--formula", "ill ~ age", "--formula", "ill ~ weight")
     Path("heart/report/2024-mine.csv").touch()
@@ -497,7 +482,6 @@ def test_a_second_run_keeps_edited_questions_and_replaces_the_report():
     assert Path("heart/report/2024-mine.csv").exists() and not [*Path("heart/report").glob("3-*")]
 
 
-@pytest.mark.integration
 def test_refused_parts_get_their_reasons_and_leave_the_rest():
     for table in TABLES:  # only the 9 youngest at each site are ill, so age separates the outcomes
         rows = [
@@ -589,7 +573,6 @@ def test_a_table_with_other_codes_is_doubted_until_they_are_mapped():
     assert unconfirmed() == [[], [], []]
 
 
-@pytest.mark.integration
 def test_the_report_names_a_doubt_about_a_unit_that_no_one_has_confirmed():
     change_column("b.csv", 3, lambda weight: round(float(weight) / 0.4536, 1))
     assert "add --yes" in try_study(*TABLES, "--outcome", "ill").out
@@ -663,7 +646,6 @@ def test_a_confirmed_column_is_still_checked_after_its_table_has_changed():
         prepare_study(TABLES, "heart").check()
 
 
-@pytest.mark.integration
 def test_a_filter_selects_the_rows_of_a_regression(pooled: np.ndarray):
     done = try_study(*TABLES, "--formula", "ill ~ weight", "--where", "age >= 50")
     assert f"{(pooled[:, 0] >= 50).sum()} complete rows from 3 sites, where age ≥ 50" in " ".join(done.out.split())

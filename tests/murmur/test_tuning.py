@@ -28,7 +28,7 @@ from murmur.tuning import tune
 from ..command import murmur
 from .planted import BASE, RATES, federation, loss_of
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 torch.set_num_threads(1)
 PLANTED = f"{Path(__file__).with_name('planted.py')}:federation"
@@ -49,7 +49,6 @@ def look(folder: Path, **changes: Any) -> Search:
     return tune(given.pop("recipe", BASE), given.pop("federation", federation), folder=folder, **given)
 
 
-@pytest.mark.slow
 def test_halving_finds_the_best_of_eight_rates_and_the_same_trials_for_the_same_seed(tmp_path: Path):
     found = look(tmp_path / "a")
     assert found.best and found.best.params == {"train.lr": 1.0} and found.best.value == pytest.approx(0.0, abs=1e-12)
@@ -70,7 +69,7 @@ def test_without_pruning_every_trial_ends_in_the_loss_that_its_rate_leaves(tmp_p
         assert trial.value == pytest.approx(expected, rel=1e-3, abs=1e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_range_is_searched_by_seed_and_continues_with_more_trials(tmp_path: Path):
     given = {"space": {"train.lr": "1e-3..1:log", "train.epochs": "1..3"}, "pruner": "median"}
     whole = look(tmp_path / "whole", trials=14, **given)
@@ -81,7 +80,6 @@ def test_a_range_is_searched_by_seed_and_continues_with_more_trials(tmp_path: Pa
         assert 1e-3 <= float(trial.params["train.lr"]) <= 1 and trial.params["train.epochs"] in (1, 2, 3)
 
 
-@pytest.mark.slow
 def test_a_search_killed_during_a_trial_continues_as_if_uninterrupted(tmp_path: Path):
     given: dict[str, Any] = {"space": {"train.lr": "1e-3..1:log"}, "trials": 6, "metric": "loss", "pruner": "median"}
     code = (
@@ -167,7 +165,6 @@ def test_a_metric_that_the_run_does_not_have_is_named(tmp_path: Path):
     assert found.best is None and "no metric 'auc' (it has: loss)" in found.trials[0].reason
 
 
-@pytest.mark.slow
 def test_the_command_reads_the_table_of_a_recipe_and_writes_the_best_one(tmp_path: Path):
     (tmp_path / "task.py").write_text(Path(__file__).with_name("planted.py").read_text())
     recipe = tmp_path / "recipe.toml"

@@ -16,6 +16,8 @@ from murmur.privacy.masks import RING, Masks
 from murmur.protocol.encoding import unb64
 from murmur.protocol.errors import PrivacyRefusal
 
+pytestmark = pytest.mark.slow
+
 D = 100_000
 
 

@@ -79,6 +79,7 @@ def test_an_audit_takes_the_best_number_of_guesses_and_pays_for_the_choice():
     assert only.epsilon == lower_bound(160, 80, 80, delta=0.0, beta=0.05) > found.epsilon
 
 
+@pytest.mark.slow
 def test_randomized_response_is_not_refuted_more_often_than_the_confidence_allows():
     """The audited mechanism is exactly epsilon-DP with optimal scores: of 400 audits at 90 %, at most 40 may be wrong.
 

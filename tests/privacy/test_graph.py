@@ -63,6 +63,7 @@ def test_a_degree_that_everybody_fills_is_the_complete_graph(degree):
     assert neighbours(b"s", IDS[:7], degree) == {u: frozenset(IDS[:7]) - {u} for u in IDS[:7]}
 
 
+@pytest.mark.slow
 def test_the_graph_depends_on_the_session_and_on_who_takes_part_and_not_on_their_order():
     one = neighbours(b"session 1", IDS, 6)
     assert one == neighbours(b"session 1", IDS[::-1], 6)

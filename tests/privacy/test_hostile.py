@@ -9,6 +9,8 @@ import pytest
 from murmur.protocol.encoding import b64
 from murmur.protocol.errors import BadRequest, PrivacyRefusal
 
+pytestmark = pytest.mark.slow
+
 JUNK = [
     None, True, 0, -1, 1.5, 10**400, 1e308, "", "x", "\x00", "\ud800", "é", "0" * 64, "A" * 44, "=" * 44, [], [[]],
     {}, {"": ""}, {"c01": []}, {"c01": "x"}, ["c01", "c01"], [1], [["a", "b"]], b64(bytes(32)), b64(bytes(64)),

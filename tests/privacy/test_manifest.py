@@ -238,6 +238,7 @@ def places(value: Any, *path: Any) -> list[tuple[Any, ...]]:
     return [path] * bool(path) + [found for key, item in inside for found in places(item, *path, key)]
 
 
+@pytest.mark.slow
 def test_no_content_of_a_manifest_stops_the_check(texts: list[str]):
     """For any replaced value there is a report, which is only positive if the value is not signed."""
     free = {"task", "server", "metrics", "dp", "previous", "version", "sum_sha256"}

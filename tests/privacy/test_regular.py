@@ -84,6 +84,7 @@ def can_end(round_):
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(
     data=st.data(), n=st.integers(6, 16), half=st.integers(1, 4), dim=st.integers(0, 40), seed=st.integers(0, 1 << 20)
@@ -106,6 +107,7 @@ def test_the_sum_is_exact_or_the_round_is_refused(fleet, data, n, half, dim, see
         assert found is not None
 
 
+@pytest.mark.slow
 def test_a_round_on_a_ring_loses_a_client_in_every_phase(fleet):
     """Degree 4, t = 3 of 5 holders: one client of nine may drop out in any phase, and two that are not close."""
     probe = fleet(9, 3, degree=4, threshold=3)

@@ -56,6 +56,7 @@ def unmasked(fleet, dropped=()):
     return ring
 
 
+@pytest.mark.slow
 @settings(max_examples=12, deadline=None)
 @given(
     ring_bits=st.sampled_from(RINGS),
@@ -181,6 +182,7 @@ def test_values_are_rounded_at_random_below_twenty_bits_only():
     assert [needs_rounding(n, 32) for n in (10, 4095, 4096)] == [False, False, True]
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     ring_bits=st.sampled_from(RINGS),

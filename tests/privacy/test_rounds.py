@@ -67,9 +67,8 @@ def ways(n):
     return [(p + staying)[i % n :] + (p + staying)[: i % n] for i, p in enumerate(pairs)]
 
 
-@pytest.mark.parametrize(
-    ("n", "sums", "refusals"), [pytest.param(4, 25, 216, marks=pytest.mark.slow), (5, 7, 21), (6, 7, 21)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("n", "sums", "refusals"), [(4, 25, 216), (5, 7, 21), (6, 7, 21)])
 def test_every_combination_of_dropouts_gives_the_sum_or_a_refusal(fleet, block, n, sums, refusals):
     """t is n - 1 here: one client may drop out in any of the six phases; after the last one, all may."""
     outcomes = []
@@ -86,6 +85,7 @@ def test_every_combination_of_dropouts_gives_the_sum_or_a_refusal(fleet, block, 
     assert (outcomes.count(None), len(outcomes) - outcomes.count(None)) == (sums, refusals)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "threshold", "gone"), [(6, 4, 2), (7, 4, 3)])
 def test_several_clients_may_leave_in_different_phases(fleet, block, n, threshold, gone):
     for phases in itertools.combinations(PHASES[1:6], gone):
@@ -96,6 +96,7 @@ def test_several_clients_may_leave_in_different_phases(fleet, block, n, threshol
         check_sum(round_, block, *play(round_, leaves))
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(data=st.data(), n=st.integers(3, 12), dim=st.integers(0, 300), seed=st.integers(0, 1 << 20))
 def test_the_sum_is_exact_for_random_rounds(fleet, block, data, n, dim, seed):

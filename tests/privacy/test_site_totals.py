@@ -16,6 +16,8 @@ from murmur.web.paper.evaluation import evaluation_section
 
 from ..studies.evaluating import evaluate
 
+pytestmark = pytest.mark.slow
+
 
 class Task:
     """Sites with 40 people of each class, unless `sizes` has other numbers, and their evaluations so far."""

@@ -21,7 +21,9 @@ from murmur.privacy.graph import neighbours
 from murmur.privacy.server import ServerSession
 from murmur.protocol.errors import PrivacyRefusal
 
-SIZES = [*range(3, 6), *(pytest.param(n, marks=pytest.mark.integration) for n in range(6, 11))]
+pytestmark = pytest.mark.slow
+
+SIZES = [*range(3, 6), *(pytest.param(n, marks=pytest.mark.slow) for n in range(6, 11))]
 
 
 @pytest.fixture(autouse=True)

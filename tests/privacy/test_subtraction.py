@@ -33,6 +33,7 @@ def test_a_sum_of_two_sites_does_not_block_later_ones():
     assert revealed(sums("ab"), sums("abc")) == {"c"}
 
 
+@pytest.mark.slow
 def test_it_agrees_with_the_ranks_of_all_small_groups():
     """Some combination has only these sites if the sums lose rank without them."""
     draw, sites = random.Random(1), "abcdefghi"

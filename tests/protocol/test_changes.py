@@ -70,6 +70,7 @@ def test_a_tensor_that_has_moved_by_other_steps_is_no_larger_than_in_its_file(tm
     assert check_round_trip(tmp_path, old, new) < 32.1
 
 
+@pytest.mark.slow
 def test_a_damaged_change_is_refused_or_gives_the_hash_of_what_it_wrote(tmp_path: Path) -> None:
     write_files(tmp_path, *versions(100, size=300))
     intact = (tmp_path / "change").read_bytes()

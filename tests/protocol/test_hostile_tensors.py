@@ -1,6 +1,5 @@
 import itertools
 import json
-import os
 import random
 import time
 
@@ -18,6 +17,8 @@ from murmur.protocol.tensors import (
     read_layout,
     write_file,
 )
+
+from ..seed import SEED
 
 TORCH = {
     "U64": torch.uint64,
@@ -167,9 +168,7 @@ def test_the_words_of_a_refusal_stay_short(tmp_path):
 
 
 def test_a_thousand_mutated_headers_raise_nothing_but_bad_update(tmp_path):
-    seed = int(os.environ.get("MURMUR_TEST_SEED", random.randrange(1 << 32)))
-    print("seed", seed)
-    rng = random.Random(seed)
+    rng = random.Random(SEED)
     model = Layout(
         (TensorSpec("a.weight", "F32", (4, 3)), TensorSpec("a.bias", "F32", (4,)), TensorSpec("count", "I64", ())),
         frozenset({"count"}),

@@ -104,6 +104,7 @@ class RateAsMetric:
         return dict.fromkeys(attempt.recipe.metrics, attempt.recipe.train.lr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "entry"), FALLING)
 def test_a_search_minimizes_unless_it_was_stored_with_the_other_direction(
     name: str, entry: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -3,6 +3,8 @@
 import ast
 from pathlib import Path
 
+import pytest
+
 from murmur.privacy.sum_history import SUMMED_BEFORE
 from murmur.protocol.refusals import REASONS
 from murmur.web.text.refusals import client_reason_text
@@ -11,6 +13,7 @@ ROOT = Path(__file__).parents[2]
 CONSTANTS = {"SUMMED_BEFORE": SUMMED_BEFORE}  # reasons that the code gives by name
 
 
+@pytest.mark.slow
 def test_every_reason_has_words_and_all_words_are_used():
     used: set[str] = set()
     for folder in ("privacy", "clients", "engine", "coordinator", "simulation"):

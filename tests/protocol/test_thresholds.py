@@ -24,6 +24,8 @@ from murmur.protocol.thresholds import (
     min_remaining_clients,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def exact_tail(n, marked, drawn, least):
     ways = sum(

@@ -62,7 +62,7 @@ def test_an_algorithms_rate_decays_with_the_training_rounds() -> None:
     assert train_of_round(recipe({"lr_decay": 0.5}), plan, 6).lr == 0.1
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_real_clients_get_the_rate_of_their_round(tmp_path: Path) -> None:
     world = World(tmp_path)
     agents = [world.agent(f"c{n}") for n in range(3)]
@@ -75,7 +75,7 @@ def test_real_clients_get_the_rate_of_their_round(tmp_path: Path) -> None:
     world.store.close()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_rounds_that_only_measure_do_not_advance_the_schedule() -> None:
     class SometimesMeasures(Algorithm):
         def ask(self, server: Server) -> Ask:
@@ -87,7 +87,7 @@ def test_rounds_that_only_measure_do_not_advance_the_schedule() -> None:
     torch.testing.assert_close(measuring.state_dict(), plain.state_dict())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["fedavg", "fedprox", "scaffold", "fednova", "fedadagrad", "feddyn", "ditto", "power_of_choice"]
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -81,8 +81,3 @@ def assert_equal(together: History, alone: History, near: float = 1e-11) -> None
         for name, (total, count) in b.measured.items():
             assert a.measured[name] == (pytest.approx(total, rel=1e-5, abs=1e-6), count)
     assert together.final == pytest.approx(alone.final, rel=1e-5)
-
-
-def grid(pairs: Iterable[tuple[str, str]]) -> list[Any]:
-    """Models with trainings. `make test` runs each model with SGD and each training with "mlp"; the rest is slow."""
-    return [pytest.param(m, t, marks=() if m == "mlp" or t == "sgd" else pytest.mark.slow) for m, t in pairs]

@@ -20,6 +20,8 @@ from murmur.coordinator.store import Store
 from murmur.protocol.errors import OperatorError
 from murmur.simulation import simulate
 
+pytestmark = pytest.mark.slow
+
 START, ROUNDS, EPOCHS, LR = np.float32([0.3, 0.2, -0.1]), 3, 2, 0.05
 WHOLE = {"epochs": EPOCHS, "batch_size": 64, "lr": LR}  # whole batches, so that the order of the rows does not matter
 

@@ -14,6 +14,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.simulation.canary_audit import _CanaryExamples, _permute_targets, audit_run  # pyright: ignore[reportPrivateUsage]
 
+pytestmark = pytest.mark.slow
+
 
 class Wide:
     """Two classes in 400 dimensions, so that a linear model can memorize all 60 examples."""

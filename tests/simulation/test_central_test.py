@@ -14,6 +14,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.simulation import CentralTest, simulate
 from murmur.simulation.central_test import CentralTestRunner, hold_out
 
+pytestmark = pytest.mark.slow
+
 
 def loss_of(clients: list[str], weights: Any) -> float:
     """Half of the mean squared error over the clients' two test rows each."""

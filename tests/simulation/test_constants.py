@@ -27,7 +27,7 @@ from tests.gpu.training import make_job
 from .script_loop import assert_equals_script, called_once, fills_table, frozen_norm, pairwise, run, warnings_of
 from .zoo import Case, Net, layers, linear, masks, sites, tracks_mean
 
-pytestmark = [pytest.mark.integration, pytest.mark.also_on_gpu]
+pytestmark = [pytest.mark.slow, pytest.mark.also_on_gpu]
 
 
 class Rotary(nn.Module):

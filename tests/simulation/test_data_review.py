@@ -40,7 +40,7 @@ class Nameless(Table):
         return self.rows()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["sequential", "vectorized", "processes"])
 def test_a_client_with_another_order_is_named_once_before_round_1(backend, caplog):
     before_round_1 = []
@@ -50,7 +50,7 @@ def test_a_client_with_another_order_is_named_once_before_round_1(backend, caplo
     assert warning in before_round_1[0] and caplog.text.count("another order") == 1
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_selecting_the_columns_by_name_gives_the_model_of_equal_files(caplog):
     models = [
         simulate([Table(header, selected=COLUMNS), Table()], rounds=1, backend="sequential").state_dict()

@@ -18,7 +18,7 @@ from murmur.simulation.partitioning import iid
 from . import zoo
 from .zoo import CE, ZOO, Case, Net
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 WAYS: dict[str, Any] = {"auto": {}, "sequential": {"backend": "sequential"}, "masked": {"secure": "ideal"}}
 TRAIN = {"lr": zoo.LR, "epochs": zoo.EPOCHS}

@@ -27,6 +27,8 @@ from murmur.protocol.errors import ContractViolated
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.simulation import History, find_federation, simulate
 
+pytestmark = pytest.mark.slow
+
 APP = Path(__file__).parents[2] / "examples" / "flower"
 METRICS = ("eval_loss", "eval_acc", "rounds", "accuracy")
 

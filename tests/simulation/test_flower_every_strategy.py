@@ -17,6 +17,8 @@ from tiny_flower_app import TinyApp
 
 from murmur.protocol.errors import OperatorError
 
+pytestmark = pytest.mark.slow
+
 ADAPTIVE = "eta=0.2, beta_1=0.7, beta_2=0.9, tau=0.05"
 # Those with **FIRST are legacy strategies.
 SUMS = [
@@ -90,14 +92,12 @@ def test_each_strategy_of_this_release_of_flwr_is_tested(module):
     assert tested == set(module.__all__) - {"Strategy", "Result"}
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("strategy", SUMS)
 def test_a_strategy_that_needs_only_the_sum_gives_flowers_model_under_masks(tmp_path: Path, strategy: str):
     app = app_with(tmp_path, strategy)
     np.testing.assert_allclose(app.in_murmur(masked=True), app.in_flower(), atol=1e-5)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("strategy", SINGLE_UPDATES)
 def test_a_strategy_that_needs_single_updates_gives_flowers_model_without_masks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, strategy: str
@@ -109,7 +109,6 @@ def test_a_strategy_that_needs_single_updates_gives_flowers_model_without_masks(
     np.testing.assert_allclose(app.in_murmur(), app.in_flower(), atol=1e-5)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("strategy", FIXED_CLIPPING)
 def test_a_wrapper_with_fixed_clipping_gives_flowers_distribution_under_masks(tmp_path: Path, strategy: str):
     options = {"size": 4000, "examples": "10", "run_config": {"num-server-rounds": 1}}
@@ -120,7 +119,6 @@ def test_a_wrapper_with_fixed_clipping_gives_flowers_distribution_under_masks(tm
         assert (model - expected_mean).std() == pytest.approx(0.05 * 2.0 / 10, rel=0.07)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("strategy", ADAPTIVE_CLIPPING)
 def test_flowers_adaptive_clipping_moves_the_wrong_way_and_is_only_replaced_on_request(tmp_path: Path, strategy: str):
     """Every update is clipped, so the norm should rise by exp(0.1) in each round."""

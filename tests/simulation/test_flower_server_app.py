@@ -17,6 +17,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.simulation import simulate
 from murmur.tuning import tune
 
+pytestmark = pytest.mark.slow
+
 DECAYING = """
 class Decaying(FedAvg):
     def configure_train(self, server_round, arrays, config, grid):

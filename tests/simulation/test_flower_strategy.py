@@ -20,7 +20,7 @@ from murmur.protocol.recipe_privacy import Dp
 from murmur.protocol.recipe_rounds import Strategy
 from murmur.simulation import History, simulate
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 RECIPE = parse_recipe({"name": "t", "task": "t", "rounds": 3, "cohort": {"min": 5}, "train": {"lr": 0.05}})
 

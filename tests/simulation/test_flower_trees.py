@@ -17,6 +17,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.simulation import History, simulate
 
+pytestmark = pytest.mark.slow
+
 APP = Path(__file__).parents[1] / "engine" / "flower" / "xgboost_app"
 
 

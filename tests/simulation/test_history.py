@@ -17,6 +17,8 @@ from murmur.simulation import CentralTest, Round, from_arrays, interrupted_histo
 from murmur.simulation.measuring import measure_version
 from murmur.simulation.partitioning import iid
 
+pytestmark = pytest.mark.slow
+
 
 class Tying(nn.Module):
     """Three layers that share one weight."""

@@ -19,6 +19,8 @@ from murmur.protocol.errors import MurmurError
 from murmur.simulation import CentralTest, simulate
 from murmur.simulation.run_store import RunStore
 
+pytestmark = pytest.mark.slow
+
 MARK = 123.0  # a target that gives an infinite training loss with a finite gradient
 ADVICE = {
     "train": "training ended in NaN or infinity",

@@ -16,7 +16,7 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipe_privacy import Dp
 from murmur.simulation import History, simulate
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 QUIET = 1e-4
 

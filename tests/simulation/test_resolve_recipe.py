@@ -12,6 +12,8 @@ from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipe_privacy import Dp
 from murmur.simulation import simulate
 
+pytestmark = pytest.mark.slow
+
 COLLUDERS = {"secure": "ideal", "strategy": {"weighting": "uniform"}, "dp": Dp(mode="distributed", colluders=4)}
 
 
@@ -34,7 +36,6 @@ def test_a_mistake_in_a_strategy_has_its_key() -> None:
         simulate(tasks.lines(), strategy={"byzantin": 1})
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("parallel", "settings", "refusal"),
     [

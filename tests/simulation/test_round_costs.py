@@ -30,7 +30,7 @@ def work_of(history: History) -> list[tuple[bool, int, int]]:
     "settings",
     [
         {"train": {"wire": "bf16"}},
-        pytest.param({"secure": {"on": True}, "strategy": {"name": "scaffold"}}, marks=pytest.mark.integration),
+        pytest.param({"secure": {"on": True}, "strategy": {"name": "scaffold"}}, marks=pytest.mark.slow),
     ],
 )
 def test_bytes_are_those_of_the_files(
@@ -71,7 +71,7 @@ def test_rounds_that_only_measure_are_not_training_rounds() -> None:
     assert history.to_json()["training_rounds"] == [0, 0, 1, 1, 2]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("earlier_release", [False, True])
 @pytest.mark.parametrize(
     "given",
@@ -104,8 +104,8 @@ def test_a_resumed_run_knows_the_work_of_its_earlier_rounds(
     "given",
     [
         {},
-        pytest.param({"secure": "ideal"}, marks=pytest.mark.integration),
-        pytest.param({"backend": "processes", "workers": 1}, marks=pytest.mark.integration),
+        pytest.param({"secure": "ideal"}, marks=pytest.mark.slow),
+        pytest.param({"backend": "processes", "workers": 1}, marks=pytest.mark.slow),
     ],
 )
 def test_every_client_with_test_data_has_its_own_metrics(given: dict[str, Any]) -> None:

@@ -14,6 +14,8 @@ from murmur import simulate
 from murmur.protocol.recipe import parse_recipe
 from murmur.simulation import History
 
+pytestmark = pytest.mark.slow
+
 SLOW_LAYER = {"lr_factors": {"0.*": 1e-5}}  # a rate of 1e-6
 
 

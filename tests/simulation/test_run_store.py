@@ -19,7 +19,7 @@ from murmur.protocol.errors import Conflict, NotFound, OperatorError, StorageDen
 from murmur.simulation import Round, simulate
 from murmur.simulation.run_store import RunStore
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CASES: dict[str, tuple[type[tasks.Line], dict[str, Any], dict[str, Any]]] = {
     "the server's momentum": (tasks.Line, {}, {"strategy": fedavgm()}),
@@ -34,7 +34,7 @@ CASES: dict[str, tuple[type[tasks.Line], dict[str, Any], dict[str, Any]]] = {
 }
 
 
-@pytest.mark.parametrize("case", [pytest.param(c, marks=pytest.mark.slow) if "groups" in c else c for c in CASES])
+@pytest.mark.parametrize("case", CASES)
 def test_an_interrupted_run_ends_with_the_model_of_an_uninterrupted_one(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -51,7 +51,6 @@ def test_an_interrupted_run_ends_with_the_model_of_an_uninterrupted_one(
     assert not (tmp_path / "data" / "simulations" / run).exists()
 
 
-@pytest.mark.slow
 def test_ledgers_continue_after_resuming(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Noise is always new, so only the spent privacy is compared, not the model."""
     terms = {"noise_multiplier": 2.0, "clip_norm": 1.0, "delta": 1e-3}

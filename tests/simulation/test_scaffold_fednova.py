@@ -30,7 +30,7 @@ from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, simulate
 from tests.coordinator.harness import Agent, World
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 WEIGHT = "0.weight"
 Array = np.ndarray[Any, Any]
@@ -116,7 +116,6 @@ def test_scaffold_with_momentum_equals_a_plain_loop(start: Array) -> None:
     assert weights(history) == pytest.approx(x, abs=5e-6)
 
 
-@pytest.mark.integration
 def test_scaffold_has_no_drift_with_momentum_and_some_of_its_unequal_clients() -> None:
     clients = [tasks.Line(k, 6 + 8 * k) for k in range(4)]
     x, y = np.concatenate([c.x for c in clients]).astype(float), np.concatenate([c.y for c in clients]).astype(float)
@@ -125,7 +124,6 @@ def test_scaffold_has_no_drift_with_momentum_and_some_of_its_unequal_clients() -
     assert np.abs(weights(simulate(clients, many, strategy=scaffold(), cohort=3)) - best).max() < 1e-4
 
 
-@pytest.mark.integration
 def test_scaffold_with_momentum_waits_for_agents_that_know_it(world: World) -> None:
     agents = [world.agent(f"c{n}") for n in range(3)]
     train = {"optimizer_options": {"momentum": 0.9}}

@@ -15,6 +15,8 @@ from murmur import simulate
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.simulation import History
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     criterion = nn.CrossEntropyLoss()

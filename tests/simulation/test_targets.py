@@ -16,6 +16,8 @@ from murmur.simulation import CentralTest, Round, simulate
 from murmur.simulation.run_store import RunStore
 from tests.command import murmur
 
+pytestmark = pytest.mark.slow
+
 TESTED = tasks.Line(0, 6)
 
 
@@ -65,20 +67,17 @@ def test_tests_and_curves_count_training_rounds(algorithm: Algorithm, rounds: in
     assert [n for n, _ in history.curves()["loss"]] == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.integration
 def test_patience_counts_training_rounds() -> None:
     worsening = recipe(rounds=9, stop={"metric": "loss:max", "patience": 2})
     history = simulate(tasks.lines(), worsening, algorithm=Declared())
     assert history.training_rounds[-1] == 2 and history.ended.startswith("no better loss in 2 rounds")
 
 
-@pytest.mark.integration
 def test_rounds_that_only_measure_spend_no_privacy() -> None:
     private = recipe(rounds=2, dp={"mode": "central"}, cohort={"size": 4}, strategy={"weighting": "uniform"})
     assert len(simulate(tasks.lines(), private, algorithm=Declared()).ledger) == 2
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("began_with", "trained"), [(1, 4), (0, 2)])
 def test_a_stored_run_keeps_its_number_of_rounds(
     began_with: int, trained: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -96,7 +95,6 @@ def test_a_stored_run_keeps_its_number_of_rounds(
     assert history.training_rounds[-1] == stored_as(tmp_path, store.id).run.round == trained
 
 
-@pytest.mark.integration
 def test_the_command_ends_at_a_target() -> None:
     command: list[Any] = ["simulate", f"{tasks.__file__}:federation", "--clients", 4, "--no-store"]
     assert "use --set stop.target=VALUE" in " ".join(murmur(*command, "--test-target", 1000).err.split())

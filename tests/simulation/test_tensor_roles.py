@@ -19,6 +19,8 @@ from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import simulate
 
+pytestmark = pytest.mark.slow
+
 WEIGHT, BIAS = "0.weight", "0.bias"
 
 

@@ -19,6 +19,8 @@ from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec, map_file, write_file
 from murmur.rounds.steps import Mean, step
 
+pytestmark = pytest.mark.slow
+
 ROWS = 8
 
 

@@ -15,6 +15,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.locks import try_lock
 from murmur.simulation import History, simulate, workdir
 
+pytestmark = pytest.mark.slow
+
 
 class LocalBias:
     local = ("bias",)
@@ -38,7 +40,7 @@ def contents(folder: Path) -> dict[Path, bytes]:
     return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*.safetensors")}
 
 
-@pytest.mark.parametrize("backend", ["sequential", pytest.param("processes", marks=pytest.mark.integration)])
+@pytest.mark.parametrize("backend", ["sequential", "processes"])
 def test_the_users_files_stay(tmp_path: Path, backend: str):
     users_files = [tmp_path / "clients" / "lyon.csv", tmp_path / "worker-notes" / "todo.txt"]
     for path in users_files:

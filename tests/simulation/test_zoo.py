@@ -58,7 +58,7 @@ from .zoo import (
     weighted_mean,
 )
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 # "auto" trains clients together if it can, "sequential" in memory, and in masked rounds they take turns with a model.
 WAYS: dict[str, Any] = {"auto": {}, "sequential": {"backend": "sequential"}, "masked": {"secure": "ideal"}}
@@ -106,8 +106,7 @@ def test_task_equals_a_plain_loop_or_is_refused(name: str) -> None:
     assert_equals_script_or_is_refused(ZOO[name], backend="sequential")
 
 
-@pytest.mark.integration
-@pytest.mark.also_on_gpu
+@pytest.mark.also_on_gpu(in_set="release")  # in CI, other tests pair the GPU with each task and each way
 @pytest.mark.usefixtures("shortcuts")
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", ZOO)
@@ -125,7 +124,6 @@ def trainers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Trainer]
         yield [stack.enter_context(closing(trainer)) for trainer in started]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", ZOO)
 def test_three_rounds_in_the_trainers_of_agents_equal_a_plain_loop_or_are_refused(
     name: str, trainers: list[Trainer], tmp_path: Path
@@ -184,7 +182,7 @@ def with_test_data(case: Case, test: str) -> list[Any]:
     return sites(replace(case, members=case.members | {"data": data}))
 
 
-@pytest.mark.integration
+@pytest.mark.release
 @pytest.mark.parametrize("name", TRAINABLE)
 def test_other_test_rows_or_none_give_the_same_bits(name: str) -> None:
     case = ZOO[name]
@@ -216,7 +214,6 @@ def test_combinations_equal_a_plain_loop(parts: list[Any], loss: str, collate: A
     assert_equals_script(case, **WAYS[way])
 
 
-@pytest.mark.integration
 @pytest.mark.also_on_gpu
 @pytest.mark.usefixtures("shortcuts")
 @given(
@@ -313,8 +310,8 @@ def test_a_site_with_only_test_data_measures_and_does_not_train(weighting: Any) 
     [
         {"secure": "real"},
         {"strategy": {"name": "fednova"}},
-        pytest.param({"strategy": {"name": "fednova"}, "backend": "processes"}, marks=pytest.mark.integration),
-        pytest.param({"secure": "ideal", "backend": "processes", "workers": 2}, marks=pytest.mark.integration),
+        {"strategy": {"name": "fednova"}, "backend": "processes"},
+        {"secure": "ideal", "backend": "processes", "workers": 2},
     ],
 )
 def test_other_rounds_leave_out_a_site_with_only_test_data_until_the_final_evaluation(how: dict[str, Any]) -> None:
@@ -343,7 +340,6 @@ def test_a_recipe_sets_the_options_that_a_task_shares() -> None:
         simulate(federation(), recipe)
 
 
-@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:There is a performance drop")  # of torch's vmap
 @pytest.mark.parametrize("name", TRAINABLE)
 def test_worker_processes_equal_a_plain_loop(name: str) -> None:

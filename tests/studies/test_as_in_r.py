@@ -19,6 +19,8 @@ from murmur.web.paper.sections import section
 
 from .federation import Federation, Row
 
+pytestmark = pytest.mark.slow
+
 EXPECTED = Path(__file__).with_name("as_in_r.json")
 DICTIONARY = """
 name = "trial"

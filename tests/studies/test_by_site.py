@@ -26,6 +26,8 @@ from ..command import murmur
 from .federation import Federation, Row
 from .published import Reading
 
+pytestmark = pytest.mark.slow
+
 IN_R = json.loads(Path(__file__).with_name("by_site.json").read_text())
 DICTIONARY = """name = "trial"
 [columns]
@@ -235,7 +237,6 @@ def disclosures(folder: Path, seed: int) -> list[str]:
     return found
 
 
-@pytest.mark.integration
 def test_no_combination_isolates_a_few_people_or_a_silent_site(tmp_path: Path):
     assert [(seed, found) for seed in range(8) if (found := disclosures(tmp_path, seed))] == []
 

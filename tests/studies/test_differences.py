@@ -17,7 +17,7 @@ from murmur.studies.disclosure.cells import SiteData
 
 from .federation import Federation, Row
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 COLUMNS = """[columns]
 age = { range = [0, 120], label = "Age" }

@@ -13,6 +13,8 @@ from murmur.studies import plan
 
 from .federation import Federation, Row
 
+pytestmark = pytest.mark.slow
+
 DICTIONARY = """name = "trial"
 [columns]
 drug = { type = "yes/no" }

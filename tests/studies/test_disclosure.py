@@ -38,6 +38,8 @@ from .federation import Federation, Row
 from .isolation import isolated_people, isolated_sites
 from .published import Reading
 
+pytestmark = pytest.mark.slow
+
 DICTIONARY = """
 name = "made"
 outcome = "ill"
@@ -326,7 +328,7 @@ def _of_risk_model(study: Federation, model: Any, limit: int) -> Iterator[str]:
         yield "an option lowers the limit"
 
 
-SEEDS = [pytest.param(seed, marks=pytest.mark.integration if seed == 1 else pytest.mark.release) for seed in range(6)]
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed == 1 else pytest.mark.release) for seed in range(6)]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -476,7 +478,7 @@ OTHER_GUARDS: Guards = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("guard", GUARDS_OF_ONE_RESULT)
 def test_the_combinations_show_a_missing_guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guard: str):
     seed, *replacement = GUARDS_OF_ONE_RESULT[guard]
@@ -484,7 +486,7 @@ def test_the_combinations_show_a_missing_guard(tmp_path: Path, monkeypatch: pyte
     assert "isolate" in next(faults_in_one_result(tmp_path, seed), "")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("guard", OTHER_GUARDS)
 def test_the_other_checks_notice_a_missing_guard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, guard: str):
     seed, *replacement = OTHER_GUARDS[guard]

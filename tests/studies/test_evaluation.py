@@ -15,6 +15,8 @@ from murmur.protocol.evaluation.results import Findings
 
 from .evaluating import evaluate
 
+pytestmark = pytest.mark.slow
+
 RANDOM = np.random.default_rng(0)
 LABELS, NOISE = RANDOM.integers(3, size=480), RANDOM.normal(size=(2, 480, 3))
 ILL, SCORES = LABELS > 0, NOISE + np.eye(3)[LABELS]

@@ -13,6 +13,8 @@ from murmur.web.paper.comparison import baselines_section
 
 from .evaluating import evaluate
 
+pytestmark = pytest.mark.slow
+
 SITES = "abcde"
 SITE = np.arange(600) % 5
 RANDOM = np.random.default_rng(0)

@@ -24,7 +24,7 @@ from ..command import murmur
 from . import cohort
 from .federation import Federation
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 POOLED: dict[str, Any] = json.loads(cohort.POOLED.read_text())
 FIRST, SITES = {"where": "visit == 1"}, {"site_effects": True}
@@ -63,7 +63,7 @@ def local(study: Federation) -> tuple[Path, list[Path]]:
     return study.folder / "study.toml", [study.folder / f"{site}.toml" for site in study.sites]
 
 
-@pytest.mark.parametrize("masked", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("name", QUESTIONS)
 def test_estimates_and_errors_are_those_of_the_pooled_rows(study: Federation, name: str, masked: bool):
     formula, options = QUESTIONS[name]
@@ -171,7 +171,6 @@ def test_the_area_and_its_interval_can_be_checked_by_hand():
     assert (result.auc, result.auc_low) == pytest.approx((11 / 12, 11 / 12 - 1.959964 * 72**-0.5))
 
 
-@pytest.mark.integration
 def test_the_command_reports_heterogeneity_through_real_masks(study: Federation, tmp_path: Path):
     dictionary, maps = local(study)
     options = ("--where", "visit == 1 | age < 0", "--where", "age > 0", "--site-effects", "--save")
@@ -186,7 +185,6 @@ def test_the_command_reports_heterogeneity_through_real_masks(study: Federation,
     assert refused.code == 1 and "site effects" in " ".join(refused.err.split())
 
 
-@pytest.mark.integration
 def test_predictions_use_derived_terms_and_the_offset(study: Federation, tmp_path: Path):
     result = LocalStudy(*local(study)).fit(QUESTIONS["rate"][0], **QUESTIONS["rate"][1])
     with pytest.warns(UserWarning, match="have no prediction: 100 of 200"):

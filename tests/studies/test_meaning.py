@@ -19,6 +19,8 @@ from murmur.web.paper.sections import section
 
 from .federation import Federation, Row
 
+pytestmark = pytest.mark.slow
+
 DICTIONARY = """
 name = "trial"
 [columns]

@@ -16,6 +16,8 @@ from murmur.web.paper.report import methods, report_files, report_sections
 
 from .federation import Federation, Row
 
+pytestmark = pytest.mark.slow
+
 DICTIONARY = """
 name = "trial"
 [columns]

@@ -28,7 +28,7 @@ from murmur.study_results import RegressionResult, result_of
 
 from ..command import murmur
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 YES_NO = '{ type = "yes/no" }'
 LABELLED = '{ categories = [0, 1], labels = { 0 = "Placebo", 1 = "Drug" } }'

@@ -18,6 +18,8 @@ from murmur.web.paper.evaluation import evaluation_section
 
 from .evaluating import evaluate
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 5
 
 

@@ -36,6 +36,8 @@ from murmur.web.paper.word import _font_size
 
 from .federation import Federation, Row
 
+pytestmark = pytest.mark.slow
+
 DICTIONARY = """
 name = "heart"
 [columns]

@@ -20,6 +20,8 @@ from murmur.studies.report import paragraph
 from .federation import Federation, Row
 from .published import Reading, isolated_in_report
 
+pytestmark = pytest.mark.slow
+
 LEVELS = "abcdef"
 DICTIONARY = """name = "trial"
 outcome = "died"
@@ -174,14 +176,11 @@ def reveals_few_people(folder: Path, seed: int) -> bool:
     return bool(isolated_in_report(readings))
 
 
-@pytest.mark.parametrize(
-    "first_seed", [pytest.param(0, marks=pytest.mark.integration), pytest.param(12, marks=pytest.mark.release)]
-)
+@pytest.mark.parametrize("first_seed", [0, pytest.param(12, marks=pytest.mark.release)])
 def test_no_combination_within_a_whole_report_isolates_a_rare_level(tmp_path: Path, first_seed: int):
     assert [seed for seed in range(first_seed, first_seed + 12) if reveals_few_people(tmp_path, seed)] == []
 
 
-@pytest.mark.integration
 def test_tables_that_suppress_another_partner_would_reveal_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Levels, "with_partners", lambda self: self.is_rare)
     assert any(reveals_few_people(tmp_path, seed) for seed in range(10))

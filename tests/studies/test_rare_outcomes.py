@@ -79,6 +79,7 @@ def test_a_leaf_with_many_unexpected_events_takes_a_bounded_step(limit: int):
     assert left == pytest.approx(-1 if limit else -9.9 / 10.8)
 
 
+@pytest.mark.slow
 def test_trees_find_a_rare_outcome(result: RiskFit):
     assert result.auc and result.auc > 0.98
     assert result.alerts and result.alerts.average_precision > 20 * result.alerts.event_share
@@ -116,6 +117,7 @@ def test_a_model_has_its_own_bins_also_in_its_xgboost_file(version: Mapping[str,
     assert booster.inplace_predict(inputs) == pytest.approx(risks, abs=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("upgrade_after", ["merged", "edges"])  # before and after the bins are chosen
 def test_a_run_that_began_with_32_bins_finishes_with_them(payments: Federation, upgrade_after: str):
     small_trees = {"rounds": 1, "together": 1, "depth": 2}
@@ -173,6 +175,7 @@ def test_a_result_shows_thresholds_and_the_precision_recall_curve(result: RiskFi
     assert not shown.warnings
 
 
+@pytest.mark.slow
 def test_a_regression_shows_thresholds_for_a_rare_event(payments: Federation):
     fit = payments.fit("fraud ~ amount")
     assert [point.target.value for point in fit.alerts.points] == [0.01, 0.05]

@@ -25,7 +25,7 @@ from murmur.tables.study import load_study
 
 from ..command import murmur
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 STUDY = """
 name = "made"
@@ -121,7 +121,7 @@ def test_trees_in_their_first_format_still_predict(tmp_path: Path):
     assert load_model(first)[0](rows).tolist() == load_model(version)[0](rows).tolist()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("kind", QUICK)
 def test_the_command_fits_the_hospitals_under_masks(kind: str, tmp_path: Path):
     data = shutil.copytree(Path(__file__).parents[2] / "examples" / "hospitals" / "data", tmp_path / "data")

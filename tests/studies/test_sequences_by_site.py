@@ -20,6 +20,8 @@ from murmur.web.paper.report import methods
 from .federation import Federation, Row
 from .published import Reading, isolated_in_sequence
 
+pytestmark = pytest.mark.slow
+
 COLUMNS = """[columns]
 age = { range = [0, 120] }
 weight = { range = [20, 200] }
@@ -63,7 +65,6 @@ def read(study: Federation, question: plan.Analysis) -> Reading:
     return Reading(study, question, study.run(question))
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(12))
 def test_no_sequence_of_results_by_site_isolates_a_few_people(tmp_path: Path, seed: int):
     rng = random.Random(seed)

@@ -12,6 +12,8 @@ from murmur.studies import plan
 
 from .federation import Federation, Row
 
+pytestmark = pytest.mark.slow
+
 DICTIONARY = """
 name = "made"
 outcome = "ill"

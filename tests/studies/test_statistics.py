@@ -10,6 +10,8 @@ import pytest
 
 from ..command import murmur
 
+pytestmark = pytest.mark.slow
+
 MAPS = [f"{site}.toml" for site in range(4)]
 STUDY = """
 name = "made"

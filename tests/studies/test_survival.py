@@ -18,6 +18,8 @@ from murmur.web.paper.survival_plot import survival_plot
 
 from .federation import Federation
 
+pytestmark = pytest.mark.slow
+
 Person = tuple[float, bool]  # the time, and whether it is that of the event
 
 

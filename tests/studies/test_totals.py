@@ -16,6 +16,8 @@ from murmur.web.paper.sections import section
 from .federation import Federation, Row
 from .isolation import isolated_people
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 5
 DICTIONARY = """name = "trial"
 differences = "pad"
@@ -49,7 +51,6 @@ def summed_people(study: Federation, analysis: Table, row_set: str) -> np.ndarra
     return np.array([row_sets[part + row_set] for part in analysis.parts], float)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("secret", range(3))
 @pytest.mark.parametrize("gaps", GAPS)
 def test_no_combination_of_a_padded_table_isolates_a_few_people(tmp_path: Path, gaps: str, secret: int):

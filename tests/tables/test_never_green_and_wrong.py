@@ -23,6 +23,8 @@ from murmur.tables.suggest import propose
 
 from ..command import murmur
 
+pytestmark = pytest.mark.slow
+
 SEEDS, ROWS = 40, 24
 COLUMNS = {
     "sbp_1": {"unit": "mmHg", "range": [60, 260]},

@@ -23,6 +23,8 @@ from murmur.tasks.volumes import Volumes
 
 from .scans import PLAN, images, picture, save, scan, tiny_base, volumes
 
+pytestmark = pytest.mark.slow
+
 FILES = 18  # of `images`
 
 
@@ -92,7 +94,6 @@ def test_a_setting_renews_the_entries_if_it_changes_the_input(options, decoded, 
     assert len(decoded) == (2 * FILES if renews else FILES)
 
 
-@pytest.mark.integration
 def test_a_scan_is_renewed_by_its_mask_its_organs_and_its_plan(tmp_path, decoded):
     folder = volumes(tmp_path / "site", cases=1, tested=1)
     options = PLAN | {"folder": str(folder)} | cache_in(tmp_path)
@@ -114,7 +115,6 @@ def test_a_scan_is_renewed_by_its_mask_its_organs_and_its_plan(tmp_path, decoded
     assert len(decoded) == 3
 
 
-@pytest.mark.integration
 def test_features_are_computed_once_for_each_base_and_equal_those_without_cache(options, tmp_path, monkeypatch):
     def features(options):
         return load_task("images", options).data("train").variants
@@ -138,7 +138,6 @@ load_task("images", json.loads(sys.argv[1])).site
 """
 
 
-@pytest.mark.integration
 def test_a_killed_start_is_continued(options, decoded, tmp_path):
     killed = subprocess.run([sys.executable, "-c", KILLED_START, json.dumps(options)], check=False)
     assert killed.returncode == -signal.SIGKILL

@@ -18,7 +18,9 @@ from murmur.tasks.splits import SPLITS, position_of
 from .scans import PLAN, dicom, picture, save, scan, write_table
 from .tiny_text import CLASSES, make_base
 
-TASKS = ("images", "volumes", *(pytest.param(task, marks=pytest.mark.integration) for task in ("texts", "chat")))
+pytestmark = pytest.mark.slow
+
+TASKS = ("images", "volumes", *(pytest.param(task, marks=pytest.mark.slow) for task in ("texts", "chat")))
 
 
 def rows_and_options(task: str, folder: Path) -> tuple[list[dict[str, Any]], dict[str, Any]]:

@@ -18,6 +18,8 @@ from murmur.tasks.image_files import read_image
 
 from .dicom_files import COLUMNS, ROWS, assert_same_scan, save, scan
 
+pytestmark = pytest.mark.slow
+
 SYNTAXES = [
     uid.JPEGLosslessSV1,
     uid.JPEGLSLossless,

@@ -42,7 +42,7 @@ def test_messages_are_checked_without_their_ignored_keys():
     assert rules([*messages, {"role": "assistant", "content": "nan"}], "name") == [NO_VALUE]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["texts", "chat"])
 def test_both_tasks_name_the_damaged_row(task: str, tmp_path: Path):
     make_base(tmp_path / "tiny", "bert" if task == "texts" else "llama")

@@ -33,7 +33,7 @@ from tests.tasks.tiny_text import (
     write_lines,
 )
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 TRAIN = {"optimizer": "AdamW", "lr": 0.02, "batch_size": 4}
 CHAT, TEXTS = {"base": "llama"}, {"base": "bert", "classes": CLASSES}
 
@@ -350,7 +350,7 @@ def test_the_tuned_model_answers_and_stops(bases: str, tmp_path: Path):
     assert (tmp_path / "out.csv").read_text() == f"row,id,question,prediction\n1,a,6,{answers['tuned']}\n"
 
 
-@pytest.mark.parametrize("tune", ["head", "lora", pytest.param("all", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("tune", ["head", "lora", "all"])
 def test_an_exported_classifier_gives_the_predicted_probabilities(bases: str, tmp_path: Path, tune: str):
     from transformers import AutoModelForSequenceClassification as Auto
     from transformers import AutoTokenizer
@@ -397,7 +397,10 @@ def test_alternating_makes_the_masked_mean_exact(bases: str, tmp_path: Path, alg
 
 @pytest.mark.parametrize(
     ("task", "model"),
-    [("chat", CHAT), *(pytest.param("texts", TEXTS | {"tune": t}, marks=pytest.mark.slow) for t in ("head", "lora"))],
+    [
+        ("chat", CHAT),
+        *(pytest.param("texts", TEXTS | {"tune": t}, marks=pytest.mark.release) for t in ("head", "lora")),
+    ],
 )
 def test_two_processes_and_bf16(bases: str, tmp_path: Path, task: str, model: dict[str, Any]):
     check_processes_and_bf16(task, model | {"bases": bases}, tmp_path, 2)

@@ -15,7 +15,7 @@ from murmur.tasks.images import Images
 
 from .scans import tiny_base
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (16, 16, 3), dtype=np.uint8)
 OTHER_SETTINGS = [

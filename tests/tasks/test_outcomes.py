@@ -180,7 +180,7 @@ def make_sites(kind: str, folder: Path, options: dict[str, Any], width: int = 16
     return sites, options
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "tune", "outcome"),
     [("images", "head", FINDINGS), ("images", "lora", NUMBER), ("texts", "lora", FINDINGS), ("texts", "head", NUMBER)],
@@ -232,7 +232,7 @@ def test_a_masked_model_learns_and_its_figures_and_its_export_agree_with_its_pre
         assert output.item() == pytest.approx(predict("0 1 2 3")["age"], abs=1e-3)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tune", "train"), [("head", {}), *((tune, {"optimizer": "SGD"}) for tune in ("head", "lora", "all"))]
 )
@@ -275,7 +275,7 @@ def test_a_scan_that_was_acquired_in_another_plane_is_reported(tmp_path: Path):
     assert said(Images(**site, plane="sagittal"))[0][0] == "green"
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("tune", ["head", "lora"])
 def test_only_training_images_are_flipped(tmp_path: Path, tune: str):
     for n, split in enumerate(("train", "test")):

@@ -13,6 +13,8 @@ from PIL import Image
 from murmur.tasks.images import Images
 from murmur.tasks.problems import Problems
 
+pytestmark = pytest.mark.slow
+
 IMAGE = "STRUCT(bytes BLOB, path VARCHAR)"
 
 

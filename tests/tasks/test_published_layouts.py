@@ -87,7 +87,7 @@ def test_a_prediction_leaves_no_case_out(tmp_path: Path):
         images(table).predict(None, Path(table), tmp_path / "out.csv")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_check_lists_all_bad_cases_in_a_private_file_until_they_are_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -257,6 +257,7 @@ def test_a_json_object_can_hold_the_rows(tmp_path: Path, wrap: Any):
     assert "a.json is not JSON in UTF-8" in lines(images(str(tmp_path / "a.json")), "red")[0]
 
 
+@pytest.mark.slow
 def test_a_simulation_warns_once_and_computes_features_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
@@ -283,6 +284,7 @@ def test_scans_need_neither_the_suffix_tr_nor_a_dataset_file(tmp_path: Path, mas
     assert not lines(site(), "yellow") and names(site()) == ["images/a"]
 
 
+@pytest.mark.slow
 def test_a_simulation_takes_a_recipe_for_a_built_in_task(tmp_path: Path):
     table = write_table(tmp_path / "a.csv", good_rows(tmp_path, 12))
     model = tiny_base(tmp_path / "bases") | {"classes": CLASSES}

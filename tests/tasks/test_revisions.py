@@ -30,7 +30,7 @@ def test_a_built_in_task_is_known_by_its_revision(monkeypatch):
     assert task_code("images") != earlier_code
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["chat", "images-all", "texts-all", "volumes"])
 @torch.no_grad()
 def test_fixed_weights_give_the_output_of_the_revision(name, tmp_path):

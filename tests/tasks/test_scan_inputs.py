@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from murmur.tasks.volumes import Volumes
 
@@ -27,6 +28,7 @@ def test_mri_is_the_same_without_an_intensity(tmp_path: Path):
     assert not task.site.problems.warnings and not task.site.problems.assumptions
 
 
+@pytest.mark.slow
 def test_ct_gets_a_default_window_which_is_stated_and_exported(tmp_path: Path):
     task = ct_site(tmp_path, 500, **SHORT_PLAN)
     assert np.unique(task.site.examples[0].arrays[0]).tolist() == [-1, 0.5]

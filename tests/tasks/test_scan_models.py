@@ -25,7 +25,7 @@ from murmur.tasks.volumes import Volumes
 from .cards import card_predict
 from .scans import PLAN, errors_of_processes, images, job_for, save, scan, tiny_base, volumes
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 ADAM = {"optimizer": "AdamW", "lr": 0.02, "batch_size": 4}
 
 
@@ -121,7 +121,7 @@ def test_a_site_reports_progress_while_it_reads_files_and_computes_features(tmp_
     assert [one.step for one in reports] == [*range(1, 3 * 18 + 12 + 1)]  # three steps for each file, and 12 features
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("tune", ["head", "lora", "unet"])
 def test_two_processes_and_bf16_give_the_update_of_one(tmp_path, tune):
     if tune == "unet":

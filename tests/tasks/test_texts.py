@@ -16,7 +16,7 @@ from .cards import card_predict
 from .scans import write_table
 from .tiny_text import BERT_WORDS, bert
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def table(folder: Path, *texts: str, name: str = "a.csv") -> str:

@@ -16,6 +16,8 @@ from murmur.tasks.volumes import Patches, Volumes
 
 from .scans import AFFINE, PLAN, save, scan, volumes
 
+pytestmark = pytest.mark.slow
+
 IMAGE, MASK = scan()
 
 

@@ -20,7 +20,7 @@ from murmur.tasks.whole_scans import logits_by_plane
 
 from .scans import PLAN, job_for, volumes
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("shape", [(21, 13, 9), (3, 20, 5), (8, 8, 4), (16, 5, 3)])

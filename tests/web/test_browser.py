@@ -19,7 +19,7 @@ from .harness import PAGES, RUN, serving
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM = shutil.which("chromium")
-pytestmark = [pytest.mark.integration, pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed")]
 
 ARGUMENTS = [
     "--no-sandbox",
@@ -69,7 +69,6 @@ def window(chromium, federation: Federation, address: str) -> Iterator[Callable]
         context.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("language", "scheme"), [("en", "dark"), ("zh-CN", "light")])  # a scheme changes only colours
 def test_every_page_fits_a_phone_in_every_language(window: Callable, address: str, language: str, scheme: str) -> None:
     """At 390 px and on a desktop: strict policy, no requests to other hosts, no errors, no horizontal scrolling."""
@@ -441,7 +440,6 @@ def test_without_motion_nothing_moves(window: Callable, address: str) -> None:
     assert page.evaluate("document.getAnimations().length") == 0
 
 
-@pytest.mark.slow
 def test_a_version_is_promoted_and_rolled_back_by_its_buttons(window: Callable, address: str) -> None:
     other, page = window(), window()
     other.goto(address + "/models")
@@ -460,7 +458,6 @@ def test_a_version_is_promoted_and_rolled_back_by_its_buttons(window: Callable, 
     assert page.complaints == other.complaints == []
 
 
-@pytest.mark.slow
 def test_a_live_chart_keeps_its_zoom_and_the_keyboard(window: Callable, address: str, federation: Federation) -> None:
     page = window()
     page.goto(address + RUN)
@@ -485,7 +482,6 @@ def test_a_live_chart_keeps_its_zoom_and_the_keyboard(window: Callable, address:
     assert not page.complaints
 
 
-@pytest.mark.slow
 def test_the_crosshair_has_no_value_for_a_run_that_had_ended(window: Callable, address: str) -> None:
     page = window()
     page.goto(f"{address}/runs/compare?id=heart-disease&id=heart-pilot")
@@ -493,7 +489,6 @@ def test_the_crosshair_has_no_value_for_a_run_that_had_ended(window: Callable, a
     assert page.locator(".uplot output").first.inner_text().count("–") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("width", [390, 1440])
 def test_confirmations_and_the_choice_of_columns_can_be_read(window: Callable, address: str, width: int) -> None:
     page = window(viewport={"width": width, "height": 2000})
@@ -513,7 +508,6 @@ def test_confirmations_and_the_choice_of_columns_can_be_read(window: Callable, a
     assert page.locator(".columns-of input:checked").count() == 3  # those that the table has
 
 
-@pytest.mark.integration
 def test_a_table_gets_the_focus_only_while_it_scrolls(window: Callable, address: str) -> None:
     page = window(viewport={"width": 200, "height": 800})
     page.goto(f"{address}{RUN}/rounds")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
@@ -10,6 +11,8 @@ from murmur.web.pages.rendering import Renderer
 
 from .federation import Federation
 from .markup import Tags, text_of
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_privacy_page_is_live_and_its_fragments_are_what_it_shows_at_first(

@@ -13,6 +13,8 @@ from murmur.web.text import refusals
 from .federation import SAID_SILENT, START, Federation
 from .markup import Tags, text_of
 
+pytestmark = pytest.mark.slow
+
 RUN = "/runs/heart-disease"
 FULL = "the disk is full: 1.2 GB are free and 3.4 GB are needed. Free some space; work goes on once there is room"
 

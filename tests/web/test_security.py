@@ -17,6 +17,8 @@ from murmur.web.security import HEADERS, MAX_FORM_BYTES, SecurityHeaders, local_
 from .federation import PASSWORD, Federation
 from .harness import OWN, application
 
+pytestmark = pytest.mark.slow
+
 RIGHT = {"user": "ada", "password": PASSWORD}
 
 

@@ -14,6 +14,8 @@ from murmur.web.run.world import world
 
 from .federation import HOSPITALS, Federation
 
+pytestmark = pytest.mark.slow
+
 RUN = "virtual"
 
 

@@ -25,7 +25,7 @@ from ..coordinator_double import CoordinatorDouble, Wire
 from ..running import Running, until
 from ..servers import serve
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 NAMES = ("alpha", "beta", "delta", "gamma")
 
@@ -230,7 +230,7 @@ def begin(home):
 
 
 @pytest.mark.parametrize(
-    "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)], ids=["SIGTERM", "SIGINT"]
+    "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.release)], ids=["SIGTERM", "SIGINT"]
 )
 def test_a_signal_ends_the_process_and_those_that_train(tmp_path, number):
     (tmp_path / "task.py").write_text(

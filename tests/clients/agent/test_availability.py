@@ -28,6 +28,8 @@ from ..coordinator_double import CoordinatorDouble
 from ..running import Running, until
 from ..scripted import A
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def site(tmp_path, monkeypatch, request):
@@ -86,7 +88,6 @@ class Task:
 """
 
 
-@pytest.mark.integration
 def test_a_real_training_pauses_outside_the_hours_and_continues_to_the_same_update(tmp_path, monkeypatch):
     (tmp_path / "gated.py").write_text(GATED)
     (batches := tmp_path / "batches").touch()

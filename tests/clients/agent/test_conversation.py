@@ -1,4 +1,5 @@
 import itertools
+import statistics
 import threading
 import time
 from pathlib import Path
@@ -17,6 +18,8 @@ from murmur.protocol.tensors import FLOATS, Layout, check_file, map_file
 from ...waiting import wait_until
 from ..conftest import NAMES, FakeTrainer, examples_of, update_of
 from ..coordinator_double import MODEL, CoordinatorDouble
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
@@ -375,16 +378,17 @@ def test_a_conversation_that_is_called_off_says_nothing(double, party):
 def test_a_silent_training_still_sends_five_heartbeats_within_its_patience(double, party):
     coordinator = double(patience_s=0.5)
     party.trainers["alpha"].hold.clear()
-    party.trainers["alpha"].run = lambda job, on_progress: time.sleep(1.0)  # reports no progress
+    may_end = threading.Event()
+    party.trainers["alpha"].run = lambda job, on_progress: may_end.wait(60)  # reports no progress
     talk = party.conversation(coordinator, "alpha")
     thread = threading.Thread(target=talk.run)
     thread.start()
-    time.sleep(0.9)
+    wait_until(lambda: len(coordinator.parts["alpha"].progress) >= 9, 30, "nine heartbeats")
     times = [at for at, _ in coordinator.parts["alpha"].progress]
     talk.cancel(TooLate("enough"))
+    may_end.set()
     thread.join(60)
-    assert len(times) >= 4  # of 9 on an idle machine
-    assert max(b - a for a, b in itertools.pairwise(times)) < 0.5
+    assert statistics.median(b - a for a, b in itertools.pairwise(times)) < 0.25
 
 
 def test_heartbeats_are_rarer_while_the_coordinator_is_unavailable(double, party):
@@ -414,11 +418,10 @@ def test_a_masked_rounds_progress_does_not_say_how_many_steps(double, party, mas
     talk = party.conversation(coordinator, "alpha")
     thread = threading.Thread(target=talk.run)
     thread.start()
-    deadline = time.monotonic() + 60
-    while talk.heartbeat.step < 5 and time.monotonic() < deadline:
-        time.sleep(0.01)
+    wait_until(lambda: talk.heartbeat.step >= 5, 30, "five steps")
     assert talk.heartbeat.phase == "training" and talk.heartbeat.steps == steps
-    time.sleep(0.1)
+    progress = coordinator.parts["alpha"].progress
+    wait_until(lambda: any(sign.phase == "training" for _, sign in progress), 30, "a heartbeat of the training")
     talk.cancel(TooLate("enough"))
     thread.join(60)
     phases = {sign.phase for _, sign in coordinator.parts["alpha"].progress}

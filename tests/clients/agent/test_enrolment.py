@@ -18,6 +18,8 @@ from murmur.protocol.signatures import verify
 
 from ..servers import Authority, serve
 
+pytestmark = pytest.mark.slow
+
 TOKEN = "a-token-of-an-invitation"
 
 NOT_VERIFIED = r"CERTIFICATE_VERIFY_FAILED.*; a proxy that inspects TLS must exempt this address"

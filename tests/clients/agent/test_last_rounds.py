@@ -15,7 +15,7 @@ from ..coordinator_double import CoordinatorDouble
 from ..running import Running, until
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_site_stops_once_it_has_helped_to_unmask_its_round(tmp_path, monkeypatch):
     monkeypatch.setattr(after_round, "agent_pid", lambda directory: 1)
     running = Running(tmp_path)

@@ -25,7 +25,7 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 
 from ..broken_tasks import NAME
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 TASKS = Path(__file__).parents[1] / "broken_tasks.py"
 WARD = f"{TASKS}:Ward"

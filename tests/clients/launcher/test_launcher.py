@@ -73,6 +73,7 @@ def test_a_queued_job_is_reported_and_can_be_cancelled(tmp_path, job):
     wait_until(lambda: not is_running(pid_file.read_text()), 5, "the end of the launcher's child")
 
 
+@pytest.mark.slow
 def test_a_queued_launcher_ends_with_a_killed_agent(tmp_path):
     pid_file = tmp_path / "pid"
     command = shell(f"echo $$ > {pid_file}; exec sleep 60")
@@ -96,7 +97,7 @@ def test_a_launcher_replaces_nodes(tmp_path):
         parse_settings(SITE | {"nodes": 2, "trainer": {"launcher": ["srun"]}}, tmp_path)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_check_runs_behind_the_launcher(tmp_path, monkeypatch):
     monkeypatch.setattr("murmur.clients.checks.connection_check.check_connection", lambda *_: None)
     launcher = shell(f'echo started | tee -a {tmp_path}/starts; exec "$@"')

@@ -15,7 +15,7 @@ from murmur.protocol.errors import OperatorError
 from ...bubblewrap import needs_bubblewrap
 from ...ordinary_user import NOBODY, can_leave_root
 
-pytestmark = needs_bubblewrap
+pytestmark = [pytest.mark.slow, needs_bubblewrap]
 
 
 def evaluate(sandbox: Sandbox, expression: str):

@@ -25,6 +25,8 @@ from murmur.web.run.site_warnings import site_warnings
 
 from ...coordinator.harness import INFO, PLAIN, World, service
 
+pytestmark = pytest.mark.slow
+
 FIRST = Offer(task="t", reference="task.py:Task", files={"task.py": "WIDTH = 16\n"}, requirements=("torch",))
 SECOND = Offer(
     task="t", reference="task.py:Task", files={"task.py": "WIDTH = 32  # <b>\u202e\n"}, requirements=("no-such",)

@@ -16,6 +16,8 @@ from murmur.protocol.offers import Offer
 from ...bubblewrap import needs_bubblewrap
 from ...command import TASK, murmur
 
+pytestmark = pytest.mark.slow
+
 READS_ITS_FILES = """
     def __init__(self, data):
         from pathlib import Path
@@ -61,7 +63,6 @@ def mounts_of(unit: str, homes: str) -> list[str]:
 
 
 @needs_bubblewrap
-@pytest.mark.integration
 @pytest.mark.skipif(any(path.startswith("/home/") for path in (sys.base_prefix, __file__)), reason="it replaces /home")
 def test_offered_code_trains_with_data_below_home_and_a_workdir_elsewhere(tmp_path):
     site = tmp_path / "site"

@@ -28,6 +28,8 @@ from ...waiting import wait_until
 from ...web.accessible import flaws
 from ..scripted import A
 
+pytestmark = pytest.mark.slow
+
 TASK = """
 import torch
 class Risk:
@@ -151,7 +153,6 @@ def page_after_the_comparison(browser):
     return browser.get("/results").text
 
 
-@pytest.mark.integration
 def test_the_button_gives_the_result_of_the_command_and_only_downloads_the_model(site, browser):
     folder = site.settings.directory
     assert f'name="run" value="{A.run}"' in browser.get("/").text
@@ -179,7 +180,6 @@ def test_a_comparison_shows_its_step_blocks_no_page_and_can_be_cancelled(site, b
     assert "was cancelled" in page and "Compare now" in page
 
 
-@pytest.mark.integration
 def test_cancelling_ends_a_training_that_has_begun(site, browser):
     folder = site.settings.directory
     (folder / "task.py").write_text(f"import time\nopen({str(folder / 'begun')!r}, 'w')\ntime.sleep(600)")
@@ -195,7 +195,6 @@ def test_a_failed_download_is_shown_as_text(site, browser):
     assert "failed: &lt;b&gt;no such model" in page_after_the_comparison(browser)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("task", "cause"),
     [

@@ -58,6 +58,7 @@ def test_a_backup_has_no_prepared_data(settings, tmp_path):
     assert (tmp_path / "backup/work").is_dir() and not (tmp_path / "backup/work/prepared").exists()
 
 
+@pytest.mark.slow
 def test_clear_cache_deletes_it_and_a_running_task_continues(settings):
     task = load_task("images", settings.tasks["xray"].options | cache_option(settings, "xray"))
     example = task.site.examples[0]
@@ -68,7 +69,7 @@ def test_clear_cache_deletes_it_and_a_running_task_continues(settings):
 
 
 @needs_bubblewrap
-@pytest.mark.integration
+@pytest.mark.slow
 def test_offered_code_gets_no_cache_and_sees_none(settings, tmp_path):
     offer = Offer(task="open", reference="task.py:Task", files={"task.py": ""})
     with closing(Workplace(settings, offer)) as workplace:
@@ -79,7 +80,7 @@ def test_offered_code_gets_no_cache_and_sees_none(settings, tmp_path):
     assert ".png" in suffixes and ".arrays" not in suffixes
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_check_gets_the_progress_of_its_task(tmp_path):
     (tmp_path / "slow.py").write_text(SLOW_TASK)
     site = find_site(tmp_path, f"{tmp_path}/slow.py:Slow", None, {}, limit=1, show=False)

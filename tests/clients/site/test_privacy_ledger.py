@@ -46,6 +46,7 @@ def states(ledger):
     return [charge.state for charge in ledger.charges()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("z", "batch", "examples", "steps", "delta", "pld"),
     [
@@ -71,6 +72,7 @@ def test_published_epsilons_come_out_of_a_ledger_of_many_rows(z, batch, examples
     assert (found.unit, found.delta, found.accountant) == ("example", delta, "pld")
 
 
+@pytest.mark.slow
 def test_a_budget_is_refused_before_it_breaks_and_holds_across_runs(ledger, tmp_path):
     ledger.finalize(ledger.reserve(assignment(1, "one"), "all", HALF, BOUND), 25)
     ledger = SiteLedger(tmp_path / FILE)
@@ -83,6 +85,7 @@ def test_a_budget_is_refused_before_it_breaks_and_holds_across_runs(ledger, tmp_
         ledger.reserve(assignment(3), "noiseless", replace(HALF, noise_multiplier=0.0), BOUND)
 
 
+@pytest.mark.slow
 def test_what_was_reserved_is_settled_for_the_steps_taken_or_given_back(ledger):
     first, second = (ledger.reserve(assignment(n), "all", HALF, SitePolicy()) for n in (1, 2))
     ledger.finalize(first, 20)
@@ -94,6 +97,7 @@ def test_what_was_reserved_is_settled_for_the_steps_taken_or_given_back(ledger):
         ledger.finalize(second, 25)
 
 
+@pytest.mark.slow
 def test_the_same_assignment_again_replaces_what_did_not_leave_and_adds_to_what_did(ledger):
     first = ledger.reserve(assignment(), "all", HALF, BOUND)
     second = ledger.reserve(assignment(), "all", replace(HALF, count=30), BOUND)

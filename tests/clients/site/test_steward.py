@@ -213,7 +213,7 @@ def test_the_policy_form_changes_the_file_and_the_running_agent(site, browser, t
     assert site.settings.policy.hours == ("sat,sun", "mon 18:00-07:00")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_changed_dictionary_is_offered_with_its_differences(site, browser, answers, tmp_path):
     (tmp_path / "study.toml").write_text('name = "heart"\n[columns]\nage = {label = "Age"}\nold = {}\n')
     (tmp_path / "map.toml").write_text(

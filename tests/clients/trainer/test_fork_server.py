@@ -14,7 +14,7 @@ import pytest
 from murmur.clients.trainer import processes
 from murmur.clients.trainer.fork_server import ForkServer
 
-pytestmark = [pytest.mark.integration, pytest.mark.integration]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

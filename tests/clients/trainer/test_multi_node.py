@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 import signal
 import socket
 import subprocess
@@ -29,7 +28,7 @@ from murmur.protocol.recipe_training import Parallel, Train
 from ...mock_hub import TASKS as HUB_TASKS
 from ..conftest import patiently
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 TASKS = Path(__file__).parents[2] / "engine" / "sample_tasks.py"
 ROWS = f"{TASKS}:Rows"
@@ -239,9 +238,8 @@ def client(tmp_path: Path) -> Path:
     return workdir
 
 
-@pytest.mark.slow
 def test_srun_on_nodes_that_do_not_share_a_folder(make, tmp_path):
-    workdir, number = client(tmp_path), random.randrange(10_000)
+    workdir, number = client(tmp_path), os.getpid() % 10_000
     print("job", number)
     command = [sys.executable, "-c", APART, "client", "ranks", "--dir", str(tmp_path)]
     started = [
@@ -257,7 +255,6 @@ def test_srun_on_nodes_that_do_not_share_a_folder(make, tmp_path):
     assert not [*tmp_path.glob("murmur-*")] and not (tmp_path / "kept").exists()
 
 
-@pytest.mark.slow
 def test_torchrun_starts_lost_ranks_again(make, tmp_path, monkeypatch):
     """Two torchruns act as two nodes; a rank that kills itself in the first job causes one restart of all."""
     workdir = client(tmp_path)

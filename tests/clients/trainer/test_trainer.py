@@ -23,7 +23,7 @@ from murmur.protocol.recipe_training import Parallel, Train
 from ...waiting import slowness
 from ..conftest import patiently
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 TASKS = Path(__file__).parents[2] / "engine" / "sample_tasks.py"
 
@@ -355,7 +355,7 @@ def descendants(pid: int) -> list[int]:
     return found[1:]
 
 
-@pytest.mark.parametrize("how", ["idle", *(pytest.param(how, marks=pytest.mark.slow) for how in ("busy", "exits"))])
+@pytest.mark.parametrize("how", ["idle", "busy", "exits"])
 def test_no_process_outlives_the_agent_and_its_script_is_imported_once(how, job, tmp_path):
     killed = how != "exits"
     with start_agent(job, tmp_path, how) as agent:

@@ -15,6 +15,8 @@ from murmur.coordinator.api.http import Parts
 
 from ..http_agents import BASE, caller
 
+pytestmark = pytest.mark.slow
+
 CREDENTIALS = "/v1/admin/credentials"
 
 

@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import httpx
+import pytest
 from anyio import to_thread
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
@@ -12,6 +13,8 @@ from murmur.coordinator.api.http import Parts
 from murmur.protocol.views.run_lists import cursor
 
 from ..http_agents import BASE, PLAIN, caller
+
+pytestmark = pytest.mark.slow
 
 RUN = "/v1/admin/runs/run"
 

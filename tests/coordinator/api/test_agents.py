@@ -108,6 +108,7 @@ def test_another_clients_assignment_is_refused(parts: Parts, callers: list[Calle
     assert facts(parts) == before
 
 
+@pytest.mark.slow
 def test_the_next_step_is_waited_for(callers: list[Caller], monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(agents_api, "LONG_POLL_S", 0.5)
     assignment, began = callers[0].poll(), time.monotonic()

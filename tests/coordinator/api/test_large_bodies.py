@@ -1,5 +1,6 @@
 """Only authenticated senders can make the coordinator read a large body."""
 
+import pytest
 from fastapi.testclient import TestClient
 
 from murmur.coordinator.api.http import Parts
@@ -8,6 +9,8 @@ from murmur.web.request_limits import MAX_BODY_BYTES
 
 from ...large_bodies import CHUNK, bytes_read_by_route
 from ..http_agents import refused
+
+pytestmark = pytest.mark.slow
 
 
 def test_no_route_reads_more_than_the_limit_from_a_stranger(http: TestClient):

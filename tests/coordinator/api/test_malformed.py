@@ -29,7 +29,7 @@ from ..harness import MODEL, Agent, World, plain_file
 from ..http_agents import Caller
 from ..schedules import memory_folder
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 LAYOUT = MODEL.update()
 HEADER = LAYOUT.header()

@@ -12,6 +12,8 @@ from murmur.protocol.encoding import b64
 from ..harness import MODEL, plain_file
 from ..http_agents import Caller, facts, refused, tick
 
+pytestmark = pytest.mark.slow
+
 DATA = plain_file(MODEL.update(), 0.5)
 COMPLETE = {"fence": 1, "sha256": hashlib.sha256(DATA).hexdigest(), "weight": 1.0, "metrics": {}, "data": b64(DATA)}
 DONE = {"accepted": True, "step": {"kind": "done", "body": "", "reason": ""}}

@@ -16,7 +16,7 @@ from murmur.coordinator.api import agents as agents_api
 
 from ..http_agents import Caller
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ENDLESS = {"/v1/admin/events/stream"}  # a response that does not end; tested separately
 CASES = 3  # per address and role, about 200 in total

@@ -26,7 +26,7 @@ from ...waiting import at_once
 from ..harness import World
 from ..http_agents import BASE, INFO, PLAIN, enrolled, page, token
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 HEART = {"name": "heart", "columns": {"age": {"unit": "years", "range": [18, 110]}, "sex": {"categories": ["f", "m"]}}}
 CHANGED = HEART | {"columns": {"age": {}}}

@@ -28,13 +28,13 @@ from ...fixtures.dialogue import SCRIPTS, answer, link_over, new_app, perform
 from ...fixtures.release import identity
 from ..schedules import memory_folder
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 REFUSALS = {"too_late", "conflict", "wrong_offset", "replayed", "not_found"}
 UNTOLD = {"nonce", "bearer", "event", "credential", "storage"}  # credentials change; events are compared separately
 # What a repeated poll or an old heartbeat may change.
 VOLATILE = {"fence", "phase", "phases", "step", "steps", "bytes", "gap_s", "info", "at", "instance", "polled"}
-BOTH = pytest.mark.parametrize("which", ["masked", pytest.param("plain", marks=pytest.mark.slow)])
+BOTH = pytest.mark.parametrize("which", ["masked", "plain"])
 
 
 @pytest.fixture(autouse=True)
@@ -178,14 +178,13 @@ class Late(Wire):
 
 
 @BOTH
-@pytest.mark.slow
 def test_old_requests_in_between_change_nothing(which: str, undisturbed: dict[str, Any]):
     with played(which, Late) as (_, parts, _):
         assert facts(parts) == undisturbed
 
 
 @BOTH
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.release)])
 def test_a_recording_replayed_in_any_order_after_the_end_changes_nothing(which: str, seed: int):
     with played(which) as (app, parts, past):
         before, draw = facts(parts), random.Random(seed)

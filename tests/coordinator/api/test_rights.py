@@ -15,7 +15,7 @@ from murmur.protocol.views.roles import Right
 
 from ..http_agents import BASE, page, token
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 OPEN = {
     "GET /login",

@@ -12,6 +12,8 @@ from murmur.protocol.studies import site_statuses
 
 from ..http_agents import Caller, enrolled, page
 
+pytestmark = pytest.mark.slow
+
 CURRENT = tuple(header_entry(name, identity(name)) for name in REVISIONS)
 EARLIER = tuple(entry for entry in CURRENT if not entry.startswith("study.trees="))
 

@@ -19,6 +19,8 @@ from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
 from ..http_agents import caller
 
+pytestmark = pytest.mark.slow
+
 RECIPE = parse_recipe({"name": "big", "task": "t", "secure": {"on": False}})
 
 

@@ -106,6 +106,7 @@ def test_a_hash_that_is_remembered_is_of_what_is_there(place: Place):
     assert not first.stored()
 
 
+@pytest.mark.slow
 def test_large_pieces_keep_their_bytes(blobs: Blobs):
     data = os.urandom(20 << 20)  # several chunks of a put in S3, and hashed in threads in a folder
     for offset in range(0, len(data), 3 << 20):
@@ -179,6 +180,7 @@ print(won)
 """
 
 
+@pytest.mark.slow
 def test_of_appends_at_one_offset_one_wins_whichever_process_it_is_in(place: Place):
     pieces = 40
     racers = [

@@ -20,6 +20,8 @@ from .. import s3_server
 from ..lossy_disk import FullDisk
 from ..s3_server import Bucket
 
+pytestmark = pytest.mark.slow
+
 DATA = bytes(range(256)) * 40
 HASH = hashlib.sha256(DATA).hexdigest()
 KEY = f"p/sha256/{HASH[:2]}/{HASH}"

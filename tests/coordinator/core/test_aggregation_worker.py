@@ -16,12 +16,13 @@ from murmur.protocol.tensors import Layout, write_file
 from murmur.studies import plan
 from murmur.tables.study import load_study
 
+pytestmark = pytest.mark.slow
+
 
 def recipe_of(**strategy):
     return parse_recipe({"name": "heart", "task": "heart", "strategy": strategy})
 
 
-@pytest.mark.integration
 def test_only_an_idle_worker_begins_an_analysis(tmp_path, monkeypatch):
     blobs = open_blobs(str(tmp_path / "blobs"), tmp_path / "cache")
     with blobs.new() as file:
@@ -39,7 +40,6 @@ def test_only_an_idle_worker_begins_an_analysis(tmp_path, monkeypatch):
         assert worker.begin(recipe, *given) == "apart"
 
 
-@pytest.mark.integration
 def test_worker_processes_see_no_gpus(tmp_path, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
     blobs = open_blobs(str(tmp_path / "blobs"), tmp_path / "cache")

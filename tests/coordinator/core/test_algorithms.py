@@ -17,6 +17,8 @@ from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
 from ..harness import ALGORITHMS, Agent, World, plain_round
 
+pytestmark = pytest.mark.slow
+
 PLAIN = {"on": False}
 FEDDYN = header_entry("feddyn", digest(str(INCLUDED_ALGORITHMS / "feddyn.py")))
 POWER_OF_CHOICE = header_entry("power_of_choice", digest(str(INCLUDED_ALGORITHMS / "power_of_choice.py")))
@@ -82,7 +84,6 @@ def measure(clients: list[Agent], loss: float) -> None:
             agent.send(Layout(()).header(), weight=0.0, metrics=metrics)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("stop", "trained", "reason"),
     [

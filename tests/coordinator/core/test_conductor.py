@@ -23,7 +23,7 @@ from ..harness import (
     MASKED,
     MODEL,
     PLAIN,
-    SLOW_ON_POSTGRES,
+    SQLITE_IN_CI,
     Agent,
     World,
     masked_round,
@@ -57,6 +57,7 @@ def test_a_plain_round_makes_the_weighted_mean(world: World, agents: list[Agent]
     assert world.store.runs.versions(run)[0].contributors == 4
 
 
+@pytest.mark.slow
 def test_a_masked_round_makes_the_same_mean_to_a_ring_unit(world: World, agents: list[Agent]):
     run = world.start(**MASKED)
     masked_round(world, agents, [1.0, 2.0, 3.0, 0.5], [1, 1, 2, 4])
@@ -65,7 +66,8 @@ def test_a_masked_round_makes_the_same_mean_to_a_ring_unit(world: World, agents:
     assert [a.step() for a in agents] == [None] * 4 or all(a.log[-1] == StepKind.DONE for a in agents)
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 @pytest.mark.parametrize("ring_bits", [16, 24, 32])
 def test_a_masked_round_is_exact_in_every_ring(world: World, agents: list[Agent], ring_bits: int):
     """Bounds with a unit of 1/256: multiples of it are exact, also with random rounding."""
@@ -79,7 +81,8 @@ def test_a_masked_round_is_exact_in_every_ring(world: World, agents: list[Agent]
     assert np.all(world.model(run)["w"] == np.float32(0.4375))  # 1.75 / 4
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_a_second_round_is_bounded_by_the_weights_of_the_first(world: World, agents: list[Agent]):
     """20 + 30 + 40 + 50 = 140 examples: 175 with a margin of a quarter, and 256 as a power of two."""
     run = world.start(rounds=3, secure={"on": True, "clip_value": 4.0})
@@ -96,7 +99,8 @@ def test_a_second_round_is_bounded_by_the_weights_of_the_first(world: World, age
     np.testing.assert_allclose(moved, -1 / 3, atol=2 * 4 * 256 / (2**31 - 5) / 140 + 2**-24)
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_a_sum_that_outgrows_its_bound_fails_its_attempt_and_the_next_has_none(world: World, agents: list[Agent]):
     run = world.start(rounds=3, secure={"on": True, "clip_value": 4.0})
     masked_round(world, agents, [1.0] * 4, [10] * 4)
@@ -113,7 +117,8 @@ def test_a_sum_that_outgrows_its_bound_fails_its_attempt_and_the_next_has_none(w
     assert agents[0].context().total_weight == 256
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_a_fixed_point_that_is_too_coarse_is_warned_of(world: World, agents: list[Agent], caplog):
     """With 16 bits and the default bounds, a unit is 8 * 65536 / 4095 = 128, and the mean a quarter."""
     for ring_bits, warned in ((16, True), (32, False)):
@@ -124,7 +129,8 @@ def test_a_fixed_point_that_is_too_coarse_is_warned_of(world: World, agents: lis
         masked_round(world, agents, [0.0] * 4, [0] * 4)
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_the_bound_outlives_a_restart(world: World, agents: list[Agent]):
     run = world.start(rounds=2, secure={"on": True, "clip_value": 4.0})
     masked_round(world, agents, [1.0] * 4, [20] * 4)
@@ -136,7 +142,8 @@ def test_the_bound_outlives_a_restart(world: World, agents: list[Agent]):
         agent.share()
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_attempts_without_a_known_sum_of_weights_use_the_wide_ring(world: World, agents: list[Agent]):
     for agent in agents:
         agent.knows += (messages.WIDE_RING,)
@@ -161,7 +168,8 @@ def test_the_long_block_needs_current_agents(world: World, agents: list[Agent], 
     assert (world.store.rounds.load(Key(run, 1, 1)).long_block, agents[0].context().max_weight) == terms
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_one_older_agent_keeps_the_cohort_in_the_usual_ring(world: World, agents: list[Agent]):
     for agent in agents[1:]:
         agent.knows += (messages.WIDE_RING,)
@@ -171,7 +179,8 @@ def test_one_older_agent_keeps_the_cohort_in_the_usual_ring(world: World, agents
     assert {agent.context().ring_bits for agent in agents} == {32}
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_an_agent_that_does_not_know_the_bound_is_never_told_of_it(world: World, agents: list[Agent]):
     agents[2].knows = ()
     world.start(rounds=2, secure={"on": True, "clip_value": 4.0})
@@ -180,7 +189,8 @@ def test_an_agent_that_does_not_know_the_bound_is_never_told_of_it(world: World,
         assert "total_weight" not in agents[0].assignment.model_dump(mode="json")["secure"]
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_the_last_version_is_evaluated_and_then_the_run_is_finished(world: World, agents: list[Agent]):
     run = world.start(**MASKED)
     masked_round(world, agents, [1.0] * 4, [1] * 4)
@@ -243,7 +253,8 @@ def test_views_show_who_has_answered_a_step_of_secure_aggregation(world: World, 
     assert answered() == [False] * 4  # waiting for the shares
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_with_fewer_than_the_threshold_the_attempt_fails_and_another_one_is_opened(world: World, agents: list[Agent]):
     run = world.start(**MASKED)
     world.tick()
@@ -288,6 +299,7 @@ def test_the_run_fails_with_a_reason_after_the_last_attempt(world: World, agents
     assert not world.store.rounds.open()
 
 
+@pytest.mark.slow
 def test_a_coordinator_that_restarts_anywhere_ends_with_the_same_model(tmp_path: Path):
     models = []
     for restarts in (False, True):
@@ -310,7 +322,8 @@ def test_a_coordinator_that_restarts_anywhere_ends_with_the_same_model(tmp_path:
     assert models[0] == models[1]
 
 
-@SLOW_ON_POSTGRES
+@pytest.mark.slow
+@SQLITE_IN_CI
 def test_a_masked_round_survives_restarts_of_the_coordinator(world: World, agents: list[Agent]):
     run = world.start(**MASKED)
     world.tick()

@@ -22,7 +22,7 @@ from murmur.web.text.waits import wait_lines
 from ..harness import MASKED, PLAIN, World, service, start
 from ..members import Member, attempt
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 OTHER_MODEL = Layout((TensorSpec("w", "F32", (3,)),))
 

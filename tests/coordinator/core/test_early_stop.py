@@ -9,11 +9,13 @@ from murmur.protocol.messages import ROUNDS, Kind
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout
 
-from ..harness import MASKED, MODEL, PLAIN, SLOW_ON_POSTGRES, Agent, World, masked_round, plain_round, start
+from ..harness import MASKED, MODEL, PLAIN, SQLITE_IN_CI, Agent, World, masked_round, plain_round, start
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("masked", [False, True])
-@SLOW_ON_POSTGRES
+@SQLITE_IN_CI
 def test_a_run_ends_when_its_metric_no_longer_improves(world: World, agents: list[Agent], masked: bool) -> None:
     """These agents always measure a loss of 2, so versions 1 and 2 are no better than version 0."""
     terms = MASKED if masked else PLAIN

@@ -19,9 +19,9 @@ from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout
 
-from ..harness import ALGORITHMS, MODEL, PLAIN, SLOW_ON_POSTGRES, Agent, World, plain_file, plain_round, service
+from ..harness import ALGORITHMS, MODEL, PLAIN, SQLITE_IN_CI, Agent, World, plain_file, plain_round, service
 
-pytestmark = SLOW_ON_POSTGRES
+pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 ONES = plain_file(MODEL, 1.0)
 
 

@@ -14,9 +14,9 @@ from murmur.protocol.messages import CREATE
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe, parse_recipe
 
-from ..harness import INFO, SLOW_ON_POSTGRES, Agent, World, service
+from ..harness import INFO, SQLITE_IN_CI, Agent, World, service
 
-pytestmark = SLOW_ON_POSTGRES
+pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 WITHOUT_NOISE = AppRun(strategy="FedAvg", rule=Rule(), sampling=Sampling())
 PRIVATE = WITHOUT_NOISE.model_copy(update={"noise": Noise(clip_norm=0.5, mean_sd=0.5, clients=4)})
 RECIPE = {"name": "t", "task": "t"}

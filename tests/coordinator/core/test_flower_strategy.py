@@ -13,6 +13,8 @@ from murmur.protocol.errors import OperatorError
 
 from ..harness import Agent, World, masked_round, plain_round, start
 
+pytestmark = pytest.mark.slow
+
 PLAIN = {"on": False}
 
 
@@ -44,7 +46,6 @@ def test_fedmedian_sees_each_update_of_a_plain_round(world: World, agents: list[
     assert world.model(run)["w"].tolist() == [[2.5] * 3] * 2
 
 
-@pytest.mark.slow  # starts a process for each
 @pytest.mark.parametrize(
     ("recipe", "words"),
     [

@@ -25,6 +25,8 @@ from murmur.protocol.views.registry import Retention
 from ..harness import Agent, World
 from ..pairs import downgrade_to_0_3_0
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[World]:

@@ -18,6 +18,8 @@ from murmur.protocol.thresholds import MaskGraph
 
 from ..harness import Agent, World, masked_up_to
 
+pytestmark = pytest.mark.slow
+
 MASKED = {"on": True, "clip_value": 4.0}
 RING = {"secure": MASKED | {"degree": 4, "threshold": 4}, "strategy": {"max_weight": 10}}
 
@@ -47,7 +49,6 @@ def near_of(attempt: Attempt) -> Neighbours:
     return neighbours(bytes.fromhex(session), attempt.answers(AnswerKind.ADVERT), masked_round.degree(attempt))
 
 
-@pytest.mark.slow
 def test_sixty_clients_mask_with_26_each_and_three_may_leave(world: World):
     agents = [world.agent(f"a{i:02}") for i in range(60)]
     run = world.start(secure=MASKED, strategy={"max_weight": 10})

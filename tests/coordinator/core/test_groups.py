@@ -19,7 +19,7 @@ from murmur.protocol.messages import AnswerKind, Failure, StepKind
 
 from ..harness import Agent, World, masked_up_to
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 NAMES = [f"c{k:02}" for k in range(15)]
 UNIT = 3 * 4.0 * 10 / (2**28 - 1)  # unit of the fixed point in a group of three, rounded up

@@ -19,7 +19,7 @@ from murmur.rounds import steps
 
 from ..harness import MASKED, PLAIN, Agent, World, masked_up_to, plain_round, start
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ADAM = {"server": "Adam", "server_lr": 0.1, "max_weight": 10}
 

@@ -25,7 +25,7 @@ from ..harness import (
     MASKED,
     MODEL,
     PLAIN,
-    SLOW_ON_POSTGRES,
+    SQLITE_IN_CI,
     Agent,
     World,
     masked_round,
@@ -35,6 +35,8 @@ from ..harness import (
     service,
 )
 from ..http_agents import Caller, enrolled, tick
+
+pytestmark = pytest.mark.slow
 
 
 def checked(world: World, run: str, agents: list[Agent], **known) -> Report:
@@ -46,7 +48,7 @@ def checked(world: World, run: str, agents: list[Agent], **known) -> Report:
     return verify(texts, identities=keys, **known)
 
 
-@SLOW_ON_POSTGRES
+@SQLITE_IN_CI
 def test_a_masked_run_with_a_drop_out_and_its_evaluation_can_be_checked_from_its_manifests(
     world: World, agents: list[Agent]
 ):
@@ -76,7 +78,7 @@ def test_a_masked_run_with_a_drop_out_and_its_evaluation_can_be_checked_from_its
     assert not checked(world, run, agents[:3]).ok  # d's key is not on that list
 
 
-@SLOW_ON_POSTGRES
+@SQLITE_IN_CI
 def test_counts_of_examples_do_not_reveal_a_site_that_dropped_out(world: World, agents: list[Agent]):
     def counts(*rounds: list[Agent], seed: int) -> list[float]:
         run = world.start(**MASKED | {"rounds": 9, "seed": seed})
@@ -120,7 +122,7 @@ def test_a_plain_run_reports_the_little_that_is_known(world: World, agents: list
     assert found.sums == () and "metrics" not in json.loads(found.text())["updates"][0]
 
 
-@SLOW_ON_POSTGRES
+@SQLITE_IN_CI
 def test_a_sum_that_is_taken_again_gives_the_same_bytes(world: World, agents: list[Agent]):
     run = world.start(**MASKED | {"rounds": 2})
     masked_round(world, agents, [1.0] * 4, [1] * 4)

@@ -21,6 +21,8 @@ from murmur.protocol.tensors import read_layout
 from ..harness import MASKED, Inline, World
 from ..members import Member, attempt
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world(tmp_path: Path):

@@ -14,7 +14,7 @@ from murmur.protocol.errors import Conflict
 from ...waiting import wait_until
 from ..harness import World
 
-pytestmark = pytest.mark.parametrize("database", ["postgres"], indirect=True)
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("database", ["postgres"], indirect=True)]
 Pair = list[tuple[Hub, ClonedAgents]]
 
 

@@ -23,9 +23,10 @@ from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import Layout, TensorSpec, masked_layout, read_layout
 from murmur.protocol.views import PrivacyView
 
-from ..harness import MODEL, SLOW_ON_POSTGRES, Agent, Inline, World, masked_up_to, plain_file, start
+from ..harness import MODEL, Agent, Inline, World, masked_up_to, plain_file, start
 
-pytestmark = SLOW_ON_POSTGRES
+pytestmark = pytest.mark.slow
+
 
 QUIET = 1e-4  # so little noise that sums can be checked by hand
 D = 8  # elements of the model

@@ -18,6 +18,8 @@ from murmur.web.run.site_warnings import site_warnings
 
 from ..harness import INFO, MASKED, PLAIN, Agent, World, masked_round, plain_round, service
 
+pytestmark = pytest.mark.slow
+
 USUAL, OTHER = "a" * 64 + ":Task", "b" * 64 + ":Task"
 
 

@@ -27,9 +27,9 @@ from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
 from .. import s3_server
-from ..harness import SLOW_ON_POSTGRES, Agent, World, masked_up_to, new_site, service, start
+from ..harness import SQLITE_IN_CI, Agent, World, masked_up_to, new_site, service, start
 
-pytestmark = SLOW_ON_POSTGRES
+pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 
 LARGE = Layout(
     (

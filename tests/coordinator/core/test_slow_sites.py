@@ -26,7 +26,7 @@ from ..harness import (
     INFO,
     MODEL,
     PLAIN,
-    SLOW_ON_POSTGRES,
+    SQLITE_IN_CI,
     Agent,
     World,
     masked_up_to,
@@ -37,7 +37,7 @@ from ..harness import (
 )
 from ..members import Member
 
-pytestmark = SLOW_ON_POSTGRES
+pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 
 FAST_S = 10.0
 GRACE_S = 5.0

@@ -12,6 +12,8 @@ from .. import harness
 from ..harness import ALGORITHMS, World
 from ..members import Member, attempt
 
+pytestmark = pytest.mark.slow
+
 
 def test_no_combination_of_a_statistics_sums_isolates_a_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """As for training: abcdefg - abc - def is g."""

@@ -9,6 +9,7 @@ from murmur.protocol.messages import Failure
 from ..harness import PLAIN, Agent, World, plain_round, service
 
 
+@pytest.mark.slow
 def test_a_site_that_missed_the_last_round_gets_no_earlier_version_in_its_place(world: World, agents: list[Agent]):
     run = world.start(**PLAIN, rounds=2)
     plain_round(world, agents, [1] * 4, [1] * 4)

@@ -15,6 +15,8 @@ from murmur.protocol.views.accounts import CredentialView
 
 from ..harness import World
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86_400.0
 
 

@@ -17,6 +17,8 @@ from murmur.web.paper.evaluation import notes_on_sites
 
 from ..harness import World, service, start
 
+pytestmark = pytest.mark.slow
+
 
 class Consortium:
     """The sites a to e, with current agents and no answers."""

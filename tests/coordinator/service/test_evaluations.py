@@ -22,6 +22,8 @@ from murmur.web.paper.evaluation import evaluation_section, select_current_evalu
 from ..harness import INFO, PLAIN, Agent, World, plain_round, service
 from ..harness import start as start_run
 
+pytestmark = pytest.mark.slow
+
 SCORES = Scores(kind="binary", examples=50, people=50, metrics=[Estimate(name="auc", value=0.8, low=0.7, high=0.9)])
 
 

@@ -10,7 +10,7 @@ from murmur.web.text.events import describe_event
 
 from ..harness import MASKED, PLAIN, Agent, World, masked_round, plain_round, service
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ADAM = PLAIN | {"strategy": {"server": "Adam", "server_lr": 0.1}, "cohort": {"min": 4, "attempts": 2}}
 

@@ -17,6 +17,8 @@ from murmur.protocol.tensors import Layout, TensorSpec, read_layout
 from ..harness import MODEL, World, masked_up_to
 from ..http_agents import caller
 
+pytestmark = pytest.mark.slow
+
 HERE = ["a", "b", "c", "d"]
 
 

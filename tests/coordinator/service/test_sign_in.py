@@ -21,6 +21,8 @@ from murmur.protocol.views.audit import verify_log
 from ...waiting import at_once
 from ..harness import World
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86_400.0
 
 

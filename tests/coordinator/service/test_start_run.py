@@ -38,6 +38,7 @@ def test_a_repeated_masked_run_gets_a_new_seed_unless_one_is_given(small: World)
     assert [seed(small, secure={"on": False}) for _ in range(2)] == [0, 0]
 
 
+@pytest.mark.slow
 def test_a_run_is_cloned_over_the_api_with_another_seed(app: FastAPI) -> None:
     client = Client(Access(url="https://host", token=""))
     client._http = caller(app, "ada", "admin")  # pyright: ignore[reportPrivateUsage]

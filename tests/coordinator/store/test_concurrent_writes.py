@@ -47,7 +47,7 @@ from murmur.protocol.views.registry import Retention
 from ...clients.scripted import A as ASSIGNMENT
 from ..harness import World
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 PLAIN = parse_recipe({"name": "heart", "task": "t", "rounds": 3, "secure": {"on": False}, "cohort": {"min": 1}})
 MASKED = parse_recipe({"name": "masked", "task": "t", "cohort": {"min": 3}})

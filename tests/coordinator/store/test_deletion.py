@@ -15,6 +15,8 @@ from murmur.protocol.views.registry import Retention
 
 from ..harness import World, service
 
+pytestmark = pytest.mark.slow
+
 
 def ran(world: World) -> str:
     """A run with versions 0 to 24, of which 7 is the best and `production` points to 5 after 4."""

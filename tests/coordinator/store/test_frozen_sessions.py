@@ -16,10 +16,10 @@ from murmur.coordinator.store.sql.database import WRITE_LOCK
 from murmur.protocol.errors import Unavailable
 
 from ... import postgres
+from ...pgbouncer import needs_pgbouncer, pooler
 from ...waiting import wait_until
-from . import test_poolers
 
-pytestmark = test_poolers.pytestmark
+pytestmark = [pytest.mark.slow, needs_pgbouncer]
 TAKE_WRITE_LOCK = f"SELECT pg_advisory_xact_lock({WRITE_LOCK})"
 
 
@@ -33,7 +33,7 @@ def url(request: pytest.FixtureRequest) -> Iterator[str]:
             superuser.execute("CREATE ROLE ordinary LOGIN")
             superuser.execute("CREATE DATABASE ordinary OWNER ordinary")
         if request.param == "pooler":
-            address = make_url(stack.enter_context(test_poolers.pooler(folder, "pool_mode = session")))
+            address = make_url(stack.enter_context(pooler(folder, "pool_mode = session")))
         yield str(address.set(drivername="postgresql", username="ordinary", database="ordinary"))
 
 

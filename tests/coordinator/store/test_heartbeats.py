@@ -11,7 +11,9 @@ from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat
 from murmur.protocol.errors import NotFound, TooLate
 from murmur.protocol.messages import Progress, UploadOffer
 
-from ..harness import MODEL, SLOW_ON_POSTGRES, Agent, World
+from ..harness import MODEL, Agent, World
+
+pytestmark = pytest.mark.slow
 
 PLAIN = {"secure": {"on": False}, "cohort": {"min": 2, "patience_s": 10}}
 
@@ -35,7 +37,6 @@ def part(world: World, run: str, client: str):
     return next(a for a in current.assignments if a.client == client)
 
 
-@SLOW_ON_POSTGRES
 def test_many_signs_share_a_transaction_and_each_is_answered_for_itself(world: World, agents: list[Agent]):
     run = working(world, agents)
     stranger = Heartbeat("a", agents[1].assignment.id, 1, Progress(phase="training", step=1))

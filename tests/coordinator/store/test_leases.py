@@ -15,7 +15,7 @@ from murmur.coordinator.store.tables import lease
 from ...waiting import wait_until
 from ..harness import World
 
-pytestmark = pytest.mark.parametrize("database", ["postgres"], indirect=True)
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("database", ["postgres"], indirect=True)]
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ from murmur.protocol.views import RunDetail
 
 from ..http_agents import caller
 
+pytestmark = pytest.mark.slow
+
 ROUNDS, CLIENTS = 300, 3
 
 

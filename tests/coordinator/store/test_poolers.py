@@ -2,71 +2,29 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import pytest
-from sqlalchemy import create_engine, make_url, text
+from sqlalchemy import make_url
 
 from murmur.coordinator.store import Store
 from murmur.coordinator.store.sql.engine import wait_for_server
 
 from ... import postgres
-from ...waiting import wait_until
+from ...pgbouncer import needs_pgbouncer, pooler
 
-PGBOUNCER = shutil.which("pgbouncer")
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.skipif(not (PGBOUNCER and postgres.binaries()), reason="PgBouncer or PostgreSQL is not installed"),
-]
-CONFIGURATION = """
-[databases]
-postgres = host={server} user=murmur
-ordinary = host={server} user=ordinary
-[pgbouncer]
-unix_socket_dir = {folder}
-auth_type = any
-"""
+pytestmark = [pytest.mark.slow, needs_pgbouncer]
 
 
 @pytest.fixture(scope="module")
 def server_folder() -> Iterator[str]:
     with postgres.own_server() as server:
         yield str(make_url(server.url).query["host"])
-
-
-@contextmanager
-def pooler(server_folder: str, settings: str) -> Iterator[str]:
-    """The URL of a PgBouncer that has three idle connections to the server."""
-    with tempfile.TemporaryDirectory(prefix="murmur-pooler-", dir="/tmp") as name:  # socket paths must be short
-        folder = Path(name)
-        (folder / "ini").write_text(CONFIGURATION.format(server=server_folder, folder=folder) + settings)
-        if user := postgres.unprivileged_user():
-            shutil.chown(folder, user)
-            shutil.chown(folder / "ini", user)
-
-        url = f"postgresql+psycopg://murmur@/postgres?host={folder}&port=6432"
-        with subprocess.Popen([str(PGBOUNCER), "--quiet", folder / "ini"], user=user) as process:
-            try:
-                wait_until((folder / ".s.PGSQL.6432").exists, 60, "PgBouncer")
-                fill_pool(url)
-                yield url
-            finally:
-                process.kill()
-
-
-def fill_pool(url: str) -> None:
-    engine = create_engine(url)
-    with ExitStack() as stack:
-        for _ in range(3):
-            stack.enter_context(engine.connect()).execute(text("SELECT 1"))
-    engine.dispose()
 
 
 @pytest.mark.parametrize("round_robin", [0, 1])

@@ -15,9 +15,10 @@ from murmur.coordinator.store.simulations import StoredVersion
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.recipe import parse_recipe
 
-from ..harness import SLOW_ON_POSTGRES, Agent, Inline, World
+from ..harness import Agent, Inline, World
 
-pytestmark = SLOW_ON_POSTGRES
+pytestmark = pytest.mark.slow
+
 
 ABOUT = {"clients": 3, "backend": "vectorized", "secure": "off", "command": "c0"}
 RECIPE = parse_recipe({"name": "lines", "task": "line", "rounds": 2, "secure": {"on": False}})

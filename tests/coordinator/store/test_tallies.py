@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from sqlalchemy import create_engine, text, update
 
 from murmur.coordinator.store import tables
@@ -12,6 +13,8 @@ from murmur.protocol.views.budgets import OwnerBudget
 from murmur.protocol.views.run_lists import RunQuery
 
 from ..harness import PLAIN, Agent, World, plain_round, service
+
+pytestmark = pytest.mark.slow
 
 
 def test_privacy_and_assignments_add_up_over_runs_also_deleted_ones(world: World, agents: list[Agent], monkeypatch):

@@ -1,5 +1,6 @@
 """The newest version, its contributors, and the missing clients with reasons."""
 
+import pytest
 from sqlalchemy import event
 
 from murmur.protocol.messages import COMPARE, ROUNDS, Failure
@@ -8,6 +9,8 @@ from murmur.protocol.views import Missing, VersionView
 from murmur.web.run.fairness import fairness
 
 from ..harness import MASKED, PLAIN, Agent, World, masked_round, masked_up_to, plain_round
+
+pytestmark = pytest.mark.slow
 
 
 def newest(world: World, run: str) -> VersionView:

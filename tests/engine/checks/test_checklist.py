@@ -35,7 +35,7 @@ from murmur.simulation.federation import Federation
 from .. import warning_tasks
 from ..warning_tasks import FrozenNorm, Healthy, table
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def recipe_with(**train: Any) -> Recipe:

@@ -182,7 +182,7 @@ def test_predictions_warn_of_random_batches(tmp_path, caplog):
     assert "random test batches" in caplog.text
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_simulation_measures_the_real_test_data(caplog):
     task = Numbered(table(8), table(8), collate=mixup_for_training)
     history = simulate([task], rounds=1, test=CentralTest(task=task))

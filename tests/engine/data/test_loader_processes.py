@@ -15,7 +15,7 @@ from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
 from murmur.protocol.recipe_training import Train
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 FILE = Path(__file__).parents[1] / "loader_tasks.py"
 TASKS = pytest.mark.parametrize("name", ["Workers", "OwnLoader"])

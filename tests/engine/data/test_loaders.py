@@ -26,6 +26,8 @@ from murmur.engine.loaded_task import LoadedTask
 from murmur.engine.task_share import create_share
 from murmur.protocol.errors import OperatorError
 
+pytestmark = pytest.mark.slow
+
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
 ROWS = TensorDataset(X, Y)

@@ -22,7 +22,7 @@ from murmur.protocol.recipe_privacy import Dp
 from murmur.protocol.recipe_training import Mixture
 from murmur.protocol.tensors import read_layout
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 TASKS = Path(__file__).parents[1] / "data_tasks.py"
 HARD = {"batch_size": 16, "epochs": 2, "lr": 0.1, "optimizer_options": {"momentum": 0.9}}
@@ -324,7 +324,6 @@ def noted(note: Path) -> list[list[int]]:
     return [*found.values()]
 
 
-@pytest.mark.slow
 def test_a_killed_rank_resumes_its_stream(make_job, tmp_path, monkeypatch):
     """Two ranks read the stream; the second one is killed during its first reading."""
     note, mark = tmp_path / "note", tmp_path / "mark"

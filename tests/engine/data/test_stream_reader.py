@@ -26,6 +26,8 @@ from ..batch_making_tasks import (
     streamed,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def flat(batches):
     return [row for batch in batches for row in batch]
@@ -162,7 +164,6 @@ def test_each_evaluation_reads_a_stream_with_a_state_from_its_beginning(tmp_path
     assert site.result.metrics["loss"][1] == 10
 
 
-@pytest.mark.integration
 def test_an_algorithm_that_trains_twice_and_measures_continues_in_the_stream():
     seen = []
 
@@ -182,7 +183,6 @@ def test_an_algorithm_that_trains_twice_and_measures_continues_in_the_stream():
     assert seen == list(range(30))
 
 
-@pytest.mark.integration
 def test_two_ranks_continue_a_shuffled_stream_as_one_does(tmp_path):
     def weights(job):
         return torch.cat([tensor.flatten() for tensor in map_tensors(job.update, read_layout(job.update)).values()])

@@ -9,6 +9,8 @@ from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from murmur.engine.loaded_task import LoadedTask
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = 4
 IN_THIS_FILE = np.random.default_rng(0)
 GENERATORS = {
@@ -93,7 +95,6 @@ def test_the_noise_of_test_data_stays_the_same():
     assert read(dataset, seed=1, split="test") == read(dataset, seed=2, split="test")
 
 
-@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore")  # MONAI's own
 def test_monai_crops_at_new_positions():
     from monai.data import Dataset as MonaiDataset

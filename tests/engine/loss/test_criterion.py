@@ -26,6 +26,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe_training import Parallel, Train
 from murmur.protocol.tensors import read_layout
 
+pytestmark = pytest.mark.slow
+
 FILE = Path(__file__).parents[1] / "criterion_tasks.py"
 ADD_UP = ["Table", "Plain", "Smooth", "Method", "Binary", "Scans", "MaskedCounted"]
 WHOLE = ["OverlapByImage", "Masked", "Cox", "Contrast", "Overlap", "Both"]
@@ -74,7 +76,6 @@ def test_one_process_trains_as_the_script(name, micro_batch, job):
     assert apart(told, script(name, told)) <= 2e-6
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("micro_batch", [0, 3])
 @pytest.mark.parametrize("name", ["Table", "Scans", "Cox", "Contrast", "Both"])
 def test_two_processes_train_as_the_script(name, micro_batch, job, tmp_path):
@@ -84,7 +85,6 @@ def test_two_processes_train_as_the_script(name, micro_batch, job, tmp_path):
     assert apart(told, script(name, told)) <= 2e-6
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("micro_batch", [0, 3])
 def test_a_model_in_shards_trains_as_the_script(micro_batch, job, tmp_path):
     told = replace(job("Cox", micro_batch=micro_batch), parallel=Parallel(shard=2))
@@ -93,7 +93,6 @@ def test_a_model_in_shards_trains_as_the_script(micro_batch, job, tmp_path):
     assert apart(told, script("Cox", told)) <= 2e-6
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("plan", [{"tensor": 2}, {"pipeline": 2}])
 def test_ranks_that_see_the_same_examples_are_refused_whole_batches(plan, job, tmp_path):
     told = replace(job("Cox"), parallel=Parallel(**plan))

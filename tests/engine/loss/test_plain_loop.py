@@ -23,7 +23,7 @@ from tests.engine import penalty_tasks
 from tests.engine.penalty_tasks import AsksForTheDevice, BuiltInModel, MeasuresWeights, Penalty, Taught
 from tests.gpu.training import make_job, train
 
-pytestmark = pytest.mark.also_on_gpu
+pytestmark = [pytest.mark.slow, pytest.mark.also_on_gpu]
 
 FEATURES = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 CLASSES = torch.tensor([1, 0, 0, 0, 0, 0, 0, 1])
@@ -80,7 +80,6 @@ def test_the_device_of_a_weight_and_the_weights_of_other_networks_are_no_penalty
     assert not session.checked.traits.reads_weights
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("task", "plan", "message"),
     [
@@ -95,7 +94,6 @@ def test_processes_refuse_a_penalty_that_they_would_compute_wrongly(task, plan, 
         trainer.run(job)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("task", "processes"), [("Penalty", 1), ("Counted", 2), ("BuiltInModel", 2)])
 def test_the_remedies_for_a_penalty_give_the_step_of_a_plain_loop(task, processes, tmp_path):
     job = make_job(Penalty(), tmp_path)

@@ -19,6 +19,8 @@ from ..comparing import HARD, apart, size
 from ..conftest import tensors
 from ..interrupting import ALWAYS, ONE, interrupted, resumed
 
+pytestmark = pytest.mark.slow
+
 HEAD = {"local/head.weight", "local/head.bias"}
 NORMS = ("trunk.1.*",)
 STATISTICS = {f"local/trunk.1.{n}" for n in ("weight", "bias", "running_mean", "running_var", "num_batches_tracked")}

@@ -16,7 +16,7 @@ from tests.gpu.training import make_job, read_update
 from .. import constant_tasks
 from ..constant_tasks import Variants
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 SHARD = Parallel(shard=2)
 PIPELINE = Parallel(pipeline=2)
 

@@ -18,7 +18,7 @@ from murmur.protocol.recipe_training import Parallel
 
 from ..conftest import tensors
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 TASKS = Path(__file__).parents[1] / "sample_tasks.py"
 HARD = {"batch_size": 16, "epochs": 2, "lr": 0.1}  # 63 examples: the last batch of an epoch has 15

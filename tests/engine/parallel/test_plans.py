@@ -19,17 +19,17 @@ from murmur.protocol.recipe_privacy import Dp
 from murmur.protocol.recipe_training import Parallel, Train
 from murmur.protocol.tensors import read_layout
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 TASKS = Path(__file__).parents[1] / "plan_tasks.py"
 LINES = ("gpipe", "1f1b", "interleaved", "zero-bubble")
-SLOW = pytest.mark.release
+RELEASE = pytest.mark.release
 TWO = [
     {"shard": 2},
     {"tensor": 2},
     {"pipeline": 2, "schedule": "1f1b"},
-    *(pytest.param({"pipeline": 2, "schedule": line}, marks=SLOW) for line in LINES if line != "1f1b"),
-    *(pytest.param({kind: 2, "activation_checkpoint": True}, marks=SLOW) for kind in ("shard", "pipeline", "data")),
+    *(pytest.param({"pipeline": 2, "schedule": line}, marks=RELEASE) for line in LINES if line != "1f1b"),
+    *(pytest.param({kind: 2, "activation_checkpoint": True}, marks=RELEASE) for kind in ("shard", "pipeline", "data")),
 ]
 FOUR = [
     {"shard": 4},
@@ -115,7 +115,7 @@ def tensors(path):
 
 
 @pytest.mark.parametrize(
-    "settings", [pytest.param(PLAIN, marks=SLOW), HARD], ids=["plain", "prox, clip, momentum, pieces of 3"]
+    "settings", [pytest.param(PLAIN, marks=RELEASE), HARD], ids=["plain", "prox, clip, momentum, pieces of 3"]
 )
 @pytest.mark.parametrize("plan", TWO, ids=name)
 def test_two_processes_equal_one(plan, settings, compare):
@@ -132,12 +132,12 @@ def test_four_processes_equal_one(plan, settings, compare):
 @pytest.mark.parametrize(
     ("precision", "limit", "plan"),
     [
-        pytest.param("bf16", 1e-2, {"tensor": 2}, marks=SLOW),
+        pytest.param("bf16", 1e-2, {"tensor": 2}, marks=RELEASE),
         ("fp16", 1e-3, {"shard": 2}),
-        pytest.param("bf16", 1e-2, {"shard": 2}, marks=SLOW),
-        pytest.param("bf16", 1e-2, {"pipeline": 2}, marks=SLOW),
-        pytest.param("fp16", 1e-3, {"tensor": 2}, marks=SLOW),
-        pytest.param("fp16", 1e-3, {"pipeline": 2}, marks=SLOW),
+        pytest.param("bf16", 1e-2, {"shard": 2}, marks=RELEASE),
+        pytest.param("bf16", 1e-2, {"pipeline": 2}, marks=RELEASE),
+        pytest.param("fp16", 1e-3, {"tensor": 2}, marks=RELEASE),
+        pytest.param("fp16", 1e-3, {"pipeline": 2}, marks=RELEASE),
     ],
     ids=str,
 )
@@ -151,9 +151,9 @@ ON_GPUS = [
     (2, {"shard": 2, "offload": True}),
     (2, {"tensor": 2}),
     *((2, {"pipeline": 2, "schedule": line}) for line in LINES),
-    pytest.param(4, {"data": 2, "shard": 2}, marks=SLOW),
-    pytest.param(4, {"data": 2, "pipeline": 2}, marks=SLOW),
-    pytest.param(4, {"shard": 2, "tensor": 2}, marks=SLOW),
+    pytest.param(4, {"data": 2, "shard": 2}, marks=RELEASE),
+    pytest.param(4, {"data": 2, "pipeline": 2}, marks=RELEASE),
+    pytest.param(4, {"shard": 2, "tensor": 2}, marks=RELEASE),
 ]
 
 
@@ -164,18 +164,18 @@ def test_several_gpus_equal_one(gpus, plan, precision, limit, compare):
     assert compare("Deep", plan, gpus, **(HARD | {"precision": precision})) <= limit
 
 
-@pytest.mark.parametrize("plan", [{"shard": 2}, pytest.param({"tensor": 2}, marks=SLOW), {"pipeline": 2}], ids=name)
+@pytest.mark.parametrize("plan", [{"shard": 2}, pytest.param({"tensor": 2}, marks=RELEASE), {"pipeline": 2}], ids=name)
 def test_tied_weights_layers_that_the_task_cuts_and_a_loss_by_tokens(plan, compare):
     assert compare("Tokens", plan, 2, **HARD) <= 1e-6
 
 
-@pytest.mark.parametrize("line", [pytest.param("1f1b", marks=SLOW), "interleaved"])
+@pytest.mark.parametrize("line", [pytest.param("1f1b", marks=RELEASE), "interleaved"])
 def test_stages_that_the_task_names(line, compare):
     assert compare("Tokens", {"pipeline": 2, "schedule": line}, 2, {"fault": "untied"}, **HARD) <= 1e-6
 
 
 @pytest.mark.parametrize("plan", [{"shard": 2}, {"pipeline": 2}], ids=name)
-@pytest.mark.parametrize("examples", [pytest.param(17, marks=SLOW), 1])
+@pytest.mark.parametrize("examples", [pytest.param(17, marks=RELEASE), 1])
 def test_processes_without_an_example_change_nothing(examples, plan, compare):
     assert compare("Deep", plan, 2, {"n": examples}, **HARD) <= 1e-6
 
@@ -256,8 +256,8 @@ def test_all_stages_see_the_same_examples_though_they_draw_different_numbers(tra
 
 HALF = [
     ({"shard": 2}, 0.5),
-    pytest.param({"pipeline": 2}, 0.6, marks=SLOW),
-    pytest.param({"tensor": 2}, 0.75, marks=SLOW),
+    pytest.param({"pipeline": 2}, 0.6, marks=RELEASE),
+    pytest.param({"tensor": 2}, 0.75, marks=RELEASE),
 ]  # a stage has 702 of 1137; nothing is clipped
 
 
@@ -271,7 +271,7 @@ def test_a_process_holds_its_part_only(plan, share, trainers, make):
 
 
 @pytest.mark.parametrize(
-    "plan", [{"shard": 2}, *(pytest.param({kind: 2}, marks=SLOW) for kind in ("tensor", "pipeline"))], ids=name
+    "plan", [{"shard": 2}, *(pytest.param({kind: 2}, marks=RELEASE) for kind in ("tensor", "pipeline"))], ids=name
 )
 def test_an_overflow_on_one_process_makes_all_leave_the_step_out(plan, trainers, make):
     fault = {"fault": "inf on rank 1"}
@@ -350,7 +350,7 @@ def test_a_model_that_does_not_fit_the_plan_is_refused_with_a_reason(task, plan,
         trainers(task, 2).run(make(task, plan=plan))
 
 
-EACH = [{"shard": 2}, pytest.param({"tensor": 2}, marks=SLOW), pytest.param({"pipeline": 2}, marks=SLOW)]
+EACH = [{"shard": 2}, pytest.param({"tensor": 2}, marks=RELEASE), pytest.param({"pipeline": 2}, marks=RELEASE)]
 
 
 @pytest.mark.parametrize("plan", EACH, ids=name)
@@ -372,11 +372,11 @@ def test_a_mapped_base_and_frozen_layers_are_split_as_well(plan, compare, tmp_pa
     ("task", "plan"),
     [
         ("Forked", {"shard": 2}),
-        pytest.param("Forked", {"tensor": 2}, marks=SLOW),
-        pytest.param("TwoSets", {"shard": 2}, marks=SLOW),
-        pytest.param("TwoSets", {"tensor": 2}, marks=SLOW),
-        pytest.param("Streamed", {"shard": 2}, marks=SLOW),
-        pytest.param("Streamed", {"tensor": 2}, marks=SLOW),
+        pytest.param("Forked", {"tensor": 2}, marks=RELEASE),
+        pytest.param("TwoSets", {"shard": 2}, marks=RELEASE),
+        pytest.param("TwoSets", {"tensor": 2}, marks=RELEASE),
+        pytest.param("Streamed", {"shard": 2}, marks=RELEASE),
+        pytest.param("Streamed", {"tensor": 2}, marks=RELEASE),
         ("Streamed", {"pipeline": 2}),
     ],
     ids=str,
@@ -405,8 +405,8 @@ def test_a_site_that_has_more_processes_makes_more_replicas():
     "plan",
     [
         {"shard": 2},
-        pytest.param({"tensor": 2}, marks=SLOW),
-        pytest.param({"pipeline": 2}, marks=SLOW),
+        pytest.param({"tensor": 2}, marks=RELEASE),
+        pytest.param({"pipeline": 2}, marks=RELEASE),
     ],
     ids=name,
 )

@@ -11,7 +11,7 @@ from murmur.engine.task.job import Job
 from murmur.protocol.recipe_training import Train
 from tests.scripts import TRAIN, write
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 WITH_REPORT = TRAIN.replace(", evaluate=test", "").replace("scheduler.step()", "murmur.report(**test())")
 

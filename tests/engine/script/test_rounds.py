@@ -55,6 +55,7 @@ def test_without_murmur_the_calls_change_nothing():
     assert murmur.report(accuracy=1) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mu", [0.0, 0.5])
 def test_sites_equal_a_plain_loop_and_leave_nothing_behind(mu: float, tmp_path: Path, caplog, capsys):
     file = write(tmp_path, TRAIN.replace("    steps = 0", "    print('hello')\n    steps = 0"))
@@ -85,6 +86,7 @@ OWN_CHECKPOINT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"nn.BatchNorm1d(4)": "nn.Dropout()"}, FINE_TUNING, OWN_CHECKPOINT])
 def test_restarted_scripts_give_the_same_model(changes: dict[str, str], tmp_path: Path):
     source = TRAIN

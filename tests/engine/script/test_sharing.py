@@ -10,6 +10,8 @@ from murmur import Script, simulate
 from murmur.protocol.errors import OperatorError
 from tests.scripts import write
 
+pytestmark = pytest.mark.slow
+
 # Each weight counts how often its row was read. The sites' mean is 1/3 everywhere if they have divided the 24 rows.
 COUNTING = """
 import numpy, torch

@@ -17,7 +17,7 @@ from ...command import murmur
 from ...mock_hub import TASKS, MockHub, mock_hub
 from ...tasks.tiny_text import make_base
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -60,14 +60,13 @@ def test_a_rank_downloads_only_if_the_site_allows_it(hub: MockHub, tmp_path: Pat
     assert hub.requests
 
 
-@pytest.mark.parametrize("tokenizer", ["BertTokenizer", pytest.param("T5Tokenizer", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("tokenizer", ["BertTokenizer", pytest.param("T5Tokenizer", marks=pytest.mark.release)])
 def test_a_tokenizer_that_is_not_in_the_cache_does_not_come_back_empty(tokenizer: str, hub: MockHub, tmp_path: Path):
     with pytest.raises(OperatorError, match=r"HF_HUB_OFFLINE=0.*the tokenizer owner/name has no vocabulary"):
         train_a_round("Tokenizes", tmp_path, tokenizer=tokenizer)
     assert not hub.requests
 
 
-@pytest.mark.slow
 def test_a_tokenizer_loads_from_the_cache_once_it_is_downloaded(
     hub: MockHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -80,7 +79,6 @@ def test_a_tokenizer_loads_from_the_cache_once_it_is_downloaded(
     assert not hub.requests
 
 
-@pytest.mark.slow
 def test_a_check_downloads_a_model_once_for_all_rounds(hub: MockHub, tmp_path: Path):
     make_base(hub.folder, "llama")
     check = ("client", "check", "--task", f"{TASKS}:Transformer")

@@ -17,7 +17,7 @@ from murmur.engine.training.loop import run_job
 from ...simulation.zoo import Annealed, Case, sites
 from ..interrupting import ALWAYS, ONE, TWO, files, interrupted, resumed
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 TASKS = Path(__file__).parents[1] / "sample_tasks.py"
 LONG = {"batch_size": 16, "epochs": 3}  # 63 rows: 4 steps an epoch, 12 in all; two batches of the split "test" before
@@ -78,9 +78,7 @@ def test_a_job_may_be_interrupted_again_and_again(task, make_job, tmp_path, wait
 
 
 @pytest.mark.parametrize("processes", [1, 2])
-@pytest.mark.parametrize(
-    "settings", [MOMENTUM, pytest.param({"optimizer": "Adam", "lr": 0.01}, marks=pytest.mark.slow)], ids=str
-)
+@pytest.mark.parametrize("settings", [MOMENTUM, {"optimizer": "Adam", "lr": 0.01}], ids=str)
 def test_a_job_resumed_after_a_killed_rank_is_bit_identical(settings, processes, make_job, tmp_path, monkeypatch):
     mark = tmp_path / "mark"
     monkeypatch.setenv("MURMUR_TEST_MARK", str(mark))

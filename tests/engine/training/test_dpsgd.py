@@ -24,6 +24,8 @@ from murmur.protocol.recipe_privacy import Dp
 from murmur.protocol.recipe_training import Train
 from murmur.protocol.tensors import read_layout
 
+pytestmark = pytest.mark.slow
+
 ALL = {"batch_size": 64, "epochs": 3, "lr": 0.1}  # of 63 examples: each is in every batch, with probability 1
 
 
@@ -144,7 +146,7 @@ def test_ragged_counts_do_not_change_the_denominator(alone):
 # Noise
 
 
-@pytest.mark.parametrize("where", ["alone", pytest.param("in_ranks", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("where", ["alone", "in_ranks"])
 def test_noise_has_the_accounted_variance_whatever_the_ranks(where, request):
     # With a loss of zero, only the noise is left: 4 steps of N(0, (1.5 * 2 / 64)^2) each, so a deviation of 0.09375.
     run = request.getfixturevalue(where)
@@ -177,7 +179,6 @@ def test_the_same_job_never_has_the_same_noise_or_the_same_batches(alone):
     assert not torch.equal(*drawn)
 
 
-@pytest.mark.slow
 def test_an_empty_batch_makes_a_step_of_noise_alone(in_ranks):
     # One of 63 examples a step on average: (62/63)^63 = 36 % of the 63 batches are empty, and the loss is zero in all.
     settings = {"batch_size": 1, "epochs": 1, "lr": 0.1, "dp": local(noise_multiplier=2.0)}

@@ -21,6 +21,8 @@ from murmur.protocol.recipe_rounds import Strategy
 from murmur.protocol.recipe_training import Train
 from murmur.protocol.tensors import read_layout, write_file
 
+pytestmark = pytest.mark.slow
+
 TASKS = Path(__file__).parents[1] / "sample_tasks.py"
 HARD = {"batch_size": 16, "epochs": 2, "lr": 0.1}  # 63 examples: the last batch of an epoch has 15
 
@@ -186,7 +188,6 @@ def test_an_evaluation_ignores_control_variates(task, scaffold_job, make_job):
     assert measured == run_job(task(), make_job(kind="evaluate")).metrics
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("algorithm", "processes"), [("scaffold", 2), ("distilled", 1)])
 def test_a_training_is_bit_identical_after_a_kill(algorithm, processes, scaffold_job, make_job, tmp_path, monkeypatch):
     mark = tmp_path / "mark"

@@ -308,7 +308,7 @@ def test_gradients_of_a_job_that_failed_do_not_reach_the_next(task, make_job):
     assert job.update.read_bytes() == clean
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_gradients_are_exchanged_once_a_step_however_many_pieces_it_has(make_job, tmp_path):
     job = make_job("Exchanges", batch_size=16, micro_batch=2, metrics=("held",))
     with Trainer(f"{TASKS}:Exchanges", {}, processes=2, workdir=tmp_path) as trainer:

@@ -21,6 +21,8 @@ from murmur.protocol.recipe_training import Train
 from murmur.protocol.tensors import read_layout
 from murmur.simulation import simulate
 
+pytestmark = pytest.mark.slow
+
 
 class Unscaled:
     """A batch of 8 rows with such large features that fp16 overflows with torch's initial loss scale."""

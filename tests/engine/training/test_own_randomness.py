@@ -125,7 +125,7 @@ def test_a_repeated_job_gets_other_numbers_if_the_site_has_more_examples(job):
     assert not {*trained(Drawing(), job)} & {*trained(Drawing(examples=17), job)}
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_each_rank_and_loader_process_has_its_own_secret_numbers(job, tmp_path):
     updates = []
     with Trainer(f"{FILE}:Drawing", {"workers": 1}, processes=2, workdir=tmp_path) as trainer:

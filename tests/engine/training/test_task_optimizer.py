@@ -23,6 +23,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipe_training import Parallel, Train
 
+pytestmark = pytest.mark.slow
+
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
 SAME_X = X[:1].repeat(8, 1)  # with equal examples, the order of batches does not matter

@@ -11,6 +11,8 @@ from typer.testing import CliRunner
 from murmur.cli import app
 from murmur.client import Client
 
+pytestmark = pytest.mark.slow
+
 RUNS = [("heart-2", "heart", "running"), ("heart-1", "heart", "finished"), ("lung-1", "lung", "finished")]
 VERSIONS = [("heart-2", "heart", 4, ()), ("heart-1", "heart", 9, ("production",)), ("lung-1", "lung", 3, ())]
 

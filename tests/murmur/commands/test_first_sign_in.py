@@ -15,7 +15,7 @@ import pytest
 from ...command import murmur
 from ...waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 class Served(NamedTuple):

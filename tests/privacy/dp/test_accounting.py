@@ -11,7 +11,7 @@ import pytest
 from murmur.privacy.dp.accounting import Accountant, Epsilon, PrivacyEvent, epsilon, rounds_within
 from murmur.protocol.errors import OperatorError
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def value(events: list[PrivacyEvent], delta: float = 1e-5, accountant: Accountant = "rdp") -> float:
@@ -33,7 +33,6 @@ def test_epsilon_is_the_published_one(event: PrivacyEvent, delta: float, pld: fl
     assert value([event], delta) == pytest.approx(rdp, abs=2e-6)
 
 
-@pytest.mark.slow
 def test_the_long_mnist_example_is_the_published_one():
     event = PrivacyEvent(noise_multiplier=1.1, sampling="poisson", rate=256 / 60000, count=14040)
     assert value([event], 1e-5, "pld") == pytest.approx(2.379644, abs=2e-4)

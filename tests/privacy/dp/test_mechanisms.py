@@ -37,6 +37,7 @@ def normals(noise: Noise, n: int = N, sigma: float = 1.0, *, whole: bool = False
     return values
 
 
+@pytest.mark.slow
 def test_noise_is_standard_normal():
     values = normals(fresh())
     assert stats.kstest(values, "norm").pvalue > 1e-6

@@ -62,6 +62,7 @@ def test_the_area_is_right_wherever_the_predictions_lie(logits: np.ndarray):
     assert scores.metrics[0].value == pytest.approx(sk.roc_auc_score(LABELS, logits), abs=2e-4)
 
 
+@pytest.mark.slow
 def test_intervals_and_paired_differences_are_those_of_a_bootstrap():
     scores = measure(Predictions.of("binary", LOGITS, LABELS), Predictions.of("binary", OTHER, LABELS))
     like_a_bootstrap(scores.metrics[0], lambda r: auc(LABELS[r], LOGITS[r]))
@@ -92,6 +93,7 @@ def test_one_outcome_has_no_area_and_a_perfect_model_has_an_interval():
     assert (perfect.value, perfect.low) == pytest.approx((1, 3 / (3 + 1.96**2)), abs=1e-3)
 
 
+@pytest.mark.slow
 def test_several_classes_have_the_figures_of_scikit_learn():
     random = np.random.default_rng(2)
     labels = random.integers(3, size=N)

@@ -12,6 +12,8 @@ from murmur.protocol.system.children import Children, run_python
 from ...waiting import wait_until
 from .pids import is_running
 
+pytestmark = pytest.mark.slow
+
 STARTS_A_SLEEPER = """
 import os, pathlib, subprocess
 sleeper = subprocess.Popen(["sleep", "60"])

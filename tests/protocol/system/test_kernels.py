@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 # MKL reads this variable if it has not detected the processor yet. 9 is the intermediate value between its two writes
 # on a processor with AVX-512, where exp is then wrong by 1.5e-4.
 HALFWAY = {"MKL_VML_DEBUG_CPU_TYPE": "9"}
@@ -17,10 +19,7 @@ print(float(((x.exp() - x.double().exp()) / x.double().exp()).abs().max()))
 """
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize(
-    "module", ["murmur.engine.compute", pytest.param("murmur.aggregation.optimizers", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("module", ["murmur.engine.compute", "murmur.aggregation.optimizers"])
 def test_what_computes_by_torch_knows_the_processor_before_its_first_step(module: str) -> None:
     code = ERROR.format(module=module, halfway=HALFWAY)
     assert "MKL_VML_DEBUG_CPU_TYPE" not in os.environ

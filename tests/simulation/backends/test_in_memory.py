@@ -15,7 +15,7 @@ from murmur.protocol.recipe import parse_recipe
 from murmur.simulation import History, simulate
 from murmur.simulation.backends import sequential, sites
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 class Items(Dataset[Any]):

@@ -21,7 +21,7 @@ from murmur.simulation import History, simulate
 
 from ...waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 CLIENTS = 7
 

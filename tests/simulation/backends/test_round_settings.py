@@ -17,7 +17,7 @@ from murmur.simulation.backends.auto import make_trainer
 from murmur.simulation.backends.base import CohortJob
 from murmur.simulation.federation import Federation
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 ROUNDS: list[dict[str, Any]] = [{}, {"lr": 0.02}, {"epochs": 1}, {"lr": 0.05, "batch_size": 3}]
 

@@ -22,7 +22,7 @@ from murmur.protocol.recipe_rounds import Strategy
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, Round, simulate
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 WEIGHT = "0.weight"
 

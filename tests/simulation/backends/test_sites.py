@@ -22,7 +22,7 @@ from murmur.simulation.partitioning import iid
 from .. import zoo
 from ..zoo import CE, ZOO, Balancing, Case, Net
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 SHORTCUTS: dict[str, Any] = {"in memory": {"backend": "sequential"}, "turns": {"secure": "ideal"}, "together": {}}
 

@@ -89,6 +89,7 @@ def test_probabilities_and_targets_of_another_loss_stay_as_they_are() -> None:
         assert data[0][1].dtype == torch.float32 and data[0][1].shape == targets[0].shape
 
 
+@pytest.mark.slow
 def test_all_metrics_of_a_task_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     def measured(output: torch.Tensor, target: torch.Tensor) -> dict[str, Any]:
         return {"first": ((target == 0).sum(), len(target)), "F1": (1, 1)}

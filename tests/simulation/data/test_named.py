@@ -58,7 +58,7 @@ def tensors(clients: Federation, client: str, split: str) -> tuple[torch.Tensor,
     return dataset.tensors
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_local_copy_trains_vectorized_and_is_tested_on_its_test_set(tmp_path: Path) -> None:
     path = tmp_path / "copy.npz"
     np.savez(path, x_train=IMAGES, y_train=np.uint8(CLASSES), x_test=IMAGES[:3], y_test=CLASSES[:3])
@@ -75,7 +75,7 @@ def test_a_local_copy_trains_vectorized_and_is_tested_on_its_test_set(tmp_path: 
 
 
 @pytest.mark.usefixtures("hub")
-@pytest.mark.integration
+@pytest.mark.slow
 def test_writers_are_clients_and_some_can_be_held_out() -> None:
     data = load_data("femnist")
     inputs, labels = tensors(data.clients(model), "f0000_14", "train")
@@ -162,7 +162,7 @@ def test_what_cannot_be_loaded_is_refused(hub: Any, monkeypatch: pytest.MonkeyPa
         load_data("femnist")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_real_package_reads_local_files_and_runs_no_script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     datasets = pytest.importorskip("datasets", minversion="4")
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)

@@ -31,7 +31,7 @@ from murmur.web.pages.tagged_runs import compare_tagged
 from ...command import murmur
 from . import blobs
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 SETTINGS: dict[str, Any] = {"rounds": 3, "cohort": 2, "train": {"lr": 0.5}, "backend": "sequential"}
 COMMAND = ("compare", f"{blobs.__file__}:federation", "--clients", "4", "--rounds", "2", "--backend", "sequential")
 
@@ -210,7 +210,6 @@ def test_the_command_prints_the_table_and_fails_if_a_run_does(tmp_path: Path, mo
     assert again.code == 0 and "1 of 1 runs were already finished" in again.err
 
 
-@pytest.mark.slow
 def test_processes_give_the_same_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     command = (*COMMAND, "fedavg", "fedavg:train.lr=0.5", "--seeds", "1", "--metric", "loss", "--json")

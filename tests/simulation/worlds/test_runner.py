@@ -18,7 +18,7 @@ from murmur.simulation import History, simulate
 from murmur.simulation.backends.sequential import Sequential
 from murmur.web.run.timeline import timeline
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 Array = np.ndarray[Any, Any]
 WEIGHT = "0.weight"
@@ -98,7 +98,7 @@ def test_buffered_asynchronous_rounds_equal_the_loop_written_by_hand(
         ("vectorized", False),
         ("sequential", "real"),
         ("auto", "ideal"),
-        pytest.param("processes", False, marks=pytest.mark.slow),
+        ("processes", False),
     ],
 )
 def test_late_updates_equal_the_loop_written_by_hand(start: Array, tmp_path: Path, backend: Any, secure: Any) -> None:
@@ -250,7 +250,7 @@ def test_a_stored_run_resumes_in_its_world_after_a_kill(tmp_path: Path, monkeypa
     assert again.world.to_json() == whole.world.to_json()
 
 
-@pytest.mark.parametrize("kind", [pytest.param(tasks.Line, marks=pytest.mark.slow), Headed])
+@pytest.mark.parametrize("kind", [tasks.Line, Headed])
 def test_a_stored_asynchronous_run_resumes_with_the_versions_that_clients_train_from(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[tasks.Line]
 ) -> None:

@@ -205,6 +205,7 @@ def test_the_same_seed_gives_the_same_world_whoever_else_is_in_it() -> None:
     assert one["b"] != draw_devices(world, ["b"], 8)["b"]
 
 
+@pytest.mark.slow
 def test_speeds_lie_around_their_median_as_the_spread_says() -> None:
     world = World.model_validate({"examples_per_s": {"median": 50, "spread": 0.5}})
     logs = sorted(math.log(d.examples_per_s) for d in draw_devices(world, [f"c{k}" for k in range(999)], 0).values())

@@ -15,7 +15,7 @@ from ..federation import HOSPITALS, SAID_SILENT, SILENT, START, Federation
 from ..harness import ONLY_USERS
 
 RUN = "heart-disease"
-pytestmark = ONLY_USERS
+pytestmark = [pytest.mark.slow, ONLY_USERS]
 
 
 @pytest.fixture

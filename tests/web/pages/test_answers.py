@@ -23,6 +23,8 @@ from ..federation import Federation, recipe
 from ..harness import PAGES as ADDRESSES
 from ..markup import text_of
 
+pytestmark = pytest.mark.slow
+
 VALUES = BaselineValues(metric="accuracy", people=300, by_site={"b": 0.7, "<a>": 0.5}, alone=0.81, federated=0.8)
 
 

@@ -15,6 +15,8 @@ from murmur.web.pages import compare as comparing
 
 from ..federation import Federation
 
+pytestmark = pytest.mark.slow
+
 BOTH = "/runs/compare?id=heart-disease&id=heart-pilot"
 
 

@@ -195,6 +195,7 @@ def test_a_removed_alias_can_be_restored(admin: TestClient, console: Service) ->
     assert "Undo" not in admin.get(MODEL).text
 
 
+@pytest.mark.slow
 def test_clients_that_are_online_come_first_and_are_filtered_by_task(
     viewer: TestClient, federation: Federation
 ) -> None:

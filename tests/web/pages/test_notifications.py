@@ -18,6 +18,8 @@ from murmur.protocol.views.notifications import TOPICS
 
 from ...mailbox import smtp_server, tls_context, webhook_server
 
+pytestmark = pytest.mark.slow
+
 PATH = "/settings/notifications"
 ALL = dict.fromkeys(TOPICS, "on")
 

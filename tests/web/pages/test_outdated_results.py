@@ -17,6 +17,8 @@ from ..federation import DAY_S, Federation
 from ..markup import text_of
 from ..results import FIT, VALUES, result_file
 
+pytestmark = pytest.mark.slow
+
 SITES = ("cleveland", "hungarian", "va")
 MAPPINGS = {"chol": "01", "ill": "02", "rare": "03", "unused": "04"}
 COLUMNS: dict[str, Any] = {**VALUES["columns"], "unused": {"range": [0, 9]}}

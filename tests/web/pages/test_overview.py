@@ -20,6 +20,8 @@ from ..harness import ONLY_USERS
 from ..markup import text_of
 from ..results import FIT, VALUES, result_file
 
+pytestmark = pytest.mark.slow
+
 
 def add_result(federation: Federation, run: str, result: dict[str, Any], folder: Path) -> None:
     """Add a finished regression of the study."""

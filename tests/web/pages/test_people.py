@@ -17,6 +17,8 @@ from ..federation import HOSPITALS, metrics, model_file
 from ..harness import ONLY_USERS
 from ..markup import Tags
 
+pytestmark = pytest.mark.slow
+
 
 def words(response):
     return " ".join(html.unescape(re.sub(r"<[^>]+>", " ", response.text)).split())

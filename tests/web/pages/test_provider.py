@@ -25,7 +25,7 @@ from murmur.protocol.views.accounts import SignInPolicy
 from ..federation import Federation
 from ..harness import ONLY_USERS
 
-pytestmark = ONLY_USERS
+pytestmark = [pytest.mark.slow, ONLY_USERS]
 ISSUER = "https://login.example/realm"
 KEY, OTHER_KEY = (ECKey.generate_key(parameters={"kid": "one"}) for _ in range(2))
 ROLES = {"admin": "admins", "researcher": ("staff", "guests")}

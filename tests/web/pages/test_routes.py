@@ -257,6 +257,7 @@ def test_a_page_number_that_makes_no_sense_is_refused(admin: TestClient) -> None
     assert admin.get("/models?page=x").status_code == 422
 
 
+@pytest.mark.slow
 def test_versions_come_fifty_to_a_page(admin: TestClient, federation: Federation) -> None:
     federation.add_simulation("long", 120, rounds=200)
     first, third = admin.get("/models?run=long"), admin.get("/models?run=long&page=3")
@@ -329,6 +330,7 @@ def test_metrics_come_as_csv(admin: TestClient) -> None:
     assert rows[2].startswith("1,loss,0.6")
 
 
+@pytest.mark.slow
 def test_hostile_names_stay_text_on_every_page(admin: TestClient, federation: Federation) -> None:
     # The protocol refuses such names, but the pages must not rely on it.
     federation.store.clients.invite(HOSTILE, "its token", by=HOSTILE, lifetime_s=60)

@@ -22,7 +22,7 @@ from ...authenticator import code_at
 from ..federation import DAY_S, Federation
 from ..harness import ONLY_USERS
 
-pytestmark = ONLY_USERS
+pytestmark = [pytest.mark.slow, ONLY_USERS]
 Browse = Callable[[str], TestClient]
 PASSWORD = "correct horse battery"
 

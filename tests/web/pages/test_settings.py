@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable
 from html import unescape
 
+import pytest
 from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
@@ -16,6 +17,8 @@ from murmur.protocol.views.audit import AuditView, verify_log
 
 from ..federation import DAY_S, DISTRIBUTED, HOSPITALS, PASSWORD, Federation
 from ..markup import HOSTILE, Tags, text_of
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_privacy_page_says_what_is_spent_and_what_is_to_come_with_unit_and_accountant(

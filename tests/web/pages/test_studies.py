@@ -22,6 +22,8 @@ from ..federation import Federation
 from ..markup import text_of
 from ..results import CURVES, FIT, STATISTICS, TREES, VALUES, result_file
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def study(federation: Federation, tmp_path: Path) -> StudyView:

@@ -27,6 +27,8 @@ from ..federation import Federation
 from ..harness import _built
 from ..markup import text_of
 
+pytestmark = pytest.mark.slow
+
 REDCAP = Path(__file__).parents[3] / "examples" / "study" / "redcap_dictionary.csv"
 TRIAL = b"""
 name = "trial"

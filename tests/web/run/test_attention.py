@@ -12,6 +12,8 @@ from murmur.web.run import attention
 from ..federation import HOSPITALS, START, Federation
 from ..markup import text_of
 
+pytestmark = pytest.mark.slow
+
 RUN = "/runs/heart-disease"
 
 

@@ -12,6 +12,8 @@ from murmur.protocol.views.run_lists import RunPage, RunQuery, cursor
 
 from ...harness import World
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def listed(world: World) -> World:

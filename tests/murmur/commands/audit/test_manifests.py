@@ -134,6 +134,7 @@ def test_existing_manifests_stay_and_another_one_of_the_same_round_is_added(fold
     assert [(f["code"], f["round"]) for f in found] == [("two_manifests", 4)]
 
 
+@pytest.mark.slow
 def test_checking_neither_imports_torch_nor_connects(folder: Path):
     code = (
         "import sys, socket; socket.socket = None; sys.argv = ['murmur', 'audit', 'verify', sys.argv[1]]\n"

@@ -10,6 +10,8 @@ from murmur.protocol.errors import OperatorError
 
 from ....command import Done, murmur
 
+pytestmark = pytest.mark.slow
+
 TASK = """
 import torch
 
@@ -38,7 +40,7 @@ def audit_privacy(*arguments: str) -> Done:
     return murmur("audit", "privacy", *arguments)
 
 
-@pytest.mark.parametrize(("accounted", "code"), [(0.5, 1), pytest.param(50.0, 0, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("accounted", "code"), [(0.5, 1), (50.0, 0)])
 def test_the_exit_code_says_whether_the_accounted_epsilon_holds(target: str, tmp_path: Path, accounted, code):
     claim = tmp_path / "claim.json"
     claim.write_text(json.dumps({"epsilon": accounted, "delta": 1e-6}))

@@ -14,6 +14,8 @@ from murmur.coordinator.store import Store
 
 from ....command import murmur
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def data(tmp_path: Path) -> Path:

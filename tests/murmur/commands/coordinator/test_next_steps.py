@@ -22,6 +22,8 @@ from murmur.coordinator.settings import Settings
 from ....command import Done, murmur
 from ....coordinator.pairs import add_runs, old_federation, open_store, start
 
+pytestmark = pytest.mark.slow
+
 DATA = Path("my data")
 # Stands in for `murmur` in a real shell, and prints its folder, variables and arguments.
 RECORDER = r"""murmur() { printf '%s\0' "$PWD" "$(env | grep ^MURMUR_)" "$@"; printf '\1'; }; """

@@ -12,6 +12,8 @@ from murmur.protocol.offers import Offer
 
 from ....command import RECIPE, TASK, murmur
 
+pytestmark = pytest.mark.slow
+
 READS_SETTINGS = TASK + 'import pathlib\nSETTINGS = pathlib.Path(__file__).with_name("config.json")\n'
 COMPUTES_A_NAME = TASK.replace("torch.nn.Linear(1, 1)", '__import__("importlib").import_module("nets." + "a").NET')
 

@@ -9,7 +9,7 @@ import pytest
 
 from ....command import murmur
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 SOURCE = """
 import torch
 from murmur.simulation import from_arrays

@@ -49,7 +49,9 @@ def ended_after(rounds: int, by: signal.Signals, data: Path, *arguments: str) ->
         return child.wait(60)
 
 
-@pytest.mark.parametrize("world", [(), ("--world", "hospitals", "--set", "world.buffered.size=2")])
+@pytest.mark.parametrize(
+    "world", [(), pytest.param(("--world", "hospitals", "--set", "world.buffered.size=2"), marks=pytest.mark.release)]
+)
 def test_a_killed_simulation_resumes_by_its_id_or_as_the_last_of_its_command(
     tmp_path: Path, world: tuple[str, ...]
 ) -> None:

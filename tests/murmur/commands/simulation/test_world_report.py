@@ -12,6 +12,8 @@ from typer.testing import CliRunner
 
 from murmur.cli import app
 
+pytestmark = pytest.mark.slow
+
 TASKS = Path(__file__).parents[3] / "simulation" / "tasks.py"
 runner = CliRunner()
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from alike import SIZES, TRAININGS, Classes, assert_equal, both, grid, recipe
+from alike import SIZES, TRAININGS, Classes, assert_equal, both, recipe
 from small_models import (
     MODELS,
     Scaled,
@@ -34,19 +34,19 @@ from murmur.simulation.backends.batched.model import BatchedModel
 from murmur.simulation.backends.batched.trainings import Training
 from murmur.simulation.backends.common import Common
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_machine_code")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_machine_code")]
 
 
 EVERY, SOME = ("logistic", "mlp", "cnn", "vmap"), ("sgd", "nesterov", "adamw")
 GRID = [(model, training) for model in MODELS for training in TRAININGS if model in EVERY or training in SOME]
 
 
-@pytest.mark.parametrize(("model", "training"), grid(GRID))
+@pytest.mark.parametrize(("model", "training"), GRID)
 def test_clients_together_end_where_each_would_end_alone(model: str, training: str) -> None:
     assert_equal(*both(federation(model), recipe(TRAININGS[training])))
 
 
-@pytest.mark.parametrize(("model", "training"), grid(product(EVERY, ["sgd", "nesterov", "clipped", "adam"])))
+@pytest.mark.parametrize(("model", "training"), list(product(EVERY, ["sgd", "nesterov", "clipped", "adam"])))
 def test_the_proximal_pull_is_the_same(model: str, training: str) -> None:
     settled = recipe(TRAININGS[training])
     pulled = both(federation(model), settled, strategy=fedprox(0.5))

@@ -11,7 +11,7 @@ from torch import nn
 
 from murmur.simulation.backends.batched.batch_norm import normalize_by_client
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 LAYOUTS = torch.contiguous_format, torch.channels_last
 

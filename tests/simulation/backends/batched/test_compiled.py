@@ -22,7 +22,7 @@ from murmur.simulation.backends.batched.kernels.table import Client, as_table
 from murmur.simulation.backends.batched.network import Network
 from murmur.simulation.backends.batched.trainings import Training
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def logistic() -> nn.Module:
@@ -199,7 +199,6 @@ IMAGES: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...]]] = {
 }
 
 
-@pytest.mark.integration  # it compiles another kernel
 @pytest.mark.parametrize("training", ["sgd", "momentum", "decay"])
 @pytest.mark.parametrize("model", IMAGES)
 def test_convolutions_end_where_each_client_would_end_alone(model: str, training: str, trained: list[int]) -> None:

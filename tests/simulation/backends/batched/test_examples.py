@@ -22,7 +22,7 @@ from murmur.simulation.backends import sites
 from tasks import Line, Normed, lines
 from tests.coordinator.harness import Agent, World, masked_up_to
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 GROUPED = {"groups": 3}
 
@@ -111,9 +111,7 @@ def losses(strategy: Any, *, masked: bool) -> tuple[float, float]:
     return found[0], found[1]
 
 
-@pytest.mark.parametrize(
-    "strategy", [median(), pytest.param(trimmed_mean(0.2), marks=pytest.mark.slow)], ids=["median", "trimmed mean"]
-)
+@pytest.mark.parametrize("strategy", [median(), trimmed_mean(0.2)], ids=["median", "trimmed mean"])
 def test_a_liar_ruins_the_mean_and_moves_a_robust_rule_little(strategy: Any) -> None:
     clean, ruined = losses(fedavg(), masked=False)
     assert ruined > 10 * clean

@@ -22,7 +22,7 @@ from murmur.simulation.backends.batched import cuda_graph
 from murmur.simulation.backends.batched import model as routes
 from murmur.simulation.backends.batched.gpu_steps import Lockstep
 
-pytestmark = [pytest.mark.integration, pytest.mark.gpu]
+pytestmark = [pytest.mark.slow, pytest.mark.gpu]
 
 # operations that a CUDA graph can't record
 ASKS = {"_local_scalar_dense", "nonzero", "equal", "lift_fresh", "masked_select", "item"}

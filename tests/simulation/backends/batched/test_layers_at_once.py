@@ -9,7 +9,7 @@ from torch.func import functional_call
 
 from murmur.simulation.backends.batched.layers import GroupState, by_layers
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from torch.nn import functional
 from murmur.simulation.backends.base import Unsuited
 from murmur.simulation.backends.batched.loss_check import check_joint_loss
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 RANGES = [slice(0, 3), slice(3, 6), slice(6, 8)]  # the last client's batch is short, so row 8 does not count
 

@@ -12,7 +12,7 @@ from torch.nn import functional
 
 from murmur.simulation.backends.batched.losses import cross_entropy, is_cross_entropy, supports_fast_cross_entropy
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def rows() -> tuple[Tensor, Tensor]:

@@ -13,7 +13,7 @@ from numba import njit
 from murmur.simulation.backends.batched.kernels.max_pool import max_pool, max_pool_input_gradient
 from murmur.simulation.backends.batched.kernels.table import MAX_POOL, Layer
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 ONE_WINDOW = Layer(
     MAX_POOL, inputs=4, outputs=1, channels=1, height=2, width=2, out_channels=1, out_height=1, out_width=1, window=2
 )

@@ -20,7 +20,7 @@ from murmur.simulation.backends.batched import backend, compiled
 from murmur.simulation.backends.batched.compiled import Compiled
 from murmur.simulation.backends.batched.group_trainer import GroupTrainer
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 SIZES = 13, 5, 8, 2, 11, 9  # with batches of 4, three clients have a single last example
 MOMENTUM = {"optimizer_options": {"momentum": 0.9, "weight_decay": 0.1}}
@@ -183,7 +183,6 @@ def test_scaffold_keeps_its_state_if_sequential_training_takes_over_within_a_rou
     assert_equal(mixed, alone, near=1e-11 if secure == "off" else 1e-5)
 
 
-@pytest.mark.integration
 def test_a_resumed_run_of_scaffold_ends_in_the_same_model(tmp_path: Path) -> None:
     how: dict[str, Any] = {"strategy": {"name": "scaffold"}, "backend": "vectorized"}
     whole = simulate(clients(normed), recipe(rounds=4), **how)

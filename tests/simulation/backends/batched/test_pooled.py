@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from murmur.simulation.backends.batched import pooled
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 pytest.importorskip("numba")
 

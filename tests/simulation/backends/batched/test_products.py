@@ -13,7 +13,7 @@ from murmur.simulation.backends.batched.kernels import instructions
 from murmur.simulation.backends.batched.kernels.products import add_dot_products, add_products
 
 pytestmark = [
-    pytest.mark.integration,
+    pytest.mark.slow,
     pytest.mark.parametrize("dtype", [np.float32, np.float64]),
 ]
 WIDTHS = range(2, 66)  # up to two runs of two registers

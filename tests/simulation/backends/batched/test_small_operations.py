@@ -13,7 +13,7 @@ from murmur.simulation import simulate
 from murmur.simulation.backends import sequential
 from murmur.simulation.backends.batched.small_operations import has_small_operations
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 def image(*layers: nn.Module) -> Callable[[], tuple[nn.Module, Tensor]]:

@@ -10,7 +10,7 @@ import torch
 
 from murmur.simulation.backends.batched.threads import by_clients, for_clients_only
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 from murmur import Algorithm, Ask, Server
 from murmur.simulation import History, simulate
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.slow
 
 SIZES = 24, 4, 10, 10, 10  # the trial takes the first two
 UNTRIED = 3
