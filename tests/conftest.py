@@ -26,6 +26,7 @@ from packaging.version import Version
 from sqlalchemy import Engine
 
 from .bubblewrap import needs_bubblewrap
+from .matrices import pytest_pycollect_makeitem  # noqa: F401
 from .ordinary_user import can_leave_root, run_as_nobody
 from .seed import SEED
 from .sets import (  # noqa: F401

@@ -5,9 +5,12 @@ import re
 import shutil
 import subprocess
 import sys
+from itertools import combinations, product
 from pathlib import Path
 
 import pytest
+
+from .matrices import covering_cases
 
 pytestmark = pytest.mark.slow
 
@@ -40,3 +43,13 @@ def test_the_options_select_tests_and_files(tmp_path: Path, options: str, tests:
 
     assert "".join(re.findall(r"::test_(\w)", printed)) == tests
     assert set(re.findall(r"imported (\w+)", printed)) == imported
+
+
+@pytest.mark.parametrize(("axes", "size", "at_most"), [(("abcde", "fgh"), 1, 5), (("abc", "def", "ghi", "jk"), 2, 12)])
+def test_a_selection_covers_its_matrix(axes: tuple[str, ...], size: int, at_most: int):
+    cases = list(product(*axes))
+    chosen = [cases[position] for position in covering_cases(cases)]
+    assert len(chosen) <= at_most
+    for case in cases:
+        for values in combinations(case, size):
+            assert any(set(values) <= set(other) for other in chosen), values

@@ -83,6 +83,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("settings", SETTINGS)
 @pytest.mark.parametrize("algorithm", [one for one, _ in BUILT_IN], ids=lambda value: type(value).__name__)
 @pytest.mark.also_on_gpu

@@ -33,6 +33,7 @@ def commands(page: str, **replaced: str) -> Iterator[list[str]]:
                 yield words.split("\0")
 
 
+@pytest.mark.release
 def test_the_commands_of_the_docs_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)

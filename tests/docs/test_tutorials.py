@@ -72,6 +72,7 @@ def test_the_task_and_the_study_of_the_readme_work() -> None:
     follow_blocks(steps, TRAINING_TOLERANCE)
 
 
+@pytest.mark.release
 def test_spreadsheets_lead_to_a_report_and_predictions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir("examples/study")
     follow("spreadsheets")
@@ -105,6 +106,7 @@ def test_a_trial_leads_to_a_report(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "No aspirin" in Path("km.svg").read_text() and "Flow chart" in Path("paper/report.html").read_text()
 
 
+@pytest.mark.release
 def test_a_script_becomes_a_task_that_agents_and_a_simulation_train() -> None:
     follow("pytorch", TRAINING_TOLERANCE)
 
@@ -125,6 +127,7 @@ def test_an_algorithm_is_compared_with_fedavg() -> None:
     assert matches(f"…\n{header.replace('0.6', '0')}\n…", printed, 0)
 
 
+@pytest.mark.release
 def test_three_agents_train_a_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir("examples/hospitals")
     follow("federation", TRAINING_TOLERANCE)

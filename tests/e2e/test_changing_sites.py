@@ -231,6 +231,7 @@ def test_a_site_changes_its_answer_and_the_others_follow(week: Week, caplog: pyt
     assert "AUC" in evaluate(week.run(*shlex.split(command))).out
 
 
+@pytest.mark.release
 def test_an_evaluation_continues_without_a_site_that_hangs(week: Week):
     for name in "abcd":
         week.add(name)

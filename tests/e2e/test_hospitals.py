@@ -149,6 +149,7 @@ def test_two_training_processes_reach_the_accuracy_of_one(tmp_path: Path, plain:
     assert result["mean"]["federated"] == pytest.approx(plain.result["mean"]["federated"], abs=0.01)
 
 
+@pytest.mark.release
 def test_the_demo_prints_what_the_readme_shows_and_its_commands_work(tmp_path: Path):
     environment = os.environ | {"COLUMNS": "80"}
     command = [sys.executable, "-m", "murmur", "demo"]

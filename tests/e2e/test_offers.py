@@ -110,6 +110,6 @@ def test_hospitals_accept_offers_and_keep_them(tmp_path: Path):
             assert ("is not the code" in murmur(*export, "--task", code, "--data", sites.data).err) == is_other
 
         audit_log = murmur("audit", "log", "--data", sites.data, "--json").out
-        assert (audit_log.count("code offered"), audit_log.count("code accepted")) == (2, 8)
+        assert (audit_log.count("code offered"), audit_log.count("code accepted")) == (2, 2 * len(HOSPITALS))
         receipt = json.loads(murmur("client", "receipt", "--dir", tmp_path / "va").out)
         assert [decision["reviewer"] for decision in receipt["code_decisions"]] == ["", REVIEWER]

@@ -99,6 +99,7 @@ class Slope:
 """
 
 
+@pytest.mark.release
 def test_sites_train_on_shares_with_one_warning_and_the_next_up_uses_the_changed_task(tmp_path: Path):
     command = [sys.executable, "-m", "murmur", "up", "task.py:Slope", "--sites", "4", "--port", free_port(), "--exit"]
     command += ["--set", "rounds=1", "--set", "train.lr=0.1", "--set", "train.batch_size=10"]

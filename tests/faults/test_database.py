@@ -62,7 +62,7 @@ def invited(url: str) -> set[str]:
     return names
 
 
-@pytest.mark.parametrize("locked_s", [3.0, 30.0])
+@pytest.mark.parametrize("locked_s", [pytest.param(3.0, marks=pytest.mark.release), 30.0])
 def test_a_locked_sqlite_is_waited_for(
     coordinator: Callable[..., Coordinator], federation: Federation, locked_s: float
 ):
@@ -95,13 +95,17 @@ def restarting() -> Iterator[postgres.Server]:
         yield server
 
 
+@pytest.mark.parametrize(("restarts", "rounds"), [(2, 20), pytest.param(10, 60, marks=pytest.mark.release)])
 def test_a_restarted_postgresql_is_waited_for(
-    restarting: postgres.Server, coordinator: Callable[..., Coordinator], federation: Federation
+    restarts: int,
+    rounds: int,
+    restarting: postgres.Server,
+    coordinator: Callable[..., Coordinator],
+    federation: Federation,
 ):
     with postgres.database(restarting.url, "faults") as url:
         one = coordinator(database=url).start()
         other = coordinator("other", database=url, blobs=one.data / "blobs").start()
-        restarts, rounds = 10, 60
         federation.open_doors(one, other)
         run = federation.start_run(one, recipe(rounds))
         with Visitor(one) as visitor:

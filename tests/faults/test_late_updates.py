@@ -166,6 +166,7 @@ def test_random_kills_of_the_coordinator_while_a_site_is_often_late(
     run.check_model()
 
 
+@pytest.mark.release
 def test_lost_and_repeated_requests_while_a_site_is_often_late(
     coordinator: Callable[..., Coordinator], federation: Federation, draw
 ):

@@ -105,6 +105,7 @@ def test_steps_do_not_wait_for_the_device(precision, private_job):
     assert count_waits(steps=4) == count_waits(steps=1)
 
 
+@pytest.mark.matrix
 @pytest.mark.stand_in_gpu  # a real GPU adds workspaces, and rounds each allocation up
 @pytest.mark.parametrize("precision", TOLERANCES)
 @pytest.mark.parametrize("micro_batch", [1, 2])

@@ -36,6 +36,7 @@ def peaks_with_and_without_checks(task, **settings):
     return [peak_bytes(task, session, **settings) - in_use for _ in range(2)]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 @pytest.mark.parametrize("micro_batch", [1, 2, 4])
 @pytest.mark.parametrize("task", [Language, Deep, Wide])

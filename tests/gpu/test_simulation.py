@@ -183,6 +183,7 @@ def devices_in(task: Site) -> list[torch.device]:
     return [tensor.device for tensor in (task.x, task.y, *buffers)]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("kind", TASKS)
 def test_a_task_gives_the_results_of_the_cpu_and_stays_where_it_is(kind: type[Site], way: str) -> None:
@@ -439,6 +440,7 @@ def test_recorded_steps_free_the_gpus_memory_without_the_garbage_collector() -> 
         gc.enable()
 
 
+@pytest.mark.matrix
 @pytest.mark.stand_in_gpu
 @pytest.mark.parametrize("backend", ["vectorized", "sequential"])
 @pytest.mark.parametrize("kind", [Site, ClassWeights, CriterionWithBuffer, CriterionWithCount, LossWithCount])

@@ -80,6 +80,7 @@ def test_a_range_is_searched_by_seed_and_continues_with_more_trials(tmp_path: Pa
         assert 1e-3 <= float(trial.params["train.lr"]) <= 1 and trial.params["train.epochs"] in (1, 2, 3)
 
 
+@pytest.mark.release
 def test_a_search_killed_during_a_trial_continues_as_if_uninterrupted(tmp_path: Path):
     given: dict[str, Any] = {"space": {"train.lr": "1e-3..1:log"}, "trials": 6, "metric": "loss", "pruner": "median"}
     code = (

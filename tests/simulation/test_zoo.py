@@ -31,6 +31,7 @@ from murmur.protocol.recipe_training import Train
 from murmur.protocol.tensors import write_chunks
 from murmur.simulation import simulate
 from murmur.simulation.backends import sequential
+from murmur.simulation.backends.batched import kernel_choice
 from murmur.simulation.history import History
 
 from . import zoo
@@ -70,6 +71,7 @@ def shortcuts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets these small simulations try the shortcuts of large ones."""
     monkeypatch.setattr(sequential, "FEW_JOBS", 0)
     monkeypatch.setattr(sequential, "FEW_CLIENTS", 0)
+    monkeypatch.setattr(kernel_choice, "MIN_STEPS", 0)
 
 
 def simulated(case: Case, tasks: list[Any], **how: Any) -> History:
@@ -106,6 +108,7 @@ def test_task_equals_a_plain_loop_or_is_refused(name: str) -> None:
     assert_equals_script_or_is_refused(ZOO[name], backend="sequential")
 
 
+@pytest.mark.matrix
 @pytest.mark.also_on_gpu(in_set="release")  # in CI, other tests pair the GPU with each task and each way
 @pytest.mark.usefixtures("shortcuts")
 @pytest.mark.parametrize("way", WAYS)
@@ -340,6 +343,7 @@ def test_a_recipe_sets_the_options_that_a_task_shares() -> None:
         simulate(federation(), recipe)
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:There is a performance drop")  # of torch's vmap
 @pytest.mark.parametrize("name", TRAINABLE)
 def test_worker_processes_equal_a_plain_loop(name: str) -> None:

@@ -63,6 +63,7 @@ def local(study: Federation) -> tuple[Path, list[Path]]:
     return study.folder / "study.toml", [study.folder / f"{site}.toml" for site in study.sites]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("name", QUESTIONS)
 def test_estimates_and_errors_are_those_of_the_pooled_rows(study: Federation, name: str, masked: bool):

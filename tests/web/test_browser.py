@@ -69,6 +69,7 @@ def window(chromium, federation: Federation, address: str) -> Iterator[Callable]
         context.close()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("language", "scheme"), [("en", "dark"), ("zh-CN", "light")])  # a scheme changes only colours
 def test_every_page_fits_a_phone_in_every_language(window: Callable, address: str, language: str, scheme: str) -> None:
     """At 390 px and on a desktop: strict policy, no requests to other hosts, no errors, no horizontal scrolling."""
@@ -489,6 +490,7 @@ def test_the_crosshair_has_no_value_for_a_run_that_had_ended(window: Callable, a
     assert page.locator(".uplot output").first.inner_text().count("–") == 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("width", [390, 1440])
 def test_confirmations_and_the_choice_of_columns_can_be_read(window: Callable, address: str, width: int) -> None:
     page = window(viewport={"width": width, "height": 2000})

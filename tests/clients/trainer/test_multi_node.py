@@ -238,6 +238,7 @@ def client(tmp_path: Path) -> Path:
     return workdir
 
 
+@pytest.mark.release
 def test_srun_on_nodes_that_do_not_share_a_folder(make, tmp_path):
     workdir, number = client(tmp_path), os.getpid() % 10_000
     print("job", number)

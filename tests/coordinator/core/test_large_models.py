@@ -74,6 +74,7 @@ def test_pieces_give_the_same_version_and_manifest_with_a_fraction_of_the_memory
     assert peak_bytes < layout.nbytes * 0.8
 
 
+@pytest.mark.release
 def test_an_algorithms_models_are_freed_without_a_search_for_cycles(world: World, agents: list[Agent]):
     start(world, strategy={"name": "fedadam"}, **PLAIN)
     gc.collect()

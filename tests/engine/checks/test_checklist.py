@@ -203,6 +203,7 @@ class NotNamed(Hardness):
         return loss
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("clients", [3, 10])
 @pytest.mark.parametrize("task", [NamedLikeAMethod, NotNamed])
 def test_test_data_does_not_change_the_model_however_the_loss_reaches_its_state(task, clients, caplog):

@@ -83,8 +83,8 @@ def run_beside_two_gpus(folder: Path, *arguments: str) -> subprocess.CompletedPr
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=True, timeout=300)
 
 
+@pytest.mark.release
 @needs_cpu_build
-@pytest.mark.slow
 def test_client_check_warns_that_the_cpu_build_leaves_the_gpus_unused(tmp_path: Path):
     output = run_beside_two_gpus(tmp_path, "-m", "murmur", "client", "check", "--task", "task.py:Line").stdout
     warning, remedy, *_, verdict = output.splitlines()

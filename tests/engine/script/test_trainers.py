@@ -21,6 +21,7 @@ def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("by_steps", [False, True])
 @pytest.mark.parametrize("name", TRAINERS)
 def test_one_site_equals_the_script_alone(name: str, by_steps: bool, tmp_path: Path, monkeypatch, caplog):

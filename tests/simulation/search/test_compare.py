@@ -210,6 +210,7 @@ def test_the_command_prints_the_table_and_fails_if_a_run_does(tmp_path: Path, mo
     assert again.code == 0 and "1 of 1 runs were already finished" in again.err
 
 
+@pytest.mark.release
 def test_processes_give_the_same_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     command = (*COMMAND, "fedavg", "fedavg:train.lr=0.5", "--seeds", "1", "--metric", "loss", "--json")

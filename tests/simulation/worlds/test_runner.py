@@ -250,7 +250,7 @@ def test_a_stored_run_resumes_in_its_world_after_a_kill(tmp_path: Path, monkeypa
     assert again.world.to_json() == whole.world.to_json()
 
 
-@pytest.mark.parametrize("kind", [tasks.Line, Headed])
+@pytest.mark.parametrize("kind", [pytest.param(tasks.Line, marks=pytest.mark.release), Headed])
 def test_a_stored_asynchronous_run_resumes_with_the_versions_that_clients_train_from(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[tasks.Line]
 ) -> None:

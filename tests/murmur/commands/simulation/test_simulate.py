@@ -70,6 +70,7 @@ def test_a_killed_simulation_resumes_by_its_id_or_as_the_last_of_its_command(
     assert [r.state for r in runs(data)] == ["finished"] and not list((data / "simulations").iterdir())
 
 
+@pytest.mark.release
 def test_a_sweep_simulates_what_is_missing(tmp_path: Path) -> None:
     given = (
         "sweep",

@@ -41,11 +41,13 @@ EVERY, SOME = ("logistic", "mlp", "cnn", "vmap"), ("sgd", "nesterov", "adamw")
 GRID = [(model, training) for model in MODELS for training in TRAININGS if model in EVERY or training in SOME]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("model", "training"), GRID)
 def test_clients_together_end_where_each_would_end_alone(model: str, training: str) -> None:
     assert_equal(*both(federation(model), recipe(TRAININGS[training])))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("model", "training"), list(product(EVERY, ["sgd", "nesterov", "clipped", "adam"])))
 def test_the_proximal_pull_is_the_same(model: str, training: str) -> None:
     settled = recipe(TRAININGS[training])

@@ -71,6 +71,7 @@ def first_layer(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(compiled, "TOGETHER", 2)
 
 
+@pytest.mark.matrix
 @pytest.mark.usefixtures("first_layer")
 @pytest.mark.parametrize("training", ["sgd", "momentum", "decay"])
 @pytest.mark.parametrize("model", MODELS)
@@ -199,6 +200,7 @@ IMAGES: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...]]] = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("training", ["sgd", "momentum", "decay"])
 @pytest.mark.parametrize("model", IMAGES)
 def test_convolutions_end_where_each_client_would_end_alone(model: str, training: str, trained: list[int]) -> None:

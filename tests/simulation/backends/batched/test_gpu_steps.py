@@ -79,6 +79,7 @@ def replayed(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 TRAINED = [(m, t) for m in MODELS for t in TRAININGS if m == "mlp" or t in ("sgd", "nesterov")]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("model", "training"), TRAINED)
 def test_clients_in_lockstep_end_where_each_would_end_alone(model: str, training: str, replayed: set[str]) -> None:
     near = 1e-5 if "adam" in training else 1e-10  # on a GPU, its corrections are float32

@@ -59,6 +59,7 @@ BATCHES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("batches", BATCHES)
 @pytest.mark.parametrize("model", [dense, normed])

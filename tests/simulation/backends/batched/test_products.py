@@ -46,6 +46,7 @@ def test_add_products_reads_and_writes_only_its_views(dtype: Any) -> None:
         np.testing.assert_array_equal(whole, expected)
 
 
+@pytest.mark.release
 def test_add_dot_products_reads_and_writes_only_its_views(dtype: Any) -> None:
     call = njit(add_dot_products.py_func)
     for left_count, right_count, width in product(range(2, 12), range(2, 6), WIDTHS):
