@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from itertools import product
 from typing import Any
 
-CHUNK = b"x" * (256 << 10)
+CHUNK = b"&field=".ljust(256 << 10, b"x")  # the parser of forms has a limit of its own for one field
 BODY_BYTES = 40 * len(CHUNK)
 CONTENT_TYPES = ("application/json", "application/x-www-form-urlencoded")
 

@@ -36,6 +36,7 @@ class Task:
 """
 
 
+@pytest.mark.release
 def test_runs_wait_for_people_and_share_their_sites(tmp_path: Path):
     task, (asks, stops, lacks) = tmp_path / "task.py", NAMES
     task.write_text(TASK)

@@ -44,7 +44,7 @@ from .zoo import (
     with_ema,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.also_on_gpu]
+pytestmark = [pytest.mark.slow, pytest.mark.also_on_gpu(in_set="release")]
 IN_PARTS = {"micro_batch": 4}
 
 

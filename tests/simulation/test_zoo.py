@@ -102,14 +102,14 @@ def assert_equals_script_or_is_refused(case: Case, **how: Any) -> None:
     return None
 
 
-@pytest.mark.also_on_gpu
+@pytest.mark.also_on_gpu(in_set="release")
 @pytest.mark.parametrize("name", ZOO)
 def test_task_equals_a_plain_loop_or_is_refused(name: str) -> None:
     assert_equals_script_or_is_refused(ZOO[name], backend="sequential")
 
 
 @pytest.mark.matrix
-@pytest.mark.also_on_gpu(in_set="release")  # in CI, other tests pair the GPU with each task and each way
+@pytest.mark.also_on_gpu(in_set="release")
 @pytest.mark.usefixtures("shortcuts")
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", ZOO)
@@ -217,7 +217,7 @@ def test_combinations_equal_a_plain_loop(parts: list[Any], loss: str, collate: A
     assert_equals_script(case, **WAYS[way])
 
 
-@pytest.mark.also_on_gpu
+@pytest.mark.also_on_gpu(in_set="release")
 @pytest.mark.usefixtures("shortcuts")
 @given(
     st.lists(st.sampled_from(PLAIN_LAYERS + ACTIVE_LAYERS), min_size=1, max_size=3),

@@ -256,6 +256,7 @@ def test_srun_on_nodes_that_do_not_share_a_folder(make, tmp_path):
     assert not [*tmp_path.glob("murmur-*")] and not (tmp_path / "kept").exists()
 
 
+@pytest.mark.release
 def test_torchrun_starts_lost_ranks_again(make, tmp_path, monkeypatch):
     """Two torchruns act as two nodes; a rank that kills itself in the first job causes one restart of all."""
     workdir = client(tmp_path)

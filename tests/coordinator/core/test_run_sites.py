@@ -16,9 +16,9 @@ from murmur.protocol.omitted import Omitted
 from murmur.protocol.site_code import RanCode
 from murmur.web.run.site_warnings import site_warnings
 
-from ..harness import INFO, MASKED, PLAIN, Agent, World, masked_round, plain_round, service
+from ..harness import INFO, MASKED, PLAIN, SQLITE_IN_CI, Agent, World, masked_round, plain_round, service
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 
 USUAL, OTHER = "a" * 64 + ":Task", "b" * 64 + ":Task"
 

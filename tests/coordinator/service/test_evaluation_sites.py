@@ -15,9 +15,9 @@ from murmur.protocol.tensors import Layout, TensorSpec
 from murmur.protocol.totals_answers import SignedAnswer
 from murmur.web.paper.evaluation import notes_on_sites
 
-from ..harness import World, service, start
+from ..harness import SQLITE_IN_CI, World, service, start
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 
 
 class Consortium:

@@ -8,9 +8,9 @@ from murmur.protocol.errors import Conflict, NotFound, OperatorError
 from murmur.protocol.messages import Failure
 from murmur.web.text.events import describe_event
 
-from ..harness import MASKED, PLAIN, Agent, World, masked_round, plain_round, service
+from ..harness import MASKED, PLAIN, SQLITE_IN_CI, Agent, World, masked_round, plain_round, service
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 
 ADAM = PLAIN | {"strategy": {"server": "Adam", "server_lr": 0.1}, "cohort": {"min": 4, "attempts": 2}}
 

@@ -31,7 +31,9 @@ def convolved() -> nn.Module:
 
 
 @pytest.mark.parametrize("backend", ["vectorized", "processes"])
-@pytest.mark.parametrize(("make", "shape"), [(mlp, (12,)), (convolved, (1, 3, 4))], ids=["mlp", "cnn"])
+@pytest.mark.parametrize(
+    ("make", "shape"), [(mlp, (12,)), pytest.param(convolved, (1, 3, 4), marks=pytest.mark.release)], ids=["mlp", "cnn"]
+)
 def test_a_rounds_settings_replace_the_recipes(
     tmp_path: Path, backend: Any, make: Callable[[], nn.Module], shape: tuple[int, ...]
 ) -> None:
