@@ -201,7 +201,10 @@ def test_too_few_dealers_are_refused(shared):
         for key, u in itertools.product(("deals", "sealed", "commitments"), ("c03", "c04")):
             fields[key].pop(u)
 
-    refuses("too_few", shared.clients["c00"].open, inbox_with(shared, "c00", fewer))
+    # A later check of the neighbours has the same reason, but doesn't cover sparse masks.
+    with pytest.raises(PrivacyRefusal, match="clients dealt shares, at least") as refused:
+        shared.clients["c00"].open(inbox_with(shared, "c00", fewer))
+    assert refused.value.reason == "too_few"
 
 
 def test_a_dealer_outside_the_roster_is_refused(fleet):

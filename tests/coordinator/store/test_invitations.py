@@ -38,6 +38,13 @@ def test_a_new_invitation_replaces_the_unused_one(world: World):
     assert enrols(world, "other", name="south")
 
 
+@pytest.mark.parametrize(("age_s", "is_valid"), [(59, True), (61, False)])
+def test_an_invitation_expires(world: World, age_s: int, is_valid: bool):
+    invite(world, "sent")
+    world.now += age_s
+    assert enrols(world, "sent") == is_valid
+
+
 def test_a_revoked_invitation_is_refused(world: World):
     invite(world, "sent")
     world.store.clients.withdraw("north", by="ada")
