@@ -17,7 +17,7 @@ from .sites import Sites, begun
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM = shutil.which("chromium")
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     needs_bubblewrap,
     pytest.mark.skipif(not CHROMIUM, reason="chromium is not installed"),
 ]
