@@ -56,9 +56,8 @@ class LocalState:
                 that and this one are deleted.
         """
         if counted is not None:
-            for stored_round in self._stored_rounds(run):
-                if counted < stored_round < round:
-                    self._path(run, stored_round).unlink(missing_ok=True)
+            known_rounds = self._stored_rounds(run) + self._stored_rounds(run, _LOST)
+            self.forget(run, [known for known in known_rounds if counted < known < round])
 
         earlier_rounds = [stored_round for stored_round in self._stored_rounds(run) if stored_round < round]
         return self._path(run, max(earlier_rounds)) if earlier_rounds else None

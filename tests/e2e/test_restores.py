@@ -66,6 +66,26 @@ def actions(sites: Consortium) -> list[tuple[str, str]]:
     return [(entry.action, entry.subject) for entry in sites.service.audit_entries()]
 
 
+def test_a_site_discards_the_local_state_of_an_update_that_did_not_count(sites: Consortium):
+    run = sites.start(rounds=1)
+    sites.finish(run)
+
+    # C uploads in round 2 and leaves. Two sites can't unmask the sum, and repeat the round with D.
+    sites.trainers[A].hold.clear()
+    sites.service.resume_run(run, "admin", 2)
+    until((sites.folder / C / "work" / "own" / f"{run}.2.safetensors").exists, "the upload of C")
+    sites.leave(C)
+    sites.trainers[A].hold.set()
+    sites.enroll(D)
+    sites.finish(run)
+
+    sites.leave(D)
+    sites.join(C)
+    sites.finish(run, rounds=3)
+    assert sites.cohorts(run) == [(A, B, C), tuple(sorted((A, B, D))), (A, B, C)]
+    assert (sites.state_of(A, run, 3), sites.state_of(C, run, 3)) == ("123", "13")
+
+
 # A restored coordinator
 
 

@@ -81,6 +81,14 @@ def test_a_state_that_was_set_aside_comes_back_with_its_attempt_until_it_expires
     assert left(tmp_path / "own") == ["r.1.safetensors"]
 
 
+def test_the_state_of_a_round_that_did_not_count_is_not_missed(tmp_path):
+    own = LocalState(tmp_path)
+    own.expect("r", 1)
+    own.expect("r", 2)
+    assert own.before("r", 3, counted=1) is None
+    assert own.lost_before("r", 3) == 1
+
+
 def test_what_a_round_left_that_did_not_count_is_forgotten(tmp_path):
     own = LocalState(tmp_path / "own")
     for n in (1, 3):
