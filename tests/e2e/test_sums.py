@@ -37,7 +37,6 @@ class Table:
 """
 
 
-@pytest.mark.release
 def test_three_sites_fit_a_line_through_all_their_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = ROOT / "examples" / "sums" / "linear_regression.py"
     table = tmp_path / "table.py"
