@@ -6,7 +6,6 @@ import gc
 import itertools
 import os
 import signal
-import time
 from pathlib import Path
 
 import torch
@@ -16,6 +15,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel
 from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 
 from murmur.engine.model.lora import load_base, lora
+from murmur.engine.parallel import rebalancing
 
 
 class Block(nn.Module):
@@ -305,10 +305,12 @@ class Drawn(Deep):
 
 
 class Slow(nn.Module):
-    """Has no weights and only waits 3 ms."""
+    """Has no weights, and takes a second on the clock that `Lopsided` gives to its ranks."""
+
+    clock_s = 0.0
 
     def forward(self, inputs: Tensor) -> Tensor:
-        time.sleep(0.003)
+        Slow.clock_s += 1.0
         return inputs + 0.0
 
 
@@ -316,6 +318,8 @@ class Lopsided(Deep):
     """Divided by weights, the cut is after the first layer; but all the time is spent later."""
 
     def model(self) -> nn.Module:
+        if dist.is_initialized():
+            rebalancing.perf_counter = lambda: Slow.clock_s
         return nn.Sequential(nn.Linear(8, 64), nn.Linear(64, 10), Slow(), Slow(), Slow(), nn.Linear(10, 3))
 
 

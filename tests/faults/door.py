@@ -32,6 +32,7 @@ class Seen:
     """Statistics of a door."""
 
     connections: int = 0
+    polls: int = 0
     cuts: int = 0
     repeated: int = 0
     pieces: list[tuple[str, int, int]] = field(default_factory=list)  # of uploads: (path, offset, received bytes)
@@ -131,6 +132,7 @@ class Door:
                         request, answered = bytearray(), False
                     request += data
                     self._count(request, len(data))
+                    self.seen.polls += data.startswith(b"POST /v1/poll ")
                 elif not answered:
                     answered = True
                     if weather.again(request):

@@ -60,7 +60,6 @@ def test_sigterm_answers_three_hundred_long_polls_and_agents_reconnect_without_e
     said = {name: len(federation.log(name)) for name in SITES}
     parked = park(one, POLLS)
     wait_until(lambda: online(one) == POLLS + len(SITES), 60, "all of them wait")
-    time.sleep(0.5)
     assert one.end() == 0
     statuses: list[int] = []
     for connection in parked:

@@ -106,10 +106,12 @@ def test_a_poll_whose_connection_was_lost_takes_no_work_from_the_next_one(
     federation.open_doors(one)
     wanted = recipe(rounds, secure=True)
     federation.wait_online(one)
-    time.sleep(0.5)
-    for door in federation.doors.values():
+    doors = federation.doors.values()
+    wait_until(lambda: all(door.seen.polls for door in doors), 60, "a poll of each agent")
+    polls_before = {door: door.seen.polls for door in doors}
+    for door in doors:
         door.drop_all() if loudly else door.forget_all()
-    time.sleep(1.0)  # time to poll again
+    wait_until(lambda: all(door.seen.polls > polls_before[door] for door in doors), 60, "the next polls")
     run = federation.start_run(one, wanted)
     finish(one, run)
     assert [r.attempt for r in one.ask(lambda c: c.run(run)).rounds] == [1] * (rounds + 1)

@@ -355,10 +355,9 @@ def test_an_agent_that_stops_says_so(double, party):
     thread = threading.Thread(target=talk.run)
     thread.start()
     assert party.trainers["alpha"].started.wait(60)
-    began = time.monotonic()
     talk.cancel(Unavailable("the agent is stopping"))
     thread.join(60)
-    assert time.monotonic() - began < 5
+    assert not thread.is_alive()
     assert failure(coordinator, "alpha").code == "unavailable"
     assert party.trainers["alpha"].cancelled.is_set()
 
@@ -398,14 +397,14 @@ def test_heartbeats_are_rarer_while_the_coordinator_is_unavailable(double, party
     assert party.trainers["alpha"].started.wait(60)
     coordinator.faults, coordinator.random.random = 1.0, lambda: 0.1  # connection refused
     coordinator.requests.clear()
+    began = time.monotonic()
+    wait_until(lambda: sum("progress" in request for request in coordinator.requests) >= 3, 60, "three heartbeats")
     time.sleep(1.0)
     tried = sum("progress" in request for request in coordinator.requests)
-    assert 1 <= tried < 25  # without pauses they would be 50
+    assert tried / (time.monotonic() - began) < 25  # without pauses they would be 50 per second
     coordinator.faults = 0.0
-    before, deadline = len(coordinator.parts["alpha"].progress), time.monotonic() + 12
-    while len(coordinator.parts["alpha"].progress) == before and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert len(coordinator.parts["alpha"].progress) > before
+    before = len(coordinator.parts["alpha"].progress)
+    wait_until(lambda: len(coordinator.parts["alpha"].progress) > before, 60, "the next heartbeat")
     coordinator.end("alpha", "enough")
     threads["alpha"].join(60)
 

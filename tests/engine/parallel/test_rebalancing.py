@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from time import sleep
 
 import pytest
 import torch
@@ -11,6 +10,7 @@ from torch import nn
 
 from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.model.files import initial_model
+from murmur.engine.parallel import rebalancing
 from murmur.engine.parallel.rebalancing import Stopwatch, find_better_cuts, layer_costs
 from murmur.engine.task.job import Job
 from murmur.engine.task.task import load_task
@@ -42,24 +42,27 @@ def test_a_layers_cost_is_its_share_of_the_stages_forward_pass():
     assert layer_costs(medians, [0, 2, 3]) == [4.0, 12.0, 0.0]
 
 
-def test_a_stopwatch_gives_the_median_of_passes_that_are_differentiated():
+def test_a_stopwatch_gives_the_median_of_passes_that_are_differentiated(monkeypatch):
+    slept = []
+    monkeypatch.setattr(rebalancing, "perf_counter", lambda: sum(slept))
+
     class Sleeps(nn.Module):
         def forward(self, seconds):
-            sleep(seconds)
+            slept.append(seconds)
             return seconds
 
     watch, layer = Stopwatch(torch.device("cpu")), Sleeps()
     watch.watch("layer", layer)
     with torch.no_grad():
         layer(0.0)
-    for seconds in (0.2, 0.02, 0.02):
+    for seconds in (20.0, 1.0, 2.0):
         layer(seconds)
-    assert 0.02 <= watch.medians()["layer"] < 0.2
+    assert watch.medians() == {"layer": 2.0}
     watch.forget()
     assert watch.medians() == {}
 
 
-@pytest.mark.slow  # stages move by measured time, which other tests disturb
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["1f1b", "gpipe", "zero-bubble", "interleaved"])
 def test_an_unbalanced_model_is_divided_again_once_and_trains_as_in_one_process(schedule, tmp_path):
     task = load_task(LOPSIDED, {})
