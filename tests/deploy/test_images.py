@@ -37,8 +37,9 @@ def error_of(*arguments: str) -> str:
     return done.stderr
 
 
-def test_the_coordinator_s_image_has_less_than_1_gb_and_a_working_torch():
-    assert int(podman("image", "inspect", "--format={{.Size}}", "murmur-coordinator")) < 10**9
+def test_the_coordinator_s_image_adds_less_than_950_mb_to_its_base_and_has_a_working_torch():
+    usage = podman("run", "--rm", *CONFINED, "--entrypoint=du", "murmur-coordinator", "-sb", "/opt/murmur")
+    assert int(usage.split()[0]) < 950e6
     step = "import torch; w = torch.ones(1); w.grad = w.clone(); torch.optim.Adam([w]).step(); print(f'{w[0]:.3f}')"
     assert podman("run", "--rm", *CONFINED, "--entrypoint=python", "murmur-coordinator", "-c", step) == "0.999"
 
