@@ -21,14 +21,15 @@ MODEL_BYTES = 3072
 
 def measure(scale: Scale) -> list[Figure]:
     """Median seconds between versions, and one agent's requests per round; plain and masked."""
-    rounds, clients = (2, 3) if scale.quick else (12, 10)
+    rounds, clients = (6, 3) if scale.quick else (12, 10)
     figures: list[Figure] = []
     with tempfile.TemporaryDirectory(dir=scale.folder) as name, federation(Path(name), clients) as coordinator:
         for kind, secure in (("plain", False), ("masked", True)):
             run = start_run(coordinator, MODEL_BYTES, clients=clients, rounds=10_000, secure=secure)
             wait_for_round(coordinator, run, 1)
             first = _sent(Path(name) / "site0")
-            wait_for_round(coordinator, run, 1 + rounds)
+            newest = coordinator.ask_database("SELECT max(n) FROM version WHERE run = ?", run)
+            wait_for_round(coordinator, run, newest + rounds)
             requests, assignments = (b - a for a, b in zip(first, _sent(Path(name) / "site0"), strict=True))
             with coordinator.admin() as admin:
                 admin.stop_run(run)
