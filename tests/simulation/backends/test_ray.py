@@ -34,6 +34,7 @@ def local(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
     # Ray adds RAY_AUTH_MODE to the environment, with which the clusters of later tests would not start.
     with mock.patch.dict(os.environ), pytest.MonkeyPatch.context() as patch:
         patch.setenv("HOME", str(home))
+        patch.setenv("RAY_worker_niceness", "0")  # with Ray's default of 15, other tests starve its workers
         patch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # despite its name, it selects loopback on Linux too
         ray = cluster._import_ray()  # pyright: ignore[reportPrivateUsage]: with telemetry off
         ray.init("local", **cluster._local_options(2), log_to_driver=False)  # pyright: ignore[reportPrivateUsage]: as `simulate` does
