@@ -15,7 +15,8 @@ from pathlib import Path
 
 import typer
 
-from murmur.client import Access, Client, find_access
+from murmur.client import Access, Client
+from murmur.client.access import read_access
 from murmur.commands.local.demo import HOSPITALS, example_folder
 from murmur.commands.output import exit_on_error, out, plain
 from murmur.coordinator.settings import Settings
@@ -42,11 +43,12 @@ def connect(host: str) -> Client:
     while True:
         try:
             # Only the token is taken from operator.json, whose paths and addresses are those of another container.
-            access = Access(url=f"https://{host}:{settings.port}", token=find_access(settings.data).token, ca=ca)
+            token = read_access(settings.data / "operator.json").token
+            access = Access(url=f"https://{host}:{settings.port}", token=token, ca=ca)
             with Client(access) as probe:
                 probe.clients()
             return Client(access)
-        except MurmurError:
+        except (FileNotFoundError, MurmurError):
             if time.monotonic() > deadline:
                 raise
             time.sleep(POLL_INTERVAL_S)
