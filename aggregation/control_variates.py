@@ -16,7 +16,7 @@ import numpy as np
 
 from murmur.protocol.algorithms import SENT
 from murmur.protocol.errors import BadUpdate
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import DTYPES, FLOATS, Layout, TensorSpec, map_file, write_file
 
 Array = np.ndarray[Any, Any]

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from murmur.protocol.errors import BadUpdate
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec, check_file, write_file
 
 from .weighted_sum import CHUNK, Contribution, Files, round_half_even, weighted_mean

@@ -14,7 +14,7 @@ from torch import nn
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.optimizers import ELEMENTWISE
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec, read_layout
 
 from .optimizers import build

@@ -25,7 +25,7 @@ from murmur.engine.model import compression
 from murmur.engine.model.compression import Shaping, quantize_weights, read_tensors, round_to_int8
 from murmur.engine.model.files import write_tensors
 from murmur.engine.training.distillation import divergence
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from .report import Figure, document, note, print_report
 

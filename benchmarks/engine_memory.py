@@ -22,7 +22,7 @@ from murmur.engine.model.files import initial_model, write_update
 from murmur.engine.session import Session
 from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_training import Parallel, Train
+from murmur.protocol.recipes.training import Parallel, Train
 
 from .report import Figure
 

@@ -18,8 +18,8 @@ from murmur.privacy.context import Context
 from murmur.privacy.fixed_point import mean, weight_bound
 from murmur.privacy.masks import Array
 from murmur.privacy.server import ServerSession
-from murmur.protocol.recipe_privacy import Secure
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.privacy import Secure
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import masked_layout, write_chunks
 from murmur.protocol.thresholds import default_threshold
 

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.simulation import Round, from_arrays, simulate
 from murmur.simulation.federation import numbered_client_names
 from murmur.simulation.partitioning import dirichlet

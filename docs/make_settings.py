@@ -16,7 +16,7 @@ from pydantic.fields import FieldInfo
 from murmur.clients.settings import Settings as SiteSettings
 from murmur.coordinator.settings import Settings as CoordinatorSettings
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 from murmur.protocol.system import toml
 
 RECIPE = """# Recipe settings

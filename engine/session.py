@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 
 from .compute.randomness import RandomState
 from .compute.ranks import Ranks

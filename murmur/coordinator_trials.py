@@ -10,11 +10,11 @@ from pathlib import Path
 from murmur.client import Client
 from murmur.privacy.dp.plan import event_of
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.flower_noise import with_recorded_choice
-from murmur.protocol.flower_recipes import Adoption, adopt_from_sites
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.reasons import Reason, Why, read
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.flower import Adoption, adopt_from_sites
+from murmur.protocol.recipes.flower_noise import with_recorded_choice
 from murmur.protocol.views import OVER, RunDetail
 from murmur.run_waits import watch_aloud
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent

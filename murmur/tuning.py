@@ -12,10 +12,10 @@ from murmur.client import Client
 from murmur.coordinator_trials import CoordinatorTrials
 from murmur.privacy.dp.plan import event_of
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.flower_recipes import Adoption, adopt, chosen_values
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.metrics import parse_metric
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipes.flower import Adoption, adopt, chosen_values
 from murmur.protocol.system import toml
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent, merge_equal_events
 from murmur.simulation.search.search import Pruner, RunningTrial, Search, Trial, search
@@ -269,7 +269,7 @@ class SimulatedTrials:
 
     def _count_examples(self, client: str) -> int:
         if client not in self._example_counts:
-            from murmur.simulation.extra_calls import count_training_examples
+            from murmur.engine.inspect.extra_calls import count_training_examples
 
             self._example_counts[client] = count_training_examples(client, self._federation.task(client)) or 0
         return self._example_counts[client]

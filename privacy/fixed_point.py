@@ -16,7 +16,7 @@ from typing import Any, NotRequired, Protocol, TypedDict, Unpack
 import numpy as np
 
 from murmur.protocol.errors import BadUpdate, SumTooLarge
-from murmur.protocol.recipe_privacy import ring_room
+from murmur.protocol.recipes.privacy import ring_room
 from murmur.protocol.system.threads import in_order
 from murmur.protocol.wire import ring_dtype
 

@@ -20,7 +20,7 @@ from pydantic import Field, JsonValue, ValidationError
 from murmur.protocol.encoding import canonical_json, parse_json
 from murmur.protocol.errors import BadRequest
 from murmur.protocol.messages import Digest, Kind, Message, Ref, Total
-from murmur.protocol.recipe_base import Name
+from murmur.protocol.recipes.base import Name
 from murmur.protocol.wire import ring_dtype
 
 from . import bodies

@@ -12,7 +12,7 @@ from pydantic import Field
 
 from .messages import Assignment, Message, Ref, Text
 from .reasons import Reason, Why, read
-from .recipe_base import Name
+from .recipes.base import Name
 
 ROUTE = "/v1/availability"
 REPEAT_S = 30.0  # time between two equal reports

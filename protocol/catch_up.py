@@ -18,7 +18,7 @@ from enum import IntEnum
 from pydantic import Field
 
 from .messages import Assignment, Count, Message, Ref
-from .recipe_base import Name
+from .recipes.base import Name
 
 ROUTE = "/v1/catch-up"
 LOST_STATE_ROUTE = "/v1/lost-state"

@@ -1,4 +1,4 @@
-"""The run that a Flower app's ServerApp would start, as plain data. `flower_recipes` turns it into settings."""
+"""The run that a Flower app's ServerApp would start, as plain data. `recipes.flower` turns it into settings."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from .flower_messages import Scalar
-from .recipe_base import Section
+from .recipes.base import Section
 
 Words = Annotated[str, Field(max_length=500)]
 TRAIN_SETTINGS = ("lr", "epochs", "batch_size")  # those of [train] that an app may have

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from .recipe_base import Section
+from .recipes.base import Section
 
 Scalar = bool | int | float | str
 Config = dict[str, Scalar | list[Scalar]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from .optimizers import ELEMENTWISE
-from .recipe import Recipe
+from .recipes.recipe import Recipe
 from .tensors import Layout
 
 WORKER_BYTES = 430_000_000  # torch and a few pieces of the model

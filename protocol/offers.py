@@ -18,7 +18,7 @@ from pydantic import AfterValidator, Field, model_validator
 from .encoding import canonical_json, sha256_hex
 from .messages import Message, Ref
 from .reasons import Reason, Why
-from .recipe_base import Name
+from .recipes.base import Name
 
 ROUTE = "/v1/offers"
 OPEN = "open"  # what an agent reports as the code of a task that runs offers

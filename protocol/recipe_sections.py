@@ -1,7 +1,7 @@
-"""The public import path of a recipe's tables, which are defined by subject in the files next to this one."""
+"""The public import path of a recipe's tables, which are defined by subject in `recipes`."""
 
-from .recipe_base import MetricName, Name, OptimizerOptions, Section, without_defaults
-from .recipe_privacy import (
+from .recipes.base import MetricName, Name, OptimizerOptions, Section, without_defaults
+from .recipes.privacy import (
     CLIPPED,
     CLIPPED_IN,
     LEAST_BITS,
@@ -13,8 +13,8 @@ from .recipe_privacy import (
     clipped_tensors,
     ring_room,
 )
-from .recipe_rounds import BUILT_IN, MAX_WEIGHT, NARROW_MAX_WEIGHT, Algorithm, AlgorithmName, Cohort, Stop, Strategy
-from .recipe_training import OPTIMIZER_SETTINGS, Distill, Mixture, Parallel, Train, changed_train
+from .recipes.rounds import BUILT_IN, MAX_WEIGHT, NARROW_MAX_WEIGHT, Algorithm, AlgorithmName, Cohort, Stop, Strategy
+from .recipes.training import OPTIMIZER_SETTINGS, Distill, Mixture, Parallel, Train, changed_train
 
 __all__ = [
     "BUILT_IN",

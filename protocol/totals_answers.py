@@ -22,7 +22,7 @@ from pydantic import Field
 from .encoding import b64, canonical_json, unb64
 from .errors import BadRequest
 from .messages import Count, Message
-from .recipe_base import Name
+from .recipes.base import Name
 
 ROUTE = "/v1/totals"
 _CONTEXT = b"murmur-totals-answer-1\n"

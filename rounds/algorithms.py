@@ -39,8 +39,8 @@ from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_rounds import Strategy
-from murmur.protocol.recipe_training import changed_train
+from murmur.protocol.recipes.rounds import Strategy
+from murmur.protocol.recipes.training import changed_train
 from murmur.protocol.tensors import Layout, check_file, is_variance, map_file, read_layout
 
 from .steps import ClientUpdate, Mean

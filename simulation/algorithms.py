@@ -10,7 +10,7 @@ from murmur.aggregation.algorithm.installed import digest, included_name, instal
 from murmur.aggregation.algorithm.revisions import EARLIER_REVISIONS, identity
 from murmur.aggregation.strategies import fast_version
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_rounds import BUILT_IN, Strategy
+from murmur.protocol.recipes.rounds import BUILT_IN, Strategy
 from murmur.rounds.algorithms import complete_strategy, resolve_installed
 
 from .algorithm_identity import fingerprint

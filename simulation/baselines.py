@@ -20,6 +20,7 @@ from murmur.engine.compute.undo import untraced
 from murmur.engine.data.loaders import LoaderRows, loader_settings
 from murmur.engine.data.sampling_weights import read_sampling_weights
 from murmur.engine.data.sources import Sets, Stream, classes, read, row_reader
+from murmur.engine.inspect.extra_calls import StateBeforeReading
 from murmur.engine.loaded_task import LoadedTask
 from murmur.engine.model.tensor_roles import local_of
 from murmur.engine.session import Session
@@ -35,7 +36,6 @@ from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.recipe import Recipe, parse_recipe
 
-from .extra_calls import StateBeforeReading
 from .federation import Federation
 from .progress_display import with_progress
 from .rounds import Simulation

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate
 
 from murmur.engine.compute.devices import default_device, move
+from murmur.engine.compute.placement import on_device
 from murmur.engine.compute.randomness import derive_seed
 from murmur.engine.data.collating import collate_for
 from murmur.engine.loss.objective import Objective
@@ -33,7 +34,6 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 
 from .federation import Federation, as_federation, find_federation
 from .history import History, Round
-from .placement import on_device
 from .run import simulate
 
 Unit = Literal["example", "client"]

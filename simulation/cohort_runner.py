@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from murmur.aggregation.weighted_sum import Contribution, HeldContribution, check_finite
+from murmur.engine.inspect.extra_calls import count_training_examples
 from murmur.engine.task.job import Result
 from murmur.engine.task.late_result import late_result
 from murmur.engine.task.task import optional
@@ -31,7 +32,6 @@ from murmur.rounds.steps import (
 from .backends.base import CohortJob, CohortTrainer, has_plain_rounds
 from .backends.jobs import metric_totals
 from .blame import blame_client
-from .extra_calls import count_training_examples
 from .federation import Federation
 from .masking import Keys, MaskedRound
 from .progress import SUM_FOLDER_PREFIX

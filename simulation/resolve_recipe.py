@@ -13,23 +13,23 @@ from pydantic import ValidationError
 
 from murmur.engine.compute.devices import default_device
 from murmur.engine.compute.undo import untraced
+from murmur.engine.inspect.extra_calls import StateBeforeReading, count_training_examples
+from murmur.engine.inspect.metric_names import metric_names, unreported_metrics
 from murmur.engine.loaded_task import LoadedTask
 from murmur.engine.task.kind import is_script, kind_of
 from murmur.engine.task.script_members import optimizer_of
 from murmur.engine.task.task import optional, task_imports
 from murmur.engine.training.task_settings import complete_recipe, defaults_of
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.flower_recipes import Adoption, adopt, chosen_values
 from murmur.protocol.mistakes import mistakes
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_base import Section
-from murmur.protocol.recipe_privacy import SMALLEST_SUM, Dp
-from murmur.protocol.recipe_rounds import Cohort, Strategy
-from murmur.protocol.task_defaults import with_defaults
+from murmur.protocol.recipes.base import Section
+from murmur.protocol.recipes.built_in import with_defaults
+from murmur.protocol.recipes.flower import Adoption, adopt, chosen_values
+from murmur.protocol.recipes.privacy import SMALLEST_SUM, Dp
+from murmur.protocol.recipes.rounds import Cohort, Strategy
 
-from .extra_calls import StateBeforeReading, count_training_examples
 from .federation import Federation
-from .metric_names import metric_names, unreported_metrics
 
 log = logging.getLogger(__name__)
 

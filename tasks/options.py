@@ -15,7 +15,7 @@ from torch import nn
 from murmur.protocol.encoding import canonical_json
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import mistakes
-from murmur.protocol.task_defaults import built_in_defaults
+from murmur.protocol.recipes.built_in import built_in_defaults
 
 M = TypeVar("M", bound=nn.Module)
 

@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.system.flower import quiet, set_task_identity, telemetry_off
 
 if TYPE_CHECKING:

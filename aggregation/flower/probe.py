@@ -19,7 +19,7 @@ import numpy as np
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec
 
 from ..control_variates import without_extras

@@ -12,7 +12,7 @@ import numpy as np
 
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec, check_file, is_variance, map_file
 
 from .installed import build

@@ -19,7 +19,7 @@ from murmur.engine.compute.precision import Precision
 from murmur.engine.model.files import initial_model
 from murmur.engine.task.job import Cancelled, Job
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..trainer.trainer import Trainer
 from .trial_tasks import RandomImages

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 
 from .process import LaunchedProcess
 

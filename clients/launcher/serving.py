@@ -22,7 +22,7 @@ from murmur.engine.machine.launchers import LaunchedRank, read_launched_rank
 from murmur.engine.task.error_text import public_text
 from murmur.engine.task.plan_check import check_offload
 from murmur.protocol.errors import MurmurError, OperatorError
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 from murmur.protocol.system import logs
 from murmur.protocol.system.folders import require_readable_data
 

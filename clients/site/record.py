@@ -18,7 +18,7 @@ from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound
 from murmur.protocol.messages import OF_TRAINING, Assignment
 from murmur.protocol.reasons import Why
-from murmur.protocol.recipe_rounds import MAX_WEIGHT, NARROW_MAX_WEIGHT
+from murmur.protocol.recipes.rounds import MAX_WEIGHT, NARROW_MAX_WEIGHT
 
 from .outgoing import OutgoingMessages
 from .record_file import RecordFile, utc_now

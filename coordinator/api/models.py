@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from murmur.protocol.evaluation.question import Request
 from murmur.protocol.evaluation.results import Evaluation
-from murmur.protocol.recipe_base import Name
+from murmur.protocol.recipes.base import Name
 from murmur.protocol.views.registry import Alias, AliasView, LineageView, Retention
 
 from .admin import Key

@@ -8,9 +8,9 @@ from murmur.aggregation.algorithm.revisions import identity
 from murmur.protocol.algorithms import header_entry
 from murmur.protocol.encoding import fingerprint
 from murmur.protocol.flower_apps import AppRun
-from murmur.protocol.flower_noise import drops_noise
 from murmur.protocol.messages import Kind
 from murmur.protocol.reasons import OFFER_WAITS, Reason, Why
+from murmur.protocol.recipes.flower_noise import drops_noise
 from murmur.protocol.run_kinds import RunKind
 
 from ..store import Store

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_messages import FlowerMessages
-from murmur.protocol.flower_noise import drops_noise, with_recorded_choice
-from murmur.protocol.flower_recipes import adopt_from_sites, reported_app, sites_with_task, sites_without
 from murmur.protocol.messages import FLOWER_MESSAGES
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.task_defaults import with_defaults_for_sites
+from murmur.protocol.recipes.built_in import with_defaults_for_sites
+from murmur.protocol.recipes.flower import adopt_from_sites, reported_app, sites_with_task, sites_without
+from murmur.protocol.recipes.flower_noise import drops_noise, with_recorded_choice
 from murmur.protocol.views import ClientView
 
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..compute.randomness import derive_seed
 from ..task.job import Job

@@ -1,4 +1,4 @@
-"""Describes the run that a ServerApp has started, for `protocol.flower_recipes`. Imports flwr."""
+"""Describes the run that a ServerApp has started, for `protocol.recipes.flower`. Imports flwr."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_messages import WEIGHT_KEY
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.system.flower import telemetry_off
 from murmur.protocol.tensors import Layout, write_file
 

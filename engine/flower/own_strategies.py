@@ -23,7 +23,7 @@ from murmur.aggregation.flower.probe import TOLERANCE
 from murmur.aggregation.flower.replies import Reply
 from murmur.protocol.flower_apps import Rule
 from murmur.protocol.messages import TRAIN_LOSS
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 
 from .drivers import Answer, Driver, Model
 

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from murmur.protocol.flower_apps import TRAIN_SETTINGS
 from murmur.protocol.flower_messages import ROUND_KEY, FlowerMessages
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..task.job import Job
 

@@ -10,7 +10,7 @@ import numpy as np
 from murmur.aggregation.algorithm.installed import digest, installed, make
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import Layout, write_file
 
 from ..task.job import Job

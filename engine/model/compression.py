@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn.utils import prune as torch_prune
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import read_layout
 
 from .files import map_tensors

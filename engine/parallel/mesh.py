@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 
 from ..compute.ranks import Ranks
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 from murmur.protocol.tensors import read_layout
 
 from ..compute.devices import move

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 from murmur.protocol.tensors import read_layout
 
 from ..compute.devices import move

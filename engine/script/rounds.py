@@ -10,7 +10,7 @@ from typing import Any
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..compute.ranks import Ranks
 from ..task.check_result import CheckResult, yellow

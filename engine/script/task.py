@@ -17,7 +17,7 @@ from torch import nn
 from murmur.protocol.data_names import NameKind
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..compute.devices import current_device
 from ..compute.randomness import seeded

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from murmur.protocol.errors import MurmurError
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_rounds import Algorithm
-from murmur.protocol.recipe_training import Parallel, Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.rounds import Algorithm
+from murmur.protocol.recipes.training import Parallel, Train
 from murmur.protocol.run_kinds import RunKind
 
 from .check_result import CheckResult

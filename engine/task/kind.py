@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Protocol, TypeGuard
 
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from .check_result import CheckResult
 from .task import Task, optional

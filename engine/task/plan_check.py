@@ -5,7 +5,7 @@ from __future__ import annotations
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Assignment
 from murmur.protocol.optimizers import ELEMENTWISE
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 
 from .job import Job
 

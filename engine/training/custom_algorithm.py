@@ -23,7 +23,7 @@ from murmur.aggregation.algorithm.user_code import user_code
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import Totals
-from murmur.protocol.recipe_training import changed_train
+from murmur.protocol.recipes.training import changed_train
 from murmur.protocol.run_kinds import RunKind
 
 from ..compute.devices import CPU, move

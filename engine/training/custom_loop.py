@@ -21,7 +21,7 @@ from torch import nn
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import VALIDATION, Totals, on_validation
-from murmur.protocol.recipe_training import OPTIMIZER_SETTINGS, Train
+from murmur.protocol.recipes.training import OPTIMIZER_SETTINGS, Train
 
 from ..compute.undo import untraced
 from ..data.sources import sizes

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Distill
+from murmur.protocol.recipes.training import Distill
 
 from ..session import Session
 from ..task.task import optional

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from murmur.aggregation.control_variates import CONTROL, controls
 from murmur.protocol.errors import BadUpdate, OperatorError
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import Layout, read_layout
 
 from ..compute.micro_batch import MicroBatch

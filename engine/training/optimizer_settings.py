@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..task.job import Job
 

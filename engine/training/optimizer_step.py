@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from murmur.aggregation.optimizers import build
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..compute.precision import Precision, resolve_precision
 from .gradient_hooks import FedAvg

@@ -14,7 +14,7 @@ from typing import Any
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.optimizers import OPTIMIZERS, TASK_OPTIMIZER
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_training import OVERRIDABLE, Train
+from murmur.protocol.recipes.training import OVERRIDABLE, Train
 from murmur.protocol.task_references import GROUP
 
 from ..data.loaders import LoaderSettings, loader_settings

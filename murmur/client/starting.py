@@ -9,9 +9,9 @@ from murmur.client.model_upload import UNKNOWN_ROUTE_STATUSES, SendRequest, repe
 from murmur.client.transport import parse_json
 from murmur.protocol.errors import MurmurError
 from murmur.protocol.flower_apps import TRAIN_SETTINGS
-from murmur.protocol.flower_noise import chosen_dp_values
 from murmur.protocol.recipe import Recipe, apply_changes, parse_recipe
-from murmur.protocol.task_defaults import may_be_built_in
+from murmur.protocol.recipes.built_in import may_be_built_in
+from murmur.protocol.recipes.flower_noise import chosen_dp_values
 from murmur.protocol.views import RunView
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from murmur.commands.output import out, plain
 from murmur.engine.compute.devices import default_device
 from murmur.engine.compute.precision import resolve_precision
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 
 def print_training(optimizer: str, train: Train) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Train
 
 from .accounting import PrivacyEvent
 

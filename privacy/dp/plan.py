@@ -8,7 +8,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Assignment, SecureTerms
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.tensors import Layout
 from murmur.protocol.views import PrivacyView
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 
 from ..masks import Array
 from .mechanisms import Noise, add_noise

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 
 from ..masks import CHUNK, Array
 from .mechanisms import MARGIN, TAIL, Noise

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Protocol
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from ..fit_checks import AlertTarget
-from ..recipe_base import Name
+from ..recipes.base import Name
 from ..run_kinds import RunKind
 from ..site_code import is_same_code
 

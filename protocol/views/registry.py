@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, ConfigDict, Field, WithJsonSchema
 
 from ..metrics import VALIDATION
-from ..recipe_base import Name
+from ..recipes.base import Name
 from ..site_code import digest_of
 from .base import View
 from .runs import MetricPoint, PrivacyView, RunView, VersionView

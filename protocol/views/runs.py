@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any, Literal
 
 from ..reasons import Reason, read
-from ..recipe import Recipe
+from ..recipes.recipe import Recipe
 from .base import Explained, View
 from .clients import SiteWait
 from .rounds import RoundView

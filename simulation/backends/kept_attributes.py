@@ -14,6 +14,7 @@ from torch import nn
 from murmur.engine.compute.snapshot import Snapshot, mutable_parts, within_limit
 from murmur.engine.compute.undo import untraced
 from murmur.engine.data.sources import Stream
+from murmur.engine.inspect.extra_calls import TasksState
 from murmur.engine.loss.state import loss_parts
 from murmur.engine.model.side_effects import kept_parts
 from murmur.engine.parallel.whole_model import WholeModel
@@ -23,9 +24,7 @@ from murmur.engine.task.kind import kind_of
 from murmur.engine.task.task import Task, optional, task_imports
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import NoTrainingData
-from murmur.protocol.recipe_privacy import Dp
-
-from ..extra_calls import TasksState
+from murmur.protocol.recipes.privacy import Dp
 
 
 def why_not_movable(task: Task, job: Job) -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 from murmur.engine.checks.checklist import claims_known_of, loss_checks_of
 from murmur.engine.compute.snapshot import Snapshot, mutable_parts
 from murmur.engine.compute.undo import Memory, untraced
+from murmur.engine.inspect.metric_names import unreported_metrics
 from murmur.engine.loss.state import loss_parts
 from murmur.engine.model.side_effects import kept_parts
 from murmur.engine.model.tensor_roles import local_of
@@ -27,7 +28,6 @@ from murmur.protocol.messages import Assignment
 
 from ..blame import blame_client
 from ..federation import Federation
-from ..metric_names import unreported_metrics
 from .base import CohortJob
 from .common import Common
 from .jobs import make_job

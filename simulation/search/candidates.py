@@ -10,7 +10,7 @@ from murmur.aggregation.algorithm.base import Algorithm
 from murmur.aggregation.algorithm.declared import options_of
 from murmur.aggregation.algorithm.installed import installed, make
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.system import toml
 
 from ..algorithms import ALGORITHM_KEYS, resolve

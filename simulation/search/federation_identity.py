@@ -17,10 +17,10 @@ from murmur.engine.compute.randomness import seeded_for_data
 from murmur.engine.compute.undo import untraced
 from murmur.engine.data.digests import digest_of, digests
 from murmur.engine.data.sources import Stream, read
+from murmur.engine.inspect.extra_calls import StateBeforeReading
 from murmur.engine.model.files import initial_model
 from murmur.engine.task.task import Task, optional, task_imports
 
-from ..extra_calls import StateBeforeReading
 from ..federation import Federation
 
 # Samples, because a federation may read a client's data only when that client first trains.

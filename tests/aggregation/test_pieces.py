@@ -9,7 +9,7 @@ from murmur.aggregation import server
 from murmur.aggregation.pieces import mean_vector, pieces_of
 from murmur.aggregation.weighted_sum import Contribution, weighted_mean
 from murmur.protocol.optimizers import ELEMENTWISE
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, write_file
 from murmur.protocol.wire import to_bf16
 

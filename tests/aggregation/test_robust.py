@@ -17,7 +17,7 @@ from murmur.aggregation import robust
 from murmur.aggregation.robust import combine_groups, combine_updates, krum, trim_count, write_group_mean
 from murmur.aggregation.weighted_sum import Contribution
 from murmur.protocol.errors import BadUpdate
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
 UPDATE = Layout((TensorSpec("w", "F32", (2,)), TensorSpec("steps", "I64", ())))

@@ -28,7 +28,7 @@ from murmur.algorithms.power_of_choice import PowerOfChoice
 from murmur.algorithms.scaffold import Scaffold
 from murmur.algorithms.server_validation import ServerValidation
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.simulation import History, from_arrays, simulate
 from murmur.simulation.partitioning import iid
 

@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 from murmur import Algorithm, Ask, Sent, Server, Site, Tensors
 from murmur.algorithms.power_of_choice import PowerOfChoice
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.simulation import History, from_arrays, simulate
 from murmur.simulation.partitioning import iid
 

@@ -13,7 +13,7 @@ from murmur.aggregation.algorithm.revisions import EARLIER_REVISIONS
 from murmur.algorithms.fedavgm import FedAvgM
 from murmur.algorithms.feddyn import FedDyn
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.simulation import Federation, History, Round, from_arrays, interrupted_history, simulate
 from murmur.simulation.algorithm_identity import fingerprint
 from murmur.simulation.algorithms import algorithm_for_resume, load_included_algorithm, resolve

@@ -53,7 +53,7 @@ from murmur.protocol.messages import (
     Work,
 )
 from murmur.protocol.omitted import Omitted
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.signatures import verify
 from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, check_file, map_file, masked_layout, write_file
 

@@ -12,8 +12,8 @@ from murmur.clients.settings import SitePolicy, write_settings
 from murmur.clients.site.record import terms_of
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Train
 
 from .scripted import A
 

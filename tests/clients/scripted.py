@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.identity import Identity
 from murmur.protocol.messages import AgentInfo, Assignment, Kind, Poll
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from .coordinator_double import Wire
 

@@ -14,7 +14,7 @@ from murmur.engine.task.error_text import public_text
 from murmur.engine.task.job import Job, Result
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import ContractViolated
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.simulation import simulate
 
 from .broken_tasks import SECRET

@@ -5,8 +5,8 @@ import pytest
 
 from murmur.clients.flower_defaults import app_runs
 from murmur.clients.settings import TaskEntry
-from murmur.protocol.flower_noise import drops_noise
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.flower_noise import drops_noise
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ from murmur.clients.agent import conversation as conversation_module
 from murmur.clients.agent.coordinator_api import Link
 from murmur.protocol.errors import OperatorError, TooLate, Unavailable
 from murmur.protocol.messages import Kind
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Train
 
 from .conftest import NAMES, FakeTrainer
 from .coordinator_double import CoordinatorDouble

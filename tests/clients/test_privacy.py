@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from murmur.clients.agent import conversation as conversation_module
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.tensors import Layout, TensorSpec, check_file, map_file
 
 from . import coordinator_double

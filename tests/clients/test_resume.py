@@ -25,7 +25,7 @@ from murmur.engine.task.job import Job, Result
 from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import TooLate, Unavailable
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..waiting import wait_until
 from .coordinator_double import CoordinatorDouble

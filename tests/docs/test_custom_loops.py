@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 from murmur.engine.task.task import load_task
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.simulation import simulate
 
 from ..command import murmur

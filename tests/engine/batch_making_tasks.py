@@ -20,7 +20,7 @@ from murmur.engine.task.job import Job
 from murmur.engine.task.local_state import LocalState
 from murmur.engine.training.loop import run_job
 from murmur.engine.training.rank_training import RankTrainingStep
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 
 def example(row: int) -> tuple[Tensor, Tensor]:

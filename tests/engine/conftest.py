@@ -13,7 +13,7 @@ from murmur.engine.task.job import Job, Result
 from murmur.engine.task.task import Task, load_task
 from murmur.engine.training import checkpoint as module
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import read_layout
 
 TASKS = Path(__file__).with_name("sample_tasks.py")

@@ -14,7 +14,7 @@ from murmur.engine.session import Session
 from murmur.engine.task.job import Job
 from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from tests.docs.custom_loops import source_of
 from tests.docs.examples import ROOT
 from tests.gpu.training import train

@@ -15,7 +15,7 @@ from murmur.engine.compute.ranks import Ranks
 from murmur.engine.session import Session
 from murmur.engine.training import dpsgd
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from tests.gpu import private_tasks
 from tests.gpu.private_tasks import Deep, Images, ImagesOnGpu, OneInfinite, Wide
 from tests.gpu.training import GPU, counting_waits, make_job, memory_limit, read_update

@@ -13,7 +13,7 @@ from murmur.algorithms.feddyn import FedDyn
 from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.compute.ranks import Ranks
 from murmur.engine.session import Session
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 from tests.gpu import memory_tasks
 from tests.gpu.memory_tasks import Deep, FrozenFeatures, Language, LanguageWithCriterion, Wide
 from tests.gpu.training import GPU, assert_alike, make_job, memory_limit, read_update, train

@@ -16,7 +16,7 @@ from murmur.engine.model.files import initial_model
 from murmur.engine.task.job import Job
 from murmur.engine.task.task import load_task
 from murmur.protocol.offers import Offer
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..bubblewrap import needs_bubblewrap
 

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.model.files import write_tensors
 from murmur.engine.task.job import Job
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import read_layout
 from tests.gpu.usage import without_gpu
 from tests.scripts import TRAIN, largest_difference, plain_fedavg, without_shuffling, write

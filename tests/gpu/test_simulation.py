@@ -25,7 +25,7 @@ from torch.utils.data import TensorDataset, default_collate
 from murmur import interrupted_history
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.simulation import CentralTest, History, from_arrays, simulate
 from murmur.simulation.canary_audit import audit_run
 from murmur.simulation.measuring import measure_version

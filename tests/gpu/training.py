@@ -18,7 +18,7 @@ from murmur.engine.model.files import initial_model, map_tensors
 from murmur.engine.session import Session
 from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import read_layout
 
 GPU = "cuda:0"

@@ -14,7 +14,7 @@ from murmur.protocol.messages import (
     UploadOffer,
     Work,
 )
-from murmur.protocol.recipe_training import Distill, Train
+from murmur.protocol.recipes.training import Distill, Train
 
 ASSIGNMENT = Assignment(
     id="run1.3.1.a",

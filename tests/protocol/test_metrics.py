@@ -16,7 +16,7 @@ from murmur.privacy.subtraction import may_show_counts
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import lower_is_better
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_rounds import Stop
+from murmur.protocol.recipes.rounds import Stop
 from murmur.rounds.early_stop import why_stop
 from murmur.simulation import from_arrays, simulate
 from murmur.simulation.central_test import CentralTest

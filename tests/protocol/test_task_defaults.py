@@ -14,7 +14,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import FEATURES, TASK_DEFAULTS
 from murmur.protocol.metrics import is_no_better_than_majority
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.web.pages.recipe_form import values_of
 
 IMAGES = {"name": "t", "task": "images", "model": {"base": "b"}}

@@ -10,7 +10,7 @@ import pytest
 from murmur.privacy.policy import Policy
 from murmur.protocol.messages import SecureTerms
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_privacy import Secure
+from murmur.protocol.recipes.privacy import Secure
 from murmur.protocol.thresholds import (
     CORRECTNESS,
     PRIVACY,

@@ -14,7 +14,7 @@ from murmur.aggregation.algorithm.installed import installed, make
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.messages import RUN_LR
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.rounds.round_settings import SMALLEST_LR, train_of_round
 from murmur.simulation import Federation, from_arrays, simulate
 from murmur.simulation.partitioning import iid

@@ -20,7 +20,7 @@ from murmur.engine.session import Session
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.tasks.pretrained import Logits
 from tests.gpu.training import make_job
 

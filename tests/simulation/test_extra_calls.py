@@ -10,8 +10,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import IterableDataset, TensorDataset, default_collate
 
+from murmur.engine.inspect import extra_calls
 from murmur.protocol.errors import OperatorError
-from murmur.simulation import CentralTest, extra_calls, from_arrays, simulate
+from murmur.simulation import CentralTest, from_arrays, simulate
 from murmur.simulation.backends import sequential
 from murmur.simulation.partitioning import iid
 

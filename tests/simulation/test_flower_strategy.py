@@ -16,8 +16,8 @@ from flwr.serverapp.strategy import FedYogi
 from murmur.aggregation.strategies import fedavg, fedavgm, flower, krum, median, trimmed_mean
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.simulation import History, simulate
 
 pytestmark = pytest.mark.slow

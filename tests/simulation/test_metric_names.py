@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from murmur.engine.inspect.metric_names import metric_names
 from murmur.protocol.recipe import Recipe
 from murmur.simulation import simulate
-from murmur.simulation.metric_names import metric_names
 
 
 class Evaluates:

@@ -13,7 +13,7 @@ from murmur.aggregation.strategies import fedavg
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.simulation import History, simulate
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.simulation import simulate
 
 pytestmark = pytest.mark.slow

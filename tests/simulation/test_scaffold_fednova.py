@@ -25,7 +25,7 @@ from murmur.protocol.algorithms import header_entry
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.messages import Total
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, simulate
 from tests.coordinator.harness import Agent, World

@@ -26,8 +26,8 @@ from murmur.engine.task.job import Job
 from murmur.engine.training import evaluation
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_rounds import Strategy
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.rounds import Strategy
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import write_chunks
 from murmur.simulation import simulate
 from murmur.simulation.backends import sequential

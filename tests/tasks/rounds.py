@@ -13,7 +13,7 @@ from murmur.engine.session import Session
 from murmur.engine.task.job import Job, Result
 from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from .scans import PLAN, images, save, scan, tiny_base, volumes, write_table
 from .tiny_text import CLASSES, make_base, site_options

@@ -15,7 +15,7 @@ from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.model.files import initial_model
 from murmur.engine.task.job import Job
 from murmur.engine.task.task import load_task
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 PLAN = {
     "classes": ["left", "right"], "channels": ["MRI"], "spacing": [1, 1, 2], "size": [8, 16, 16],

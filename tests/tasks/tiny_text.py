@@ -13,7 +13,7 @@ from murmur.engine.session import Session
 from murmur.engine.task.job import Job
 from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import read_layout
 from murmur.tasks.bases import register
 

@@ -21,7 +21,7 @@ from murmur.protocol.encoding import DIGEST, b64
 from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound
 from murmur.protocol.joining import enroll_command
 from murmur.protocol.mistakes import in_one_line
-from murmur.protocol.recipe_base import Name
+from murmur.protocol.recipes.base import Name
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import site_statuses
 from murmur.protocol.system.client_folder import zipped_folder

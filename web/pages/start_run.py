@@ -13,9 +13,9 @@ from starlette.responses import RedirectResponse, Response
 
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import MurmurError, NotFound
-from murmur.protocol.flower_noise import chosen_dp_values
 from murmur.protocol.mistakes import Mistake
 from murmur.protocol.recipe import Recipe, new_seed
+from murmur.protocol.recipes.flower_noise import chosen_dp_values
 from murmur.protocol.views import RunEstimate, VersionView
 from murmur.protocol.views.roles import Account
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from murmur.protocol.reasons import EXCUSES, Why
-from murmur.protocol.recipe_privacy import CLIPPED, clipped_tensors, coarse_tensors
+from murmur.protocol.recipes.privacy import CLIPPED, clipped_tensors, coarse_tensors
 from murmur.protocol.views import EventView
 from murmur.protocol.views.notifications import NOTIFICATIONS_SINK
 

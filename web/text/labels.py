@@ -6,7 +6,7 @@ import json
 import math
 from datetime import UTC, datetime
 
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.views import AssignmentView, PrivacyView, RunView, SimulationView
 

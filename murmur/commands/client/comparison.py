@@ -26,8 +26,8 @@ from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.evaluation.comparison import ALONE, FEDERATED, TUNED, SiteComparison
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_rounds import Strategy
-from murmur.protocol.task_defaults import with_defaults
+from murmur.protocol.recipes.built_in import with_defaults
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import read_layout
 from murmur.simulation.baselines import Weights, predictions, refuse_personal_weights, train_alone
 

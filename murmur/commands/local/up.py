@@ -139,15 +139,15 @@ def _start_run(federation: LocalFederation, entry: TaskEntry, recipe: Recipe, na
     from murmur.engine.checks.member_check import unused_members
     from murmur.engine.data.review import review_data
     from murmur.engine.data.sources import read
+    from murmur.engine.inspect.metric_names import metric_names
     from murmur.engine.task.check_result import Report
     from murmur.engine.task.kind import is_script
     from murmur.engine.task.task import load_task, task_imports
     from murmur.engine.task.task_code import code_digest
     from murmur.engine.task_share import check_shares
     from murmur.engine.training.task_settings import complete_recipe, defaults_of
-    from murmur.protocol.task_defaults import with_defaults
+    from murmur.protocol.recipes.built_in import with_defaults
     from murmur.protocol.task_references import SHARE_OPTION
-    from murmur.simulation.metric_names import metric_names
     from murmur.web.text.language import many
 
     check_shares(partial(load_task, entry.reference, entry.options, recipe.task_options), run=federation.call)
@@ -188,7 +188,7 @@ def _start_run(federation: LocalFederation, entry: TaskEntry, recipe: Recipe, na
 def _load_recipe(file: Path | None, changes: dict[str, Any], sites: int) -> Recipe:
     """Return the file's recipe, or else one in which all sites take part, with masks if there are enough of them."""
     from murmur.protocol.recipe import apply_changes, load_recipe, parse_recipe
-    from murmur.protocol.recipe_privacy import SMALLEST_SUM
+    from murmur.protocol.recipes.privacy import SMALLEST_SUM
 
     if file is None:
         cohort_size = changes.get("cohort__size") or sites
@@ -271,7 +271,7 @@ def _install(
 def _start_run_command(site_folder: Path, sites: int) -> Iterator[str]:
     """Yield the words of the command that starts a run of a site's first task."""
     from murmur.clients.settings import load_settings
-    from murmur.protocol.recipe_privacy import SMALLEST_SUM
+    from murmur.protocol.recipes.privacy import SMALLEST_SUM
 
     (name, entry), *_ = load_settings(site_folder).tasks.items()
     yield from ("murmur", "run", "start", "recipe.toml", "--watch", "--task", entry.reference)

@@ -254,7 +254,7 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
     from murmur.engine.task.task import load_task
     from murmur.engine.training.loop import run_job
     from murmur.protocol.errors import OperatorError
-    from murmur.protocol.recipe_training import Train
+    from murmur.protocol.recipes.training import Train
     from murmur.protocol.tensors import read_layout
 
     loaded_task = load_task(task, options)

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from murmur.commands.output import USAGE, err, fail, plain
 from murmur.engine.model.initial_weights import as_model_file
 from murmur.engine.task.kind import ScriptTask, is_script
-from murmur.protocol.flower_recipes import Adoption, adopt, chosen_values
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.task_defaults import Completed
+from murmur.protocol.recipes.built_in import Completed
+from murmur.protocol.recipes.flower import Adoption, adopt, chosen_values
 
 
 class FirstModel(NamedTuple):

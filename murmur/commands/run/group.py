@@ -69,8 +69,8 @@ def start_run(
     from murmur.commands.run.other_start import suggesting_other_start
     from murmur.commands.run.report import warn_of_memory
     from murmur.engine.task.task_code import code_digest
-    from murmur.protocol.flower_recipes import adopt_from_sites
-    from murmur.protocol.task_defaults import may_be_built_in, with_defaults_for_sites
+    from murmur.protocol.recipes.built_in import may_be_built_in, with_defaults_for_sites
+    from murmur.protocol.recipes.flower import adopt_from_sites
     from murmur.protocol.task_references import FLOWER
 
     with exit_on_error():
@@ -125,7 +125,7 @@ def start_run(
 
 
 def _count_sites(recipe: Recipe, data: Path | None) -> int:
-    from murmur.protocol.flower_recipes import sites_with_task
+    from murmur.protocol.recipes.flower import sites_with_task
 
     with connected(data) as client:
         return len(sites_with_task(recipe, client.clients()))

@@ -21,7 +21,7 @@ from murmur.commands.output import FAILED, out, plain, print_json
 from murmur.commands.run.other_start import instead_of_waiting
 from murmur.commands.run.round_lines import RoundLines
 from murmur.protocol.errors import MurmurError, Unavailable
-from murmur.protocol.recipe_privacy import CLIPPED, clipped_tensors, coarse_tensors
+from murmur.protocol.recipes.privacy import CLIPPED, clipped_tensors, coarse_tensors
 from murmur.protocol.run_length import describe_progress, expected_rounds, remaining_s
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
 from murmur.web.run.attention import REASONS_NAMING_STATE, describe_failure, describe_run_state

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from murmur.aggregation.optimizers import build
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from .cuda_graph import replays
 

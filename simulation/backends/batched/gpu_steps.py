@@ -14,7 +14,7 @@ from torch.func import vmap
 from torch.nn import functional
 
 from murmur.engine.compute.devices import move
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from .client_parameters import REPLAYED, ClientParameters, Sums, add_weighted
 from .cuda_graph import GraphedWork

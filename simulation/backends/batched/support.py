@@ -9,8 +9,8 @@ from murmur.engine.compute.undo import untraced
 from murmur.engine.model.side_effects import ModelState, has_hooks
 from murmur.engine.parallel.whole_model import WholeModel
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_base import Section
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.base import Section
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import Layout
 
 from ..base import Unsuited

@@ -30,7 +30,7 @@ from murmur.aggregation.server import server_step
 from murmur.aggregation.strategies import fedadam, fedavg, fedavgm, flower
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import Layout, TensorSpec, map_file, write_file
 from murmur.protocol.wire import to_bf16
 

@@ -20,7 +20,7 @@ from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.availability import Availability, OpenRuns, Wait
 from murmur.protocol.encoding import b64
 from murmur.protocol.errors import ContractViolated, OperatorError
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import read_layout
 
 from .. import coordinator_double

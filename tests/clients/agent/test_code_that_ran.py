@@ -14,7 +14,7 @@ from murmur.engine.task.job import Job
 from murmur.engine.task.task_code import task_code, unhashed_files
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.offers import Offer
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ..coordinator_double import CoordinatorDouble
 

@@ -12,7 +12,7 @@ from murmur.clients.identity import Identity
 from murmur.protocol.errors import (
     Unavailable,
 )
-from murmur.protocol.recipe_rounds import Cohort
+from murmur.protocol.recipes.rounds import Cohort
 
 from ..scripted import KEY, POLL, ok
 from ..servers import Authority, serve

@@ -11,8 +11,8 @@ from murmur.engine.session import Session
 from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
 from murmur.protocol.data_names import Fingerprint, FoundNames
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Train
 
 from ..broken_tasks import Ward
 from ..coordinator_double import CoordinatorDouble

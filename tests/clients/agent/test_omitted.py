@@ -3,7 +3,7 @@
 import pytest
 
 from murmur.protocol.omitted import Omitted
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 
 from ..coordinator_double import CoordinatorDouble
 

@@ -10,7 +10,7 @@ from murmur.protocol.encoding import b64, canonical_json, fingerprint, sha256_he
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.evaluation.question import Question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.run_kinds import EVALUATION
 
 OLD, NEW = bytes(range(32)), bytes(32)

@@ -15,7 +15,7 @@ from murmur.protocol.encoding import b64
 from murmur.protocol.errors import PrivacyRefusal, Unavailable
 from murmur.protocol.evaluation.question import Question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.run_kinds import EVALUATION
 from murmur.protocol.totals_answers import SignedAnswer
 

@@ -16,7 +16,7 @@ from murmur.engine.task.check_result import Report
 from murmur.engine.task.job import Cancelled, Job
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ...waiting import wait_until
 

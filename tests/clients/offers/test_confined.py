@@ -26,7 +26,7 @@ from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.offers import Offer, OfferAnswer
 from murmur.protocol.reasons import Why
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ...bubblewrap import needs_bubblewrap
 

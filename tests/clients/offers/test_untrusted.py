@@ -19,7 +19,7 @@ from murmur.clients.trainer.trainer import OutOfMemory, Trainer, TrainerFailed
 from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
 from murmur.protocol.errors import ContractViolated, NoTrainingData, OperatorError, PrivacyRefusal
 from murmur.protocol.offers import Offer
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 OFFER = Offer(task="t", reference="task.py:Task", files={"task.py": "\n" * 9})
 RESULT = Result(update="/etc/passwd", examples=5, steps=1, metrics={"loss": (1.0, 5.0)}, seconds=0.1, code="other")

@@ -20,7 +20,7 @@ from murmur.protocol.errors import NotFound
 from murmur.protocol.evaluation.comparison import SiteComparison
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.messages import Kind
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.web.paper.comparison import site_section
 
 from ...command import murmur

@@ -30,8 +30,8 @@ from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.comparison import ALONE, FEDERATED, SiteComparison
 from murmur.protocol.evaluation.predictions import Predictions
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Train
 from murmur.web.text.language import LANGUAGES
 
 from ...waiting import wait_until

@@ -8,7 +8,7 @@ from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.evaluation.question import Question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.refusals import REASONS
 from murmur.protocol.run_kinds import EVALUATION
 

@@ -17,8 +17,8 @@ from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Train
 
 from ...command import murmur
 

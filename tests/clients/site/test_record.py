@@ -20,7 +20,7 @@ from murmur.clients.site.run_requests import FOLDER, request_in_words
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotFound, OperatorError, Unavailable
 from murmur.protocol.messages import Accepted
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 
 from ...waiting import wait_until
 from ..conftest import NAMES

@@ -23,7 +23,7 @@ from murmur.engine.task.job import Cancelled, Job
 from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Parallel, Train
+from murmur.protocol.recipes.training import Parallel, Train
 
 from ...mock_hub import TASKS as HUB_TASKS
 from ..conftest import patiently

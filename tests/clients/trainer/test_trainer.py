@@ -18,7 +18,7 @@ from murmur.engine.model.files import initial_model
 from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Parallel, Train
+from murmur.protocol.recipes.training import Parallel, Train
 
 from ...waiting import slowness
 from ..conftest import patiently

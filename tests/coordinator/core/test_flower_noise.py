@@ -9,10 +9,10 @@ import pytest
 from murmur.client.starting import cloned_recipe, recipe_json
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_apps import AppRun, Noise, Rule, Sampling
-from murmur.protocol.flower_recipes import adopt
 from murmur.protocol.messages import CREATE
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipes.flower import adopt
 
 from ..harness import INFO, SQLITE_IN_CI, Agent, World, service
 

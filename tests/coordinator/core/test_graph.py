@@ -13,7 +13,7 @@ from murmur.coordinator.store.attempts import Attempt, Key
 from murmur.privacy import bodies, policy
 from murmur.privacy.graph import Neighbours, neighbours
 from murmur.protocol.messages import AnswerKind
-from murmur.protocol.recipe_privacy import Secure
+from murmur.protocol.recipes.privacy import Secure
 from murmur.protocol.thresholds import MaskGraph
 
 from ..harness import Agent, World, masked_up_to

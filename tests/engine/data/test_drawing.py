@@ -16,8 +16,8 @@ from murmur.engine.inspect import dry_run
 from murmur.engine.task_share import create_share
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Mixture, Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Mixture, Train
 from murmur.simulation.baselines import _Pooled
 
 from ..batch_making_tasks import Counting, Numbered, Site, streamed, table

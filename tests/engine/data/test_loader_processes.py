@@ -13,7 +13,7 @@ from murmur.engine.model.files import initial_model
 from murmur.engine.task.job import Job
 from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 pytestmark = pytest.mark.slow
 

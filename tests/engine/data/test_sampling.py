@@ -14,7 +14,7 @@ from murmur.engine.data.sampling import Mixed, Once, apportion, sampler_for
 from murmur.engine.data.sources import Sets, classes
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_training import Mixture
+from murmur.protocol.recipes.training import Mixture
 
 
 def rows(n):

@@ -18,8 +18,8 @@ from murmur.engine.task.task import load_task
 from murmur.engine.training import checkpoint
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Mixture
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Mixture
 from murmur.protocol.tensors import read_layout
 
 pytestmark = pytest.mark.slow

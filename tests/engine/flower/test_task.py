@@ -29,8 +29,8 @@ from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Train
 
 APPS = Path(__file__).parents[1] / "flower_apps.py"
 APP = f"flower:{APPS}:app"

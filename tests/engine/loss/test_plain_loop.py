@@ -18,7 +18,7 @@ from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.model import side_effects
 from murmur.engine.session import Session
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 from tests.engine import penalty_tasks
 from tests.engine.penalty_tasks import AsksForTheDevice, BuiltInModel, MeasuresWeights, Penalty, Taught
 from tests.gpu.training import make_job, train

@@ -26,7 +26,7 @@ ONE_JOB = """
 from pathlib import Path
 from murmur.engine.task.job import Job
 from murmur.clients.trainer.trainer import Trainer
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 job = Job(id="a", kind="create", model=Path("m"), update=Path("m"), train=Train(), mu=0, metrics=(), seed=0, round=1,
           client="a")

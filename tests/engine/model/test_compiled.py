@@ -14,7 +14,7 @@ import torch
 from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.session import Session
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 
 from ..conftest import tensors
 
@@ -107,7 +107,7 @@ SECOND = """
     from murmur.engine.model.files import initial_model
     from murmur.engine.task.job import Job
     from murmur.engine.task.task import load_task
-    from murmur.protocol.recipe_training import Train
+    from murmur.protocol.recipes.training import Train
 
     task, folder = load_task(sys.argv[1], {}), Path(sys.argv[2])
     initial_model(task, 7, folder / "model")

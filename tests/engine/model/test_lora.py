@@ -17,7 +17,7 @@ from murmur.engine.model.lora import LoRALinear
 from murmur.engine.session import Session
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.tensors import read_layout
 
 from ..comparing import HARD, apart, size

@@ -10,7 +10,7 @@ import torch
 from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 from tests.gpu.training import make_job, read_update
 
 from .. import constant_tasks

@@ -13,8 +13,8 @@ from murmur.engine.data.sampling import epoch_order
 from murmur.engine.model.files import read_model
 from murmur.engine.parallel.gradient_exchange import Gossip, make_exchange
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Parallel
 
 from ..conftest import tensors
 

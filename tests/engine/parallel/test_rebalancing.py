@@ -15,7 +15,7 @@ from murmur.engine.parallel.rebalancing import Stopwatch, find_better_cuts, laye
 from murmur.engine.task.job import Job
 from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
-from murmur.protocol.recipe_training import Parallel, Train
+from murmur.protocol.recipes.training import Parallel, Train
 
 from ..conftest import tensors
 

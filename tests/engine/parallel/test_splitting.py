@@ -18,7 +18,7 @@ from murmur.engine.parallel.placement import Placement, piece
 from murmur.engine.parallel.splitting import balanced_cuts, blocks, stages, tensor_plan
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Parallel
+from murmur.protocol.recipes.training import Parallel
 
 TASKS = Path(__file__).parents[1] / "plan_tasks.py"
 

@@ -8,7 +8,7 @@ import pytest
 
 from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.task.job import Job
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from tests.scripts import TRAIN, write
 
 pytestmark = pytest.mark.slow

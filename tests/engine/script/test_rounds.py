@@ -21,7 +21,7 @@ from murmur.engine.session import Session
 from murmur.engine.task.job import Cancelled, Job
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from tests.scripts import TRAIN, largest_difference, plain_fedavg, write
 
 SITES = range(3)

@@ -11,7 +11,7 @@ from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.task.job import Job
 from murmur.engine.task.offline import explaining_missing_downloads
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ...command import murmur
 from ...mock_hub import TASKS, MockHub, mock_hub

@@ -168,7 +168,7 @@ def test_a_task_can_import_files_of_its_folder_whenever_it_runs(folder, tmp_path
     from murmur.engine.model.files import initial_model
     from murmur.engine.task.job import Job
     from murmur.engine.training.loop import run_job
-    from murmur.protocol.recipe_training import Train
+    from murmur.protocol.recipes.training import Train
 
     before = [*sys.path]
     one = load_task(f"{folder('one', LATE, HELPERS)}:Task", {})

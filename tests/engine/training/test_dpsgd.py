@@ -20,8 +20,8 @@ from murmur.engine.task.job import Cancelled, Job
 from murmur.engine.training.checkpoint import Checkpoints
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import read_layout
 
 pytestmark = pytest.mark.slow

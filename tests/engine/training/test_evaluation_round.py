@@ -18,7 +18,7 @@ from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError, PeerError
 from murmur.protocol.evaluation.question import Question
 from murmur.protocol.evaluation.results import Scores
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.run_kinds import EVALUATION
 from murmur.studies.evaluation import Evaluation
 

@@ -16,9 +16,9 @@ from murmur.engine.model.files import map_tensors, read_model, write_tensors
 from murmur.engine.training.gradient_hooks import Proximal, effective_steps
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
-from murmur.protocol.recipe_rounds import Strategy
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.rounds import Strategy
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import read_layout, write_file
 
 pytestmark = pytest.mark.slow

@@ -12,8 +12,8 @@ from torch.utils.data import TensorDataset
 
 from murmur import simulate
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_rounds import Strategy
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.rounds import Strategy
+from murmur.protocol.recipes.training import Train
 
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()

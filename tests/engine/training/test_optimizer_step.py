@@ -6,7 +6,7 @@ from torch import nn
 
 from murmur.engine.training.gradient_hooks import FedAvg
 from murmur.engine.training.optimizer_step import Stepper
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 
 @pytest.mark.gpu

@@ -29,7 +29,7 @@ from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
 from murmur.engine.training.own_randomness import NOISE_IS_SIMULATED, noise_is_seeded
 from murmur.protocol.algorithms import CustomAlgorithm
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from noisy_tasks import Drawing, KeepsOpacus, Plain, WithOpacus

@@ -17,7 +17,7 @@ from murmur.engine.task.job import Job
 from murmur.engine.training.predictions import predict
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.predictions import Predictions
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 pytestmark = pytest.mark.also_on_gpu
 

@@ -21,7 +21,7 @@ from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipe_training import Parallel, Train
+from murmur.protocol.recipes.training import Parallel, Train
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from murmur.engine.training.optimizer_step import Stepper
 from murmur.engine.training.rank_training import train_model, training_data
 from murmur.engine.training.training_step import TrainingStep
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 
 def squared_error(output: torch.Tensor, target: torch.Tensor, denominator: float | None) -> torch.Tensor:

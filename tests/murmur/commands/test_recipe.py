@@ -9,7 +9,7 @@ import pytest
 
 from murmur.commands.recipe import schema, template, with_comment
 from murmur.protocol.recipe import Recipe, load_recipe
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 
 from ...command import murmur
 

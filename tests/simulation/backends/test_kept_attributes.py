@@ -14,7 +14,7 @@ from torch.utils.data import Dataset
 
 from murmur.engine.model.files import initial_model
 from murmur.engine.task.job import Job
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.training import Train
 from murmur.simulation.backends.kept_attributes import why_not_movable
 from tasks import Line, Normed
 

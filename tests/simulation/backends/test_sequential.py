@@ -18,7 +18,7 @@ from murmur.aggregation.strategies import fedavg, fedavgm, fedprox
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, Round, simulate
 

@@ -10,7 +10,7 @@ import pytest
 from murmur.aggregation.strategies import median
 from murmur.algorithms.feddyn import FedDyn
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_rounds import Strategy
+from murmur.protocol.recipes.rounds import Strategy
 from murmur.simulation.search.candidates import make_candidates
 from murmur.simulation.search.experiment import Trial
 

@@ -9,7 +9,7 @@ from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.views import PrivacyView
 from murmur.protocol.views.registry import LineageView, VersionRef
 from murmur.web.run.model_card import model_card

@@ -10,7 +10,7 @@ from fastapi.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_base import Section
+from murmur.protocol.recipes.base import Section
 from murmur.protocol.views import RunView
 from murmur.web.pages import recipe_form
 

@@ -24,7 +24,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 import tasks
 from murmur.aggregation.strategies import fedavg, fedavgm, fedprox
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.simulation import History, simulate
 from murmur.simulation.backends.batched import model as routes
 from murmur.simulation.backends.batched.examples import load_member

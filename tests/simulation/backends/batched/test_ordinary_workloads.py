@@ -14,7 +14,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 from murmur.aggregation.strategies import median
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe_privacy import Dp
+from murmur.protocol.recipes.privacy import Dp
 from murmur.simulation import interrupted_history, simulate
 from murmur.simulation.backends.batched import backend, compiled
 from murmur.simulation.backends.batched.compiled import Compiled

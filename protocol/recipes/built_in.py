@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from .flower_recipes import sites_with_task, sites_without
-from .messages import TASK_DEFAULTS
-from .metrics import MAJORITY
+from ..messages import TASK_DEFAULTS
+from ..metrics import MAJORITY
+from ..run_kinds import RunKind
+from ..system import toml
+from ..task_references import BUILT_IN
+from ..views import ClientView
+from .flower import sites_with_task, sites_without
+from .privacy import Secure
 from .recipe import Recipe
-from .recipe_privacy import Secure
-from .run_kinds import RunKind
-from .system import toml
-from .task_references import BUILT_IN
-from .views import ClientView
 
 HEAD_CLIP_VALUE = 1024.0  # of masked updates; features that hardly vary need weights of 50 and more
 _ADAMW = {"optimizer": "AdamW", "schedule": "cosine", "precision": "auto"}

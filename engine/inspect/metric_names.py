@@ -10,33 +10,33 @@ from typing import Any
 import torch
 from pydantic import TypeAdapter, ValidationError
 
-from murmur.engine.compute.cuda_rules import caller_keeps_rules
-from murmur.engine.compute.devices import CPU, default_device, move
-from murmur.engine.compute.lending import returning_lent_modules
-from murmur.engine.compute.randomness import seeded
-from murmur.engine.compute.skipping import without_warnings
-from murmur.engine.compute.trees import change_tensors
-from murmur.engine.compute.undo import untraced
-from murmur.engine.data.batches import load
-from murmur.engine.data.collating import collate_for
-from murmur.engine.data.sources import Sets, Stream, sizes
-from murmur.engine.loaded_task import LoadedTask
-from murmur.engine.loss.state import set_evaluation_mode
-from murmur.engine.model.files import build_model
-from murmur.engine.parallel.whole_batch import join_pairs
-from murmur.engine.session import Session
-from murmur.engine.task.check_result import CheckResult, Report, yellow
-from murmur.engine.task.job import Job
-from murmur.engine.task.kind import TaskKind, kind_of
-from murmur.engine.task.task import Task, optional, task_imports
-from murmur.engine.training.custom_loop import custom_evaluate_of, run_custom_evaluate
 from murmur.protocol.metrics import Totals
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipe_base import Name
-from murmur.protocol.recipe_training import Train
+from murmur.protocol.recipes.base import Name
+from murmur.protocol.recipes.training import Train
 
+from ..compute.cuda_rules import caller_keeps_rules
+from ..compute.devices import CPU, default_device, move
+from ..compute.lending import returning_lent_modules
+from ..compute.placement import on_device
+from ..compute.randomness import seeded
+from ..compute.skipping import without_warnings
+from ..compute.trees import change_tensors
+from ..compute.undo import untraced
+from ..data.batches import load
+from ..data.collating import collate_for
+from ..data.sources import Sets, Stream, sizes
+from ..loaded_task import LoadedTask
+from ..loss.state import set_evaluation_mode
+from ..model.files import build_model
+from ..parallel.whole_batch import join_pairs
+from ..session import Session
+from ..task.check_result import CheckResult, Report, yellow
+from ..task.job import Job
+from ..task.kind import TaskKind, kind_of
+from ..task.task import Task, optional, task_imports
+from ..training.custom_loop import custom_evaluate_of, run_custom_evaluate
 from .extra_calls import StateBeforeReading, TasksState
-from .placement import on_device
 
 log = logging.getLogger(__name__)
 

@@ -7,16 +7,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from .errors import OperatorError
-from .flower_apps import NAMES_STRATEGY, TRAIN_SETTINGS, UNKNOWN_STRATEGY, AppRun, Noise, Rule, Sampling
-from .flower_messages import FlowerMessages
+from ..errors import OperatorError
+from ..flower_apps import NAMES_STRATEGY, TRAIN_SETTINGS, UNKNOWN_STRATEGY, AppRun, Noise, Rule, Sampling
+from ..flower_messages import FlowerMessages
+from ..run_kinds import RunKind
+from ..system import toml
+from ..views import ClientView
+from .privacy import SMALLEST_SUM, Dp
 from .recipe import Recipe, apply_changes, parse_recipe
-from .recipe_privacy import SMALLEST_SUM, Dp
-from .recipe_rounds import Cohort, Strategy
-from .recipe_training import Train
-from .run_kinds import RunKind
-from .system import toml
-from .views import ClientView
+from .rounds import Cohort, Strategy
+from .training import Train
 
 # The keys of [strategy] that say which algorithm runs. A recipe that sets one of them names a strategy of its own.
 ALGORITHM_KEYS = ("name", "flower", "combine", "server", "server_lr", "server_options")

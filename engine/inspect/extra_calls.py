@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from murmur.engine.compute.devices import default_device
-from murmur.engine.compute.randomness import seeded_for_data
-from murmur.engine.compute.snapshot import Snapshot, mutable_parts, size_of, within_limit
-from murmur.engine.compute.undo import untraced
-from murmur.engine.data.digests import digest_of
-from murmur.engine.data.sources import read, sizes
-from murmur.engine.loss.state import loss_parts
-from murmur.engine.task.task import Task, task_imports
+from ..compute.devices import default_device
+from ..compute.randomness import seeded_for_data
+from ..compute.snapshot import Snapshot, mutable_parts, size_of, within_limit
+from ..compute.undo import untraced
+from ..data.digests import digest_of
+from ..data.sources import read, sizes
+from ..loss.state import loss_parts
+from ..task.task import Task, task_imports
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from .recipe_base import Section
-from .thresholds import CORRUPT, MaskGraph, holders, mask_graph, min_remaining_clients
+from ..thresholds import CORRUPT, MaskGraph, holders, mask_graph, min_remaining_clients
+from .base import Section
 
 RINGS = (16, 24, 32)  # the possible bits of an element of a masked update
 CLIPPED = 1e-3  # share of a tensor's values; a warning is logged if more are clipped

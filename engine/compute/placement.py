@@ -8,8 +8,8 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
-from murmur.engine.compute.cuda_rules import caller_keeps_rules, compute_as_on_cpu
-from murmur.engine.compute.lending import lend, returning_lent_modules
+from .cuda_rules import caller_keeps_rules, compute_as_on_cpu
+from .lending import lend, returning_lent_modules
 
 
 @contextmanager

@@ -15,10 +15,10 @@ from pydantic import (
     model_validator,
 )
 
-from .errors import OperatorError
-from .flower_messages import FlowerMessages
-from .mistakes import mistakes
-from .recipe_base import OptimizerOptions, Section, without_defaults
+from ..errors import OperatorError
+from ..flower_messages import FlowerMessages
+from ..mistakes import mistakes
+from .base import OptimizerOptions, Section, without_defaults
 
 # The settings of [train] that make a round's steps differ between parameters, or depend on earlier rounds.
 UNEVEN_STEP_SETTINGS = ("lr_factors", "weight_decays", "keep_optimizer", "standardize")

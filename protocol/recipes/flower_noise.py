@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from .flower_apps import AppRun
+from ..flower_apps import AppRun
+from .privacy import Dp
 from .recipe import Recipe
-from .recipe_privacy import Dp
 
 _DEFAULTS = Dp()
 

@@ -16,7 +16,7 @@ from pydantic import (
     model_validator,
 )
 
-from .recipe_base import MetricName, Name, OptimizerOptions, Section, without_defaults
+from .base import MetricName, Name, OptimizerOptions, Section, without_defaults
 
 log = logging.getLogger("murmur.protocol.recipe_sections")  # named after the sections' public import path
 
