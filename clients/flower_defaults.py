@@ -6,7 +6,6 @@ The agent imports neither flwr nor torch, so it runs this file as a process.
 from __future__ import annotations
 
 import logging
-import os
 import re
 import sys
 import threading
@@ -16,7 +15,7 @@ from tempfile import TemporaryDirectory
 from time import monotonic
 from typing import Any
 
-from murmur.engine.flower.project import read_project
+from murmur.engine.flower.project import app_files, read_project
 from murmur.engine.task.offline import switch_off_downloads
 from murmur.protocol.flower_apps import TRAIN_SETTINGS, AppRun, Obstacle
 from murmur.protocol.system.children import start_python
@@ -81,8 +80,7 @@ def _probe_in_subprocess(name: str, entry: TaskEntry, stopped: threading.Event) 
 
 def _names_privacy_wrapper(folder: Path) -> bool:
     """Return whether the code in an app's folder or package names one of Flower's wrappers, outside of comments."""
-    paths = [*folder.glob("*.py"), *folder.glob("*/*.py"), *folder.glob("src/*/*.py")]
-    return any(PRIVACY_WRAPPER.search(path.read_bytes()) for path in paths if os.access(path, os.R_OK))
+    return any(PRIVACY_WRAPPER.search(path.read_bytes()) for path in app_files(folder))
 
 
 def _write_settings(entry: TaskEntry, path: Path) -> None:

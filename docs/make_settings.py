@@ -16,6 +16,7 @@ from pydantic.fields import FieldInfo
 from murmur.clients.settings import Settings as SiteSettings
 from murmur.coordinator.settings import Settings as CoordinatorSettings
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.inputs import Feature, InputKind
 from murmur.protocol.recipes.training import Parallel
 from murmur.protocol.system import toml
 
@@ -38,6 +39,33 @@ lr = 0.05
 A table `[tune]` is for [searches](../experiments.md#search-for-settings); runs ignore it.
 The table [`[model]`](built-in-tasks.md#the-model-table) is another name of `task_options`.
 Recipes serve real runs and simulations alike, so *client* here means a site or a simulated one.
+
+## Where a setting comes from
+
+A setting that you choose wins, even if it equals the default. Otherwise the run takes the value of its task, script or
+Flower app, and otherwise the default below. If a task has AdamW at 0.0003, `--set train.lr=0.01` gives AdamW at 0.01.
+Another *optimizer* also replaces the task's rate and schedule, which were chosen for that optimizer.
+
+`murmur run show`, the run's page and the model card say what took effect, and where it came from. A clone keeps these
+values.
+
+The coordinator never loads your code. If you start a run without naming the code:
+
+- The site that creates the first model reports the optimizer, batch size and metrics that are written in its code. A
+  value that it computes, such as `batch_size=len(rows)`, stays at each site, and is shown as "the task's own". If the
+  names of your metrics are computed, list them in `metrics`. Sites that approve runs are asked again if the
+  metrics or the batch size change.
+- A run from an earlier version takes what that version's run knew about the same code.
+- A run from any other file has the default rounds and metrics, and ignores `fallback`. Sites still use their task's
+  optimizer and batches.
+
+## What each input supports
+
+Commands refuse the rest before any site trains. Offered code supports what its kind does.
+
+{features}
+
+## Top-level keys
 """
 SITE = """# Settings
 
@@ -131,7 +159,7 @@ A task's option whose name ends in `_file` would be mistaken for such a variable
 
 def recipe_page() -> str:
     """The page with every setting of a recipe."""
-    return RECIPE + "".join(_sections(Recipe, path="", heading="##"))
+    return RECIPE.format(features=_feature_table()) + "".join(_sections(Recipe, path="", heading="##"))
 
 
 def settings_page() -> str:
@@ -166,6 +194,15 @@ def _sections(model: type[BaseModel], path: str, heading: str) -> Iterator[str]:
             yield from _sections(table, inner_path, heading)
 
 
+def _feature_table() -> str:
+    rows = [["", *(kind.noun for kind in InputKind)], ["---"] * (1 + len(InputKind))]
+    for feature in Feature:
+        rows.append([feature.value, *("yes" if kind.supports(feature) else "no" for kind in InputKind)])
+    for key in ("train.epochs", "train.lr", "train.batch_size", "train.optimizer"):
+        rows.append([f"`{key}`", *("ignored" if key in kind.ignored_settings else "yes" for kind in InputKind)])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
 def _key_table(fields: dict[str, FieldInfo]) -> str:
     rows = [f"| `{name}` | {_default(field)} | {_meaning(field)} |\n" for name, field in fields.items()]
     return "\n| Key | Default | Meaning |\n|---|---|---|\n" + "".join(rows)
@@ -195,7 +232,7 @@ def _default(field: FieldInfo) -> str:
 def _meaning(field: FieldInfo) -> str:
     choices = [choice for kind in (field.annotation, *get_args(field.annotation)) for choice in _choices(kind)]
     said = (field.description or "").replace("|", "\\|")
-    if field.annotation is not None and bool in get_args(field.annotation):
+    if get_origin(field.annotation) is dict or bool in get_args(field.annotation):
         return said
     named = [f"`{toml.value(choice)}`" for choice in dict.fromkeys(choices)]
     return f"{said}. One of {', '.join(named)}" if len(named) > 1 else said

@@ -13,8 +13,9 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.reasons import Reason, Why, read
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipes.flower import Adoption, adopt_from_sites
-from murmur.protocol.recipes.flower_noise import with_recorded_choice
+from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.recipes.resolve import Resolved
+from murmur.protocol.recipes.sites import profile_at_sites, resolve_for_sites, sites_with_task
 from murmur.protocol.views import OVER, RunDetail
 from murmur.run_waits import watch_aloud
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent
@@ -36,21 +37,31 @@ class CoordinatorTrials:
     """
 
     def __init__(
-        self, client: Client, first_model: Callable[[Recipe], AbstractContextManager[Path]], search_name: str
+        self,
+        client: Client,
+        first_model: Callable[[Recipe], AbstractContextManager[Path]],
+        search_name: str,
+        profile: Callable[[Recipe], TaskProfile | None] | None = None,
     ) -> None:
         self._client = client
         self._first_model = first_model
         self._search_name = search_name
+        self._profile = profile
         self._seed_offset = 0  # of the first model's seed from the recipe's
         self._last_sites: tuple[str, ...] = ()  # those that measured the previous trial
 
-    def adoption(self, recipe: Recipe) -> Adoption:
-        """Return what a trial takes from the sites' Flower app; nothing for other tasks."""
-        return adopt_from_sites(recipe, self._client.clients())
+    def resolve(self, recipe: Recipe) -> Resolved:
+        """Return the settings with which a trial would run."""
+        return resolve_for_sites(recipe, self._client.clients(), self._profile_of(recipe))
+
+    def _profile_of(self, recipe: Recipe) -> TaskProfile | None:
+        return self._profile(recipe) if self._profile else None
 
     def cost(self, recipe: Recipe) -> Spent:
         """Return a run's cost in client-level privacy. With dp.mode = "local", only the sites' own ledgers know it."""
-        return {ALL_CLIENTS: (event_of(recipe.dp),) * recipe.rounds} if recipe.dp.of_clients else {}
+        if not recipe.dp.of_clients:
+            return {}
+        return {ALL_CLIENTS: (event_of(recipe.dp),) * self.resolve(recipe).recipe.rounds}
 
     def run(self, attempt: RunningTrial) -> Mapping[str, float]:
         """Start a trial's run or find it again, follow it to its end, and return the metrics of its final version.
@@ -73,6 +84,7 @@ class CoordinatorTrials:
         if detail.run.state != "finished":
             raise OperatorError(f"run {run} is {detail.run.state}: {detail.run.reason}")
         self._record_sites(attempt, detail)
+        attempt.final_version = detail.run.rounds
         return _metrics_of_version(detail, detail.run.version)
 
     def _follow(self, attempt: RunningTrial, run: str) -> str:
@@ -146,19 +158,22 @@ class CoordinatorTrials:
 
     def _start_from_current_model(self, attempt: RunningTrial) -> str:
         recipe = self._recipe_of(attempt, self._seed_offset)
-        stored_forms = (recipe, with_recorded_choice(recipe))
-        same_runs = (run for run in self._client.runs(name=recipe.name) if run.recipe in stored_forms)
+        # With a profile, the coordinator takes none from an earlier run, so the trial has the expected cost.
+        clients = self._client.clients()
+        profile = self._profile_of(recipe) or profile_at_sites(recipe, sites_with_task(recipe, clients))
+        expected = resolve_for_sites(recipe, clients, profile).recipe
+        stored = expected.model_copy(update={"description": "", "tags": ()})
+        same_runs = (run for run in self._client.runs(name=recipe.name) if run.recipe == stored)
         if active_id := next((run.id for run in same_runs if run.state not in OVER), None):
             return active_id
         with self._first_model(recipe) as path:
-            return self._client.start_run(recipe, path)
+            return self._client.start_run(recipe, path, profile=profile)
 
     def _recipe_of(self, attempt: RunningTrial, seed_offset: int) -> Recipe:
-        """Return the recipe of a trial's run, as the coordinator stores it."""
+        """Return the recipe of a trial's run."""
         name = f"{attempt.recipe.name[:30]}.{_slugify(self._search_name)[:24]}.{attempt.n}"
         # Setting the seed explicitly keeps it the same in all trials; otherwise the coordinator may choose one.
-        recipe = attempt.recipe.model_copy(update={"name": name, "seed": attempt.recipe.seed + seed_offset})
-        return self.adoption(recipe).complete(recipe)
+        return attempt.recipe.model_copy(update={"name": name, "seed": attempt.recipe.seed + seed_offset})
 
     def _report_progress(self, attempt: RunningTrial, detail: RunDetail) -> None:
         """Give the trial its privacy cost and the metrics of all trained versions, which may raise `Pruned`."""

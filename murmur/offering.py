@@ -16,6 +16,7 @@ from pydantic import ValidationError
 from murmur.engine.task.task_code import code_files
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.offers import MAX_BYTES, Offer
+from murmur.protocol.recipes.inputs import Feature, InputKind
 from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.task_references import split_reference
 
@@ -35,6 +36,7 @@ def make_offer(task: str, reference: str, requirements: Sequence[str] = (), incl
     Raises:
         OperatorError: The files can't be read or offered.
     """
+    InputKind.of(reference).require(Feature.OFFER)
     source, class_name = split_reference(reference)
     main_file = task_file(reference)
     if main_file.suffix != ".py" or not main_file.is_file():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
@@ -13,13 +13,19 @@ from murmur.coordinator_trials import CoordinatorTrials
 from murmur.privacy.dp.plan import event_of
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
-from murmur.protocol.metrics import parse_metric
+from murmur.protocol.metrics import default_metric, parse_metric
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipes.flower import Adoption, adopt, chosen_values
+from murmur.protocol.recipes.choices import settings_of
+from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.recipes.provenance import Source
+from murmur.protocol.recipes.resolve import Resolved
 from murmur.protocol.system import toml
+from murmur.protocol.task_references import names_code
+from murmur.simulation.search.effects import require_effect, script_arguments
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent, merge_equal_events
 from murmur.simulation.search.search import Pruner, RunningTrial, Search, Trial, search
-from murmur.simulation.search.space import Value, parse_space
+from murmur.simulation.search.space import Value, parse_space, with_changes
 
 if TYPE_CHECKING:
     from murmur.simulation import Federation, Round
@@ -45,6 +51,8 @@ def tune(
     first_model: Callable[[Recipe], AbstractContextManager[Path]] | None = None,
     on_start: Callable[[int, Mapping[str, Value]], None] | None = None,
     on_trial: Callable[[Trial], None] | None = None,
+    init: Path | str | None = None,
+    profile: Callable[[Recipe], TaskProfile | None] | None = None,
 ) -> Search:
     """Search for the best settings of a recipe with Optuna. Each trial is a complete run; poor ones are stopped early.
 
@@ -54,6 +62,7 @@ def tune(
         recipe: A recipe file, a folder with one, or its values. Its table [tune] can have the settings below.
         federation: As for `simulate`, with `clients` and `options`; by default, the recipe's folder.
         space: Values by dotted name: "1e-3..1e-1:log", "8..64:8", a list of choices, or one value for all trials.
+            In a simulation, "args.lr" stands for a script's own argument --lr.
         metric: "accuracy", "loss", or with a direction "name:min" or "name:max".
         trials: The number of trials, including those of earlier calls; by default one for each point of a grid, or 20.
         seed: The seed of the search; by default the recipe's.
@@ -66,6 +75,8 @@ def tune(
         first_model: The model that trials on a coordinator start from: for a recipe, a context manager with its file.
         on_start: Called with the number and the values of each trial before it runs.
         on_trial: Called with each finished trial.
+        init: As for `simulate`.
+        profile: Returns the task's own settings, for trials on a coordinator. The command passes it with --task.
 
     Returns:
         The search with its trials.
@@ -80,6 +91,7 @@ def tune(
     # Ranges and lists are searched. Single values are applied to the recipe's values.
     search_space, base_values = parse_space(flat_space, values)
     base_recipe = parse_recipe(dict(base_values))
+    first_point = {key: dimension.boundary_values[0] for key, dimension in search_space.items()}
 
     backend: SimulatedTrials | CoordinatorTrials
     if coordinator is not None:
@@ -90,26 +102,32 @@ def tune(
             )
         if first_model is None:
             raise OperatorError("runs on a coordinator need a first model: use first_model, --task or --init")
-        backend = CoordinatorTrials(coordinator, first_model, Path(folder).resolve().name)
+        if script_arguments(flat_space):
+            raise OperatorError("each site gives its script its own arguments: vary them in a simulation")
+        backend = CoordinatorTrials(coordinator, first_model, Path(folder).resolve().name, profile)
     else:
         source = federation if federation is not None else recipe_folder
         if source is None:
             raise OperatorError("name a federation to simulate, as for murmur.simulate")
-        backend = SimulatedTrials(_load_federation(source, clients, options))
+        fixed_arguments = script_arguments({key: flat_space[key] for key in flat_space.keys() - search_space.keys()})
+        if isinstance(source, str) and names_code(source):  # before it gets arguments that it may not take
+            require_effect(InputKind.of(source), search_space)
+        load = partial(_load_federation, source, clients, {**(options or {}), **fixed_arguments}, base_recipe)
+        backend = SimulatedTrials(load, script_arguments(first_point), init)
 
-    # A Flower app's rounds and noise decide what a trial costs, so they are filled in before the search.
-    defaults = backend.adoption(base_recipe).defaults
-    if defaults.get("dp.mode", "off") == "off":
-        defaults = {key: value for key, value in defaults.items() if key == "rounds"}
-    deciding = {key: value for key, value in defaults.items() if key.startswith(COST_SETTINGS)}
-    base_values = Adoption(defaults=deciding).apply(deepcopy(dict(base_values)))
-    base_recipe = parse_recipe(base_values)
+    resolved = backend.resolve(parse_recipe(with_changes(base_values, first_point)))
+    require_effect(resolved.provenance.profile.kind, search_space)
+    base_values = with_changes(base_values, _cost_of_app(resolved))
+    base_recipe = resolved.recipe
+    has_budget = budget or tune_table.get("budget") or base_recipe.dp.budget
+    if has_budget and script_arguments(search_space) and "rounds" not in base_values:
+        raise OperatorError("a script's arguments may change its epochs, and so the cost of a trial: set rounds")
 
     def choose_setting(name: str, argument: Any, default: Any) -> Any:
         """Prefer the argument, then the table [tune], then the default."""
         return argument if argument is not None else tune_table.get(name, default)
 
-    searched_metric = choose_setting("metric", metric, _default_metric(base_recipe))
+    searched_metric = choose_setting("metric", metric, _default_metric(resolved))
     if coordinator is not None and "metrics" not in search_space:  # before sites work in vain
         _require_measured(searched_metric, base_recipe)
     return search(
@@ -127,10 +145,23 @@ def tune(
     )
 
 
-def _default_metric(recipe: Recipe) -> str:
+def _cost_of_app(resolved: Resolved) -> dict[str, Any]:
+    """Return a Flower app's rounds and noise. A search stores them, because they decide what its trials have cost."""
+    recipe, provenance = resolved
+    if provenance.profile.kind is not InputKind.FLOWER:
+        return {}
+    adopted = {key: value for key, value in settings_of(recipe).items() if provenance.sources.get(key) is Source.TASK}
+    deciding = "rounds" if adopted.get("dp.mode", "off") == "off" else COST_SETTINGS
+    return {key: value for key, value in adopted.items() if key.startswith(deciding)}
+
+
+def _default_metric(resolved: Resolved) -> str:
     """Return the recipe's validation metric, else the accuracy, or its first metric if it doesn't measure that."""
+    recipe, provenance = resolved
     if recipe.selects_by:
         return recipe.selects_by
+    if provenance.profile.kind is InputKind.SCRIPT and provenance.profile.metrics:  # it may measure no loss
+        return default_metric(provenance.profile.metrics)
     return "accuracy" if "accuracy" in recipe.metrics else next(iter(recipe.metrics), "accuracy")
 
 
@@ -194,36 +225,45 @@ def _validate_tune_table(table: Any) -> Mapping[str, Any]:
     return table
 
 
-def _load_federation(source: Any, clients: int | None, options: Mapping[str, Any] | None) -> Federation:
+def _load_federation(
+    source: Any, clients: int | None, options: Mapping[str, Any], recipe: Recipe, arguments: Mapping[str, Any]
+) -> Federation:
     """Return the federation that a path or name refers to, or that an object given to `simulate` stands for."""
-    from murmur.simulation import as_federation, find_federation
+    from murmur.simulation.federation import default_clients, find_source, load_federation
 
-    if isinstance(source, str | Path):
-        return find_federation(str(source), clients, options)[0]
-    return as_federation(source, clients, options)
+    if clients is None and isinstance(source, str | Path):
+        clients = default_clients(find_source(str(source)), options)
+    return load_federation(source, clients, {**options, **arguments}, recipe)[0]
+
+
+def _masks_of(recipe: Recipe) -> bool | None:
+    """Return the `secure` of a trial: off, or None to keep the recipe's if other settings need masks."""
+    return None if recipe.dp.mode == "distributed" or recipe.secure.groups else False
 
 
 class SimulatedTrials:
-    """A search's backend that runs trials in the simulator, with clients that are created once."""
+    """A search's backend that runs trials in the simulator. Trials share their clients, unless arguments vary."""
 
-    def __init__(self, federation: Federation) -> None:
-        self._federation = federation
+    def __init__(
+        self, load: Callable[[Mapping[str, Any]], Federation], arguments: Mapping[str, Any], init: Path | str | None
+    ) -> None:
+        """`load` returns the clients for a script's arguments, of which `arguments` are those of some trial."""
+        self._load = load
+        self._federation = load(arguments)
+        self._init = init
         self._example_counts: dict[str, int] = {}
 
-    def adoption(self, recipe: Recipe) -> Adoption:
-        """Return what a trial takes from a Flower app; nothing for other tasks."""
-        from murmur.engine.task.task import optional
+    def resolve(self, recipe: Recipe) -> Resolved:
+        """Return the settings with which a trial would run."""
+        from murmur.simulation.resolve_recipe import resolve_recipe
 
-        app_run = optional(self._federation.task(self._federation.ids[0]), "app_run")
-        if app_run is None:
-            return Adoption()
-        chosen = chosen_values(recipe)
-        clients = len(recipe.cohort.among(self._federation.ids))
-        app = app_run(chosen.get("rounds"), recipe.seed)
-        return adopt(app, chosen, clients=clients, masked=recipe.secure.on and not app.needs_updates)
+        federation = self._federation.with_task_options(recipe.task_options)
+        with federation.returning_modules():
+            return resolve_recipe(recipe, federation, secure=_masks_of(recipe))
 
     def cost(self, recipe: Recipe) -> Spent:
         """Return the privacy events of a whole run by ledger: one ledger for all clients, or with local DP one each."""
+        recipe = self.resolve(recipe).recipe
         if recipe.dp.of_clients:
             return {ALL_CLIENTS: (event_of(recipe.dp),) * recipe.rounds}
         round_cost = self._local_round_cost(recipe, self._federation.ids)
@@ -254,9 +294,10 @@ class SimulatedTrials:
             if finished_round.n > 1:
                 attempt.report(finished_round.n - 1, finished_round.metrics)
 
-        needs_masks = recipe.dp.mode == "distributed" or recipe.secure.groups
-        secure = None if needs_masks else False  # None keeps the recipe's setting
-        history = simulate(self._federation, recipe, secure=secure, on_round=on_round, progress=False)
+        federation = self._load(attempt.script_arguments) if attempt.script_arguments else self._federation
+        secure = _masks_of(recipe)
+        history = simulate(federation, recipe, secure=secure, init=self._init, on_round=on_round, progress=False)
+        attempt.final_version = history.recipe.rounds
         return history.final
 
     def _local_round_cost(self, recipe: Recipe, clients: tuple[str, ...]) -> dict[str, tuple[Any, ...]]:

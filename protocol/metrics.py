@@ -31,6 +31,12 @@ def add_metrics(totals: Totals, metrics: Mapping[str, tuple[float, float]]) -> N
         totals[name] = (earlier_total + total, earlier_count + count)
 
 
+def default_metric(measured: Collection[str], preferred: str = "accuracy") -> str:
+    """Return the metric that ranks runs unless the user names one: `preferred`, or else the loss, or else any other."""
+    candidates = (preferred, "loss", *sorted(measured))
+    return next((name for name in candidates if name in measured), preferred)
+
+
 def parse_metric(metric: str) -> tuple[str, Direction | None]:
     """Split "name", "name:min" or "name:max" into the name and its direction. Raise OperatorError for other text."""
     name, colon, direction = metric.partition(":")

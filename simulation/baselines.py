@@ -26,7 +26,7 @@ from murmur.engine.model.tensor_roles import local_of
 from murmur.engine.session import Session
 from murmur.engine.task.check_result import Report
 from murmur.engine.task.job import Job
-from murmur.engine.task.kind import TaskKind, is_script, kind_of
+from murmur.engine.task.kind import TaskKind, input_kind_of, kind_of
 from murmur.engine.task.local_state import LocalState
 from murmur.engine.task.task import Task, member, optional, task_imports
 from murmur.engine.training.predictions import predict
@@ -35,6 +35,7 @@ from murmur.protocol.evaluation.comparison import ALONE, POOLED, Matrix, by_name
 from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipes.inputs import Feature
 
 from .federation import Federation
 from .progress_display import with_progress
@@ -192,6 +193,7 @@ def predict_at_clients(
     Raises:
         OperatorError: If no client has test data, or the run's algorithm gives each site its own weights.
     """
+    input_kind_of(federation.task(federation.ids[0])).require(Feature.BASELINES)
     refuse_personal_weights(federation.algorithm)
     clients = [client for client in federation.ids if _has_data(client, federation.task(client), "test")]
     if not clients:
@@ -213,11 +215,9 @@ def predictions(
     Raises:
         OperatorError: If the task has its own loop, or no `model`.
     """
+    input_kind_of(task).require(Feature.BASELINES)
     if not kind_of(task).has_module:
-        raise OperatorError("comparing models needs a task with model() and data(split), which a Flower app is not")
-
-    if is_script(task):
-        raise OperatorError("Murmur can't run a script's model itself: compare it with `murmur up --baselines`")
+        raise OperatorError("comparing models needs a task with model() and data(split)")
 
     session = Session(findings=findings)
     by_model = list[Predictions]()

@@ -1,12 +1,13 @@
-"""The recipe of a simulation, with the arguments of the call applied."""
+"""Collects the choices for a simulation, and fits its cohort to the federation. `resolve` decides the rest."""
 
 from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from operator import attrgetter
+from pathlib import Path
 from typing import Any, Literal
 
 from pydantic import ValidationError
@@ -14,19 +15,22 @@ from pydantic import ValidationError
 from murmur.engine.compute.devices import default_device
 from murmur.engine.compute.undo import untraced
 from murmur.engine.inspect.extra_calls import StateBeforeReading, count_training_examples
-from murmur.engine.inspect.metric_names import metric_names, unreported_metrics
+from murmur.engine.inspect.profile import optimizer_profile, profile_of
 from murmur.engine.loaded_task import LoadedTask
-from murmur.engine.task.kind import is_script, kind_of
+from murmur.engine.task.kind import kind_of
 from murmur.engine.task.script_members import optimizer_of
 from murmur.engine.task.task import optional, task_imports
-from murmur.engine.training.task_settings import complete_recipe, defaults_of
+from murmur.engine.training.task_settings import review_settings
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import mistakes
-from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipe import Recipe, apply_changes, load_recipe
 from murmur.protocol.recipes.base import Section
-from murmur.protocol.recipes.built_in import with_defaults
-from murmur.protocol.recipes.flower import Adoption, adopt, chosen_values
+from murmur.protocol.recipes.choices import Choices, flattened, named_settings, parse_choices
+from murmur.protocol.recipes.inputs import Feature
 from murmur.protocol.recipes.privacy import SMALLEST_SUM, Dp
+from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.recipes.provenance import Provenance
+from murmur.protocol.recipes.resolve import Resolved, resolve
 from murmur.protocol.recipes.rounds import Cohort, Strategy
 
 from .federation import Federation
@@ -51,102 +55,111 @@ def parse_strategy(values: Mapping[str, Any]) -> Strategy:
         raise OperatorError("recipe: " + "; ".join(map(str, mistakes(error, _StrategyTable)))) from None
 
 
-def log_adoption(adoption: Adoption) -> None:
-    for line in adoption.lines:
-        log.info(line)
-    for difference in adoption.differences:
-        log.warning(difference)
+def load_simulated_recipe(target: Any, changes: Mapping[str, Any], file: Path | None = None) -> Recipe:
+    """Return the recipe of a file or of the target's folder, or else a default one, with changes as for `load_recipe`.
+
+    Raises:
+        OperatorError: The file can't be read, or the recipe is invalid.
+    """
+    if path := recipe_file_of(target, file):
+        return load_recipe(path, **changes)
+    return unnamed_recipe(apply_changes({}, dict(changes)))
 
 
-def print_adoption(adoption: Adoption) -> None:
-    sys.stderr.writelines(f"{line}\n" for line in adoption.lines)
-    for difference in adoption.differences:
-        log.warning(difference)
+def recipe_file_of(target: Any, file: Path | None = None) -> Path | None:
+    """Return `file`, or else the recipe.toml of a target that is a folder, if it has one."""
+    if file or not isinstance(target, str | Path):
+        return file
+    path = Path(target).expanduser() / "recipe.toml"
+    return path if path.is_file() else None
+
+
+def unnamed_recipe(values: Mapping[str, Any], where: str = "recipe") -> Recipe:
+    """Return the recipe of a simulation without a file. It has no masks, unless one of the values is about them."""
+    return parse_choices(values, UNNAMED | {"secure.on": "secure" in values}, where=where)
+
+
+def report_provenance(provenance: Provenance, *, prints: bool) -> None:
+    """Log the warnings about a run's settings. Print what it takes from its code, or else log that too."""
+    for note in provenance.notes:
+        if prints:
+            sys.stderr.write(f"{note}\n")
+        else:
+            log.info(note)
+    for warning in provenance.warnings:
+        log.warning(warning)
 
 
 def resolve_recipe(
     recipe: Recipe | None,
     federation: Federation,
-    strategy: Strategy | None,
-    train: Mapping[str, Any] | None,
-    rounds: int | None,
-    seed: int | None,
-    cohort: int | None,
-    secure: Secure,
-    dp: Dp | None,
     *,
-    may_drop_out: bool = False,
-    on_adoption: Callable[[Adoption], None] | None = log_adoption,
-) -> Recipe:
-    """Return the recipe with the task's defaults and the arguments of `simulate` applied, fitted to the federation.
+    strategy: Strategy | None = None,
+    train: Mapping[str, Any] | None = None,
+    rounds: int | None = None,
+    seed: int | None = None,
+    cohort: int | None = None,
+    secure: Secure = None,
+    dp: Dp | None = None,
+    has_world: bool = False,
+    is_resumed: bool = False,
+) -> Resolved:
+    """Return the settings of a simulation, with a cohort that fits the federation.
 
-    An argument that is None leaves the recipe's setting as it is. Without a recipe file, the metrics are the loss and
-    everything that the task measures. `may_drop_out` says that selected clients may miss a round. `on_adoption`
-    gets what the run takes from a Flower app or a built-in task; with None, it takes nothing.
+    The arguments of `simulate` replace parts of the recipe, unless they are None. In a world, selected clients may miss
+    a round. A resumed run has already taken its settings from its task.
 
     Raises:
-        OperatorError: If a setting is invalid, or the federation is too small for it.
+        OperatorError: If a setting is invalid or not supported, or the federation is too small for it.
     """
-    values: dict[str, Any] = recipe.model_dump() if recipe else {**UNNAMED, "secure": {"on": False}}
-    if strategy:
-        values["strategy"] = strategy.model_dump()
-    if train:
-        values["train"] = values.get("train", {}) | dict(train)
-    if dp:
-        values["dp"] = dp.model_dump()
-    if rounds is not None:
-        values["rounds"] = rounds
-    if seed is not None:
-        values["seed"] = seed
-    if is_script(first_task := federation.task(federation.ids[0])):
-        settings = recipe.model_dump(exclude_unset=True) if recipe else {}
-        epochs = (train or {}).get("epochs") or settings.get("train", {}).get("epochs")
-        fitted_rounds, epochs = first_task.fit_run(settings.get("rounds") if rounds is None else rounds, epochs)
-        train = {**(train or {}), "epochs": epochs}
-        values["train"] = values.get("train", {}) | train
-        if fitted_rounds is not None:
-            values["rounds"] = fitted_rounds
-
     if secure not in ("real", "ideal", "off", True, False, None):
         raise OperatorError(f'secure = "{secure}": "real", "ideal" or "off"')
-    if secure is not None:
-        values["secure"]["on"] = secure not in ("off", False)
+    base = recipe or unnamed_recipe({})
+    choices = Choices.of(base)
+    if strategy:
+        settings = named_settings("strategy", strategy) | {"strategy.name": strategy.name}
+        choices = choices.without_table("strategy").with_chosen(settings)
+    if dp:
+        choices = choices.without_table("dp").with_chosen(flattened({"dp": dp.model_dump()}))
 
-    adoption = Adoption()
-    if on_adoption and (app_run := optional(first_task, "app_run")):
-        chosen = _chosen_values(recipe, strategy, train, rounds, cohort, dp, len(federation))
-        clients = len(recipe.cohort.among(federation.ids)) if recipe else len(federation)
-        app = app_run(chosen.get("rounds"), values.get("seed", 0))
-        if app.has_masks and not recipe and secure is None and clients >= SMALLEST_SUM:
-            values["secure"]["on"] = True
-        adoption = adopt(app, chosen, clients=clients, masked=values["secure"]["on"])
-        adoption.apply(values)
-        cohort = values.get("cohort", {}).get("size") if cohort == 0 else cohort  # noise needs a number for "all"
-        on_adoption(adoption)
+    is_masked = None if secure is None else secure not in ("off", False)
+    arguments = {"rounds": rounds, "seed": seed, "cohort.size": cohort, "secure.on": is_masked}
+    choices = choices.with_chosen({key: value for key, value in arguments.items() if value is not None})
+    choices = choices.with_chosen(flattened({"train": train or {}}))
+    sizes = {key: choices.chosen[key] for key in ("cohort.size", "cohort.min") if key in choices.chosen}
+    choices = choices.with_chosen({key: min(size, len(federation)) for key, size in sizes.items()})
 
-    task_defaults = defaults_of(first_task) if on_adoption else {}
-    if not recipe or "metrics" not in recipe.model_fields_set:
-        if task_defaults and _is_named(recipe):
-            del values["metrics"]
-        else:
-            _add_task_metrics(values, recipe, federation)
+    def fit(values: dict[str, Any]) -> None:
+        values["secure"] = base.secure.model_dump() | values.get("secure", {})
+        if recipe:
+            values.setdefault("cohort", {}).setdefault("min", recipe.cohort.min)
+        _fit_cohort(values, federation, cohort or None)
+        if values["strategy"].get("name") == "scaffold":
+            _set_scaffold_population(values, federation, may_drop_out=has_world)
 
-    _fit_cohort(values, federation, cohort)
-    if values.get("strategy", {}).get("name") == "scaffold":
-        _set_scaffold_population(values, federation, may_drop_out)
-    # Only what the user has chosen replaces the task's own optimizer and batches.
-    adopted = adoption.apply({}).get("train", {})
-    chosen_names = {*(recipe.train.model_fields_set if recipe else ()), *adopted, *(train or {})}
-    all_values = dict(recipe.train if recipe else ()) | values.get("train", {})  # `model_dump` omits some defaults
-    values["train"] = {name: value for name, value in all_values.items() if name in chosen_names}
-    resolved, note = with_defaults(parse_recipe(values), task_defaults)
-    if on_adoption and note:
-        on_adoption(Adoption(lines=[note]))
-    resolved = _with_task_settings(resolved, federation)
+    profile = TaskProfile(is_loaded=True, has_read_data=True) if is_resumed else _profile_of(federation, choices)
+    if has_world:
+        profile.kind.require(Feature.WORLD)
+    resolved, provenance = resolve(choices, profile, sites=len(base.cohort.among(federation.ids)), fit=fit)
 
-    # The caller's own Flower strategy is an object that `model_dump` omits, so it is attached again.
-    original_strategy = strategy or (recipe or resolved).strategy
-    return resolved.model_copy(update={"strategy": resolved.strategy.with_given(original_strategy.given)})
+    # The caller's own Flower strategy is an object and no setting, so it is attached again.
+    with_given = resolved.strategy.with_given((strategy or base.strategy).given)
+    return Resolved(resolved.model_copy(update={"strategy": with_given}), provenance)
+
+
+def describe_optimizer(recipe: Recipe, federation: Federation) -> str:
+    """Return how the first client trains, and warn of those of its own settings that the run does not follow."""
+    client = federation.ids[0]
+    task = federation.task(client)
+    loader = None
+    with suppress(Exception):  # a round that needs this data reports the error
+        loader = federation.review(client).loader if kind_of(task).has_module else None
+
+    with untraced(StateBeforeReading(task)) if optimizer_of(task) else nullcontext():
+        if optimizer_of(task):  # it may depend on the data, such as on the number of batches
+            with task_imports(task):
+                LoadedTask(task, default_device(), client=client).read_splits()
+        return review_settings(recipe, task, federation.findings, loader)
 
 
 def check_unchanged(original: Recipe, current: Recipe, settings: Iterable[str]) -> None:
@@ -161,62 +174,20 @@ def check_unchanged(original: Recipe, current: Recipe, settings: Iterable[str]) 
             )
 
 
-def _chosen_values(
-    recipe: Recipe | None,
-    strategy: Strategy | None,
-    train: Mapping[str, Any] | None,
-    rounds: int | None,
-    cohort: int | None,
-    dp: Dp | None,
-    clients: int,
-) -> dict[str, Any]:
-    """Return the nested values that the recipe or an argument of `simulate` sets."""
-    chosen = chosen_values(recipe) if recipe else {}
-    if strategy:
-        chosen["strategy"] = strategy.model_dump(exclude_unset=True) | {"name": strategy.name}
-    if train:
-        chosen["train"] = chosen.get("train", {}) | dict(train)
-    if dp:
-        chosen["dp"] = dp.model_dump()
-    if rounds is not None:
-        chosen["rounds"] = rounds
+def _profile_of(federation: Federation, choices: Choices) -> TaskProfile:
+    """Return the first client's profile. If the last client has another rate, each client keeps its own."""
+    first = federation.ids[0]
+    profile = profile_of(federation.task(first), choices, lambda: federation.review(first).loader)
+    if profile.optimizer is None:
+        return profile
 
-    size = chosen.get("cohort", {}).get("size") if cohort is None else cohort
-    if size is not None:
-        chosen["cohort"] = chosen.get("cohort", {}) | {"size": min(size, clients)}
-    if "min" in chosen.get("cohort", {}):
-        chosen["cohort"]["min"] = min(chosen["cohort"]["min"], clients)
-    return chosen
-
-
-def _with_task_settings(recipe: Recipe, federation: Federation) -> Recipe:
-    """Return the recipe with the optimizer and the DataLoader of the first client, and note them in the federation."""
-    client = federation.ids[0]
-    task = federation.task(client)
-    loader = None
-    with suppress(Exception):  # a round that needs this data reports the error
-        loader = federation.review(client).loader if kind_of(task).has_module else None
-
-    with untraced(StateBeforeReading(task)) if optimizer_of(task) else nullcontext():
-        if optimizer_of(task):  # it may depend on the data, such as on the number of batches
-            with task_imports(task):
-                LoadedTask(task, default_device(), client=client).read_splits()
-        recipe, description = complete_recipe(recipe, task, federation.findings, loader)
-    federation.findings.facts["optimizer"] = description
-    return recipe
-
-
-def _add_task_metrics(values: dict[str, Any], recipe: Recipe | None, federation: Federation) -> None:
-    """Add the task's metrics to the values of an unnamed recipe. For any other, only warn about those it omits."""
-    task_metrics = metric_names(federation.task(federation.ids[0]))
-    if task_metrics and not _is_named(recipe):
-        values["metrics"] = tuple(dict.fromkeys(("loss", *task_metrics)))
-    elif recipe and (unreported := [name for name in task_metrics if name not in recipe.metrics]):
-        federation.findings.add(unreported_metrics(unreported))
-
-
-def _is_named(recipe: Recipe | None) -> bool:
-    return recipe is not None and {"name": recipe.name, "task": recipe.task} != UNNAMED
+    last = federation.ids[-1]
+    with suppress(Exception):  # like the first client's, its optimizer may need data; a round reports an error
+        federation.review(last)
+    other = optimizer_profile(federation.task(last))
+    if other and other.lr in (0, profile.optimizer.lr):
+        return profile
+    return profile.model_copy(update={"optimizer": profile.optimizer.model_copy(update={"lr": 0.0})})
 
 
 def _set_scaffold_population(values: dict[str, Any], federation: Federation, may_drop_out: bool) -> None:
@@ -292,5 +263,5 @@ def _cohort_needs(values: Mapping[str, Any]) -> Iterator[tuple[int, str]]:
 
     dp = values.get("dp", {})
     if dp.get("mode") == "distributed":
-        needed = dp["colluders"] + 1
+        needed = dp.get("colluders", 0) + 1
         yield needed, f"distributed noise needs {needed}. Use more clients, or lower dp.colluders"

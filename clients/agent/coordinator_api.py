@@ -38,6 +38,7 @@ from murmur.protocol.messages import (
     Work,
 )
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.recipes.profile import TaskReport
 from murmur.protocol.site_code import RanCode
 from murmur.protocol.site_errors import ErrorText
 from murmur.protocol.system.files import whole_file
@@ -254,6 +255,10 @@ class Link(Transfers):
     def report_omitted(self, assignment: Assignment, rounded: Omitted) -> None:
         """Report the examples that were left out or cut. An earlier coordinator raises NotFound."""
         self.signed(f"{assignment_path(assignment)}/omitted", message_json(rounded), Accepted)
+
+    def report_task(self, assignment: Assignment, report: TaskReport) -> None:
+        """Report the task's own settings, before a first model. An earlier coordinator raises NotFound."""
+        self.signed(f"{assignment_path(assignment)}/settings", message_json(report), Accepted)
 
     def fail(self, assignment: Assignment, failure: Failure, *, tries: int = 8) -> None:
         """Report that this client will not deliver an assignment, giving up after `tries` attempts."""

@@ -10,6 +10,7 @@ from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import NotFound
 from murmur.protocol.messages import Assignment
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.recipes.profile import TaskReport
 from murmur.protocol.site_code import RanCode
 
 from ..site.policy import require_pinned_code, withholds_unprotected
@@ -61,6 +62,15 @@ class JobReports:
         except NotFound:
             log.warning("the coordinator is too old to show that examples were left out or cut", extra={"run": run})
         self._site.reported_omitted[run] = rounded
+
+    def report_task(self, report: TaskReport) -> None:
+        """Tell the coordinator the task's own settings, with which it completes the run's recipe."""
+        if self._withholds_unprotected:  # even a name in the code may only be measured for certain data
+            report = report.model_copy(update={"metrics": (), "loader": None, "has_read_data": False})
+        try:
+            self._link.report_task(self._assignment, report)
+        except NotFound:
+            log.info("the coordinator is too old to take the task's settings", extra={"run": self._assignment.run})
 
     def report_lost_state(self, new_state: Path) -> None:
         """Tell the coordinator if the job should have started from a local state that this site has lost.

@@ -38,7 +38,7 @@ from murmur.protocol.errors import (
     from_problem,
 )
 from murmur.protocol.joining import route
-from murmur.protocol.messages import FEATURES, KNOWS_HEADER, Assignment, Message, Token
+from murmur.protocol.messages import FEATURES, KNOWS_HEADER, Assignment, Token
 from murmur.protocol.signatures import MAX_AGE_S, NONCE_BYTES, sign
 from murmur.protocol.system.proxies import proxy_for, tls_hint
 
@@ -392,7 +392,7 @@ def assignment_path(assignment: Assignment) -> str:
     return f"/v1/assignments/{assignment.id}"
 
 
-def message_json(message: Message) -> bytes:
+def message_json(message: BaseModel) -> bytes:
     """Serialize a message without its unset fields, because coordinators of earlier releases reject unknown ones."""
     return message.model_dump_json(exclude_unset=True).encode()
 

@@ -40,6 +40,7 @@ KINDS = {
     "code": ("Code that ran", "the hash of the task's files and the name of its class"),
     "offer": ("Answer to offered code", "its acceptance or denial, missing packages, and the status of its check"),
     "omitted": ("Examples left out or cut", "their numbers, rounded up, for the page of the run"),
+    "settings": ("Settings of the task", "its optimizer, batch size, epochs and metrics, as written in its code"),
     "enrolment": ("Enrolment", "this site's name and public key"),
     INFO: (
         "About this agent",
@@ -127,7 +128,8 @@ def describe(request: httpx.Request) -> Outgoing:
         return replace(outgoing, kind=kind, sha256=_sha256(body))
     if action == "POST failure" and body is not None:
         return replace(outgoing, kind="failure", sha256=_sha256(body), said=_fields(body, "code", "detail"))
-    if action in ("POST error", "POST names", "POST code", "POST omitted") and match and body is not None:
+    is_report = action in ("POST error", "POST names", "POST code", "POST omitted", "POST settings")
+    if is_report and match and body is not None:
         return replace(outgoing, kind=match["action"], sha256=_sha256(body), said=_json(body))
     if action == "POST progress":
         return replace(outgoing, kind="progress")

@@ -360,6 +360,8 @@ def _training_facts(assignment: Assignment) -> list[tuple[str, str]]:
         optimizer=train.optimizer,
         lr=train.lr,
     )
+    if not train.sets("optimizer"):
+        training = _("{training}, unless the code has its own optimizer and batches", training=training)
     if assignment.weighting == "uniform":
         weight = _("the same as every other site")
     else:

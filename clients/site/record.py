@@ -16,7 +16,7 @@ from murmur.engine.task.job import Result
 from murmur.protocol.availability import Decision
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound
-from murmur.protocol.messages import OF_TRAINING, Assignment
+from murmur.protocol.messages import OF_TRAINING, Assignment, Kind
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipes.rounds import MAX_WEIGHT, NARROW_MAX_WEIGHT
 
@@ -71,7 +71,7 @@ class Consent:
     decided_at: str | None
 
 
-def terms_of(assignment: Assignment, *, with_lr: bool = False) -> str:
+def terms_of(assignment: Assignment, *, with_lr: bool = False, with_optimizer: bool = True) -> str:
     """Return a digest of what a site agrees to: all of a run's settings, and whether its updates are masked.
 
     An approval only holds for assignments with the same digest. So that it lasts for a whole run:
@@ -80,6 +80,8 @@ def terms_of(assignment: Assignment, *, with_lr: bool = False) -> str:
       of them.
     - An adaptive clipping bound and the learning rate are excluded, because they change between rounds. `with_lr`
       gives the digest under which release 0.3.0 and earlier ones stored a decision.
+    - Until a run has its first model, its task may still bring an optimizer. A decision at that time is stored
+      without `with_optimizer`.
     - Both default caps of weights count as one, because the cohort decides which applies.
     """
     settings = assignment.settings()
@@ -93,6 +95,9 @@ def terms_of(assignment: Assignment, *, with_lr: bool = False) -> str:
         settings["dp"].pop("clip_norm")
     if not with_lr:
         settings["train"].pop("lr")
+    if not with_optimizer:
+        for name in ("optimizer", "precision", "overrides"):
+            settings["train"].pop(name, None)
     max_weight = NARROW_MAX_WEIGHT if assignment.max_weight == MAX_WEIGHT else assignment.max_weight
     terms = {**settings, "task": assignment.task, "max_weight": max_weight, "masked": is_masked}
     return sha256_hex(canonical_json(terms))
@@ -177,11 +182,14 @@ class Record:
 
     def consent(self, assignment: Assignment) -> Decision:
         """Return the decision about this run with these settings. The first call records that one is needed."""
-        terms = terms_of(assignment)
+        whole_terms = terms_of(assignment)
+        early_terms = terms_of(assignment, with_optimizer=False)
         older_terms = terms_of(assignment, with_lr=True)
+        has_open_optimizer = assignment.kind is Kind.CREATE and not assignment.train.sets("optimizer")
+        terms = early_terms if has_open_optimizer else whole_terms
         with self.file.write() as sql:
-            query = "SELECT state FROM consent WHERE run = ? AND terms IN (?, ?) ORDER BY rowid DESC LIMIT 1"
-            if row := sql.execute(query, (assignment.run, terms, older_terms)).fetchone():
+            query = "SELECT state FROM consent WHERE run = ? AND terms IN (?, ?, ?) ORDER BY rowid DESC LIMIT 1"
+            if row := sql.execute(query, (assignment.run, whole_terms, early_terms, older_terms)).fetchone():
                 return row[0]
             sql.execute(
                 "INSERT INTO consent (run, terms, state, asked_at) VALUES (?, ?, 'waiting', ?)",

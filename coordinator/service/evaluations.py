@@ -13,6 +13,8 @@ from murmur.protocol.evaluation.question import MODELS, Question, Request, Train
 from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.offers import OPEN
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipes.inputs import Feature, InputKind
+from murmur.protocol.recipes.sites import kind_at_sites
 from murmur.protocol.run_kinds import EVALUATION
 from murmur.protocol.site_code import is_same_code, short_hash
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout, write_file
@@ -44,6 +46,7 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
     # A version's run suggests sites only if it trained this task at real sites.
     task_origin = origin if origin and origin.run.recipe.task == task else None
     real_origin = task_origin if task_origin and not task_origin.run.simulation else None
+    _kind_of(store, task, real_origin).require(Feature.EVALUATION)
     pooled, external, left_out = EvaluationSites(store, request, task).choose(real_origin)
 
     name = f"{origin.version.run}@{origin.version.n}" if origin else (request.name or request.model)
@@ -223,6 +226,15 @@ def _model_files_as_tensors(blobs: Blobs, request: Request) -> tuple[dict[str, n
     files: dict[str, np.ndarray] = {name: np.memmap(path, np.uint8, "r") for name, path in paths.items()}
     layout = Layout(tuple(TensorSpec(name, "U8", file.shape) for name, file in files.items()))
     return files, layout
+
+
+def _kind_of(store: Store, task: str, origin: LineageView | None) -> InputKind:
+    """Return the kind of the code that would measure a model: the offer that trained it, or the sites' own."""
+    offer = store.offers.find(origin.run.recipe.task_sha256) if origin else None
+    if offer:
+        return InputKind.of(offer.reference)
+    sites = [site for site in store.clients.all() if site.state == "active" and task in site.info.get("tasks", ())]
+    return kind_at_sites(task, sites)
 
 
 def _find_version(store: Store, sha256: str, name: str) -> LineageView | None:

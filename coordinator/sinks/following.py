@@ -56,7 +56,7 @@ class Sink(Protocol):
         ...
 
     def began(self, run: RunView) -> None:
-        """Handle the start of a run."""
+        """Handle the start of a run, and again if a site creates its first model."""
         ...
 
     def measured(self, run: RunView, version: int, at: datetime, values: Mapping[str, float]) -> None:
@@ -125,14 +125,16 @@ def _send_event(sink: Sink, source: Source, pull: Pull, event: EventView, runs: 
         return
 
     state = event.data.get("state")
-    if event.kind == "run" and "name" in event.data:  # only the event of a run's start has its name
+    is_start = event.kind == "run" and "name" in event.data  # only that event has the run's name
+    is_first_model = event.kind == "model" and not event.data["version"]  # its site may have completed the recipe
+    if is_start or is_first_model:
         sink.began(runs.detail(event.run).run)
     elif event.kind == "phase" and state == "committed":  # a round has completed
         round = event.data["round"]
         detail = runs.detail(event.run, round)
         for version, values in _metrics_of_round(detail, round).items():
             sink.measured(detail.run, version, event.at, values)
-    elif event.kind == "model" and event.data["version"]:  # version 0 is not the result of a round
+    elif event.kind == "model":
         detail = runs.detail(event.run)
         # The number of clients, and for a masked sum the largest share of clipped values in a tensor and the relative
         # rounding error.

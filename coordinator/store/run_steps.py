@@ -21,6 +21,7 @@ from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import ModelChange
 from murmur.protocol.reasons import Why, read, reason_fields
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.provenance import Provenance
 
 from .access.audit import append_audit_entry
 from .attempts import Outcome, erase_inline_updates, same_attempt
@@ -86,6 +87,11 @@ def start_run(
     recipe_sha256 = sha256_hex(canonical_json(settings))
     model_details = {"model": sha256} if sha256 else {}
     append_audit_entry(transaction, "run started", run_id, by=by, recipe=recipe_sha256, **model_details)
+
+
+def record_provenance(transaction: Transaction, run_id: str, provenance: Provenance) -> None:
+    values = provenance.model_dump(mode="json", exclude_defaults=True)
+    transaction.execute(update(run).where(run.c.id == run_id).values(provenance=values))
 
 
 def add_first_version(transaction: Transaction, run_id: str, outcome: Outcome, *, by: str) -> None:

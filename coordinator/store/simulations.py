@@ -16,12 +16,13 @@ from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.metrics import Totals
 from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.provenance import Provenance
 
 from ..core.rounds import State
 from .attempts import Key
 from .privacy import Spent, spend
 from .results import add_metrics, add_version
-from .run_steps import end_run, start_run
+from .run_steps import end_run, record_provenance, start_run
 from .sql.database import Database, Transaction
 from .tables import alias, attempt, round_, run, version
 
@@ -50,6 +51,7 @@ class SimulationState:
 
     fence: int
     recipe: Recipe
+    provenance: Provenance | None
     description: dict[str, Any]
     newest: StoredVersion
     rounds: tuple[tuple[tuple[str, ...], dict[str, Any]], ...]
@@ -63,12 +65,21 @@ class Simulations:
         self._db = db
 
     def start(
-        self, run_id: str, recipe: Recipe, description: Mapping[str, Any], first_version: StoredVersion, *, by: str
+        self,
+        run_id: str,
+        recipe: Recipe,
+        description: Mapping[str, Any],
+        first_version: StoredVersion,
+        *,
+        by: str,
+        provenance: Provenance | None = None,
     ) -> int:
         """Create a run with its version 0 and its first round, and return its fence."""
         with self._db.write() as transaction:
             start_run(transaction, run_id, recipe, sha256=first_version.sha256, size=first_version.bytes, by=by)
             transaction.execute(update(run).where(run.c.id == run_id).values(simulation=dict(description), fence=1))
+            if provenance:
+                record_provenance(transaction, run_id, provenance)
             _open_round(transaction, run_id, 1, "train", None)
         return 1
 
@@ -250,6 +261,7 @@ def _read_state(connection: Connection | Transaction, run_id: str) -> Simulation
     return SimulationState(
         fence=row["fence"],
         recipe=Recipe.model_validate(row["recipe"]),
+        provenance=Provenance.model_validate(row["provenance"]) if row["provenance"] else None,
         description=row["simulation"],
         newest=StoredVersion(
             sha256=newest.sha256, bytes=newest.bytes, optimizer=newest.optimizer, contributors=newest.contributors

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -21,6 +22,12 @@ if TYPE_CHECKING:
     from .server_app import Started
 
 log = logging.getLogger(__name__)
+
+
+def app_files(folder: Path) -> list[Path]:
+    """Return the readable Python files in an app's folder and its package."""
+    paths = [*folder.glob("*.py"), *folder.glob("*/*.py"), *folder.glob("src/*/*.py")]
+    return [path for path in paths if os.access(path, os.R_OK)]
 
 
 def read_project(app: str) -> tuple[str, str, dict[str, Any]]:

@@ -24,6 +24,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_apps import AppRun
 from murmur.protocol.flower_messages import FlowerMessages
 from murmur.protocol.messages import TRAIN_LOSS
+from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.system.flower import HUB, telemetry_off
 from murmur.protocol.tensors import Layout, map_file, read_layout
 
@@ -337,13 +338,9 @@ class FlowerTask:
         """Raise OperatorError if the job needs Murmur's own training loop, instead of ignoring what it asks for."""
         if any(getattr(holder, "contract", None) is not None for holder in (self, self.app)):
             refuse_contract()
-        if job.dp.mode == "local":
-            raise OperatorError(
-                'dp.mode = "local" needs the gradient of each example, and a Flower app trains by itself: write a '
-                'Task, or use dp.mode = "central" or "distributed"'
-            )
-        if job.algorithm != "plain" or (job.custom and not sends_trees(job)):
-            algorithm = job.custom.name if job.custom else job.algorithm
+        InputKind.FLOWER.require_training(job.train, job.mu, job.algorithm, job.parallel, job.dp)
+        if job.custom and not sends_trees(job):
+            algorithm = job.custom.name
             raise OperatorError(
                 f"{algorithm} needs Murmur's own training loop, and a Flower app trains by itself: write a Task, or "
                 'set strategy.name = "fedavg"'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -10,8 +11,11 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipes.choices import DEFAULTS, Choices
 
 from ..compute.ranks import Ranks
+from ..inspect.profile import profile_of
+from ..inspect.written_settings import site_report
 from ..model.first_model import create_first_model
 from ..session import Session
 from ..task.job import Job, JobProgress, Result
@@ -19,6 +23,8 @@ from ..task.kind import is_script
 from ..task.task import load_task, sibling_files
 from ..task.task_code import discard_bytecode, is_one_file, task_code
 from ..training.loop import run_job
+
+log = logging.getLogger(__name__)
 
 _HAS_CHANGED = "the task's code has changed since its processes started: start them again"
 _imported_code: dict[str, str] = {}  # by reference: the code that this process has imported
@@ -70,4 +76,15 @@ class TaskRunner:
         elif is_script(self._task):
             with TemporaryDirectory() as folder:
                 create(Path(folder) / "model")
-        return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0)
+        return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0, task_report=self._report(job))
+
+    def _report(self, job: Job) -> str:
+        """Return the task's own settings as JSON, or "". All ranks do this, because its code may wait for them."""
+        has_default_metrics = list(job.metrics) == DEFAULTS["metrics"]
+        choices = Choices(chosen={} if has_default_metrics else {"metrics": job.metrics})
+        try:
+            profile = profile_of(self._task, choices.with_chosen({"seed": job.seed}))
+            return site_report(profile, self._reference).model_dump_json()
+        except Exception as error:  # the first round reports it, if it matters
+            log.info("the task's own settings are not known", extra={"why": type(error).__name__})
+            return ""

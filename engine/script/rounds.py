@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
-from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
-from murmur.protocol.recipes.training import Train
+from murmur.protocol.recipes.own_settings import require_enough_epochs
 
 from ..compute.ranks import Ranks
 from ..task.check_result import CheckResult, yellow
@@ -23,7 +21,6 @@ from .proximal import proximal_term
 from .training_data import count_batches
 from .weights import copy_from_model, copy_to_model
 
-SCRIPT_SETTINGS = ("steps", "batch_size", "optimizer", "lr", "optimizer_options", "clip_norm", "precision")
 STOPPED_EARLY = yellow(
     "training",
     "the script has left its loop, as early stopping does. One site can't end a run, so Murmur starts the script "
@@ -35,17 +32,6 @@ UNSHARED_PARAMETERS = yellow(
     "the script trains parameters that are not in its model, so they stay at each site",
     "give murmur.epochs a list of all modules, or name the others in `keep` if they should stay",
 )
-
-
-def require_enough_epochs(epochs: int, unit: str, rounds: int, per_round: int) -> None:
-    """Raise OperatorError if a run's last round would have nothing to train."""
-    possible_rounds = math.ceil(epochs / per_round)
-    if rounds > possible_rounds:
-        raise OperatorError(
-            f"the run's rounds need {rounds * per_round} {unit}s, and the script has {epochs}: set rounds = "
-            f"{possible_rounds}, or give the script more {unit}s. If it has resumed from a checkpoint, move that file "
-            "away"
-        )
 
 
 class Rounds:
@@ -70,10 +56,7 @@ class Rounds:
         """Return what the script has reported while it trained this round."""
         return self._local_metrics if round == self._state.round else Totals()
 
-    def warnings(self, settings: Train) -> Iterator[CheckResult]:
-        if ignored := [f"train.{name}" for name in SCRIPT_SETTINGS if settings.sets(name)]:
-            problem = f"a script trains with its own settings, and ignores {', '.join(ignored)}"
-            yield yellow("recipe", problem, "change the script or its arguments instead")
+    def warnings(self) -> Iterator[CheckResult]:
         if self._state.trains_other_parameters():
             yield UNSHARED_PARAMETERS
         numbers = self._state.numbers

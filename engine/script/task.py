@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import shlex
 import time
 import weakref
@@ -17,6 +16,8 @@ from torch import nn
 from murmur.protocol.data_names import NameKind
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
+from murmur.protocol.recipes.own_settings import fit_loop
+from murmur.protocol.recipes.profile import OwnLoop
 from murmur.protocol.recipes.training import Train
 
 from ..compute.devices import current_device
@@ -29,14 +30,13 @@ from ..task_share import Share
 from ..training.custom_loop import TrainContext
 from .execution import MAX_NUMBERS, Command, Execution
 from .metrics import LOCAL_PREFIX, metric_name
-from .rounds import Rounds, require_enough_epochs
+from .rounds import Rounds
 from .sharing import NOT_DIVIDED
 from .source import ANY_NAME, read_script
 from .torchrun import VARIABLES
 from .training_data import count_examples, first_dataset, is_tokens
 from .weights import weights_of
 
-MAX_DEFAULT_ROUNDS = 100  # a script with more epochs has several in each round
 MAX_STARTS = 4  # one may lack torchrun's variables, and two may have no plan or that of an older script
 MAX_TAKEN_FOLDERS = 100  # in each second, one of the sites on a machine gets a new name
 TRIAL_EXAMPLES = 256  # of each loader, in the epoch that shows the names of metrics
@@ -109,7 +109,7 @@ class Script:
             self.close()
             rounds = self._started()
         if context.kept.round == 0:  # the site's first round
-            context.findings.add(*self.warnings(context.settings))
+            context.findings.add(*self.warnings())
         rounds.train(context, is_check=self._command.max_examples > 0)
 
     def evaluate(self, context: TrainContext) -> Totals:
@@ -131,35 +131,21 @@ class Script:
     # For the code that runs scripts
 
     def fit_run(self, rounds: int | None, epochs: int | None) -> tuple[int | None, int]:
-        """Return a run's rounds, and the epochs of each. By default, all of the script's epochs run.
+        """Return a run's rounds, and the epochs of each, as `fit_loop` does."""
+        return fit_loop(self.loop(), rounds, epochs)
 
-        The rounds stay open if the script's loop has no end.
-
-        Raises:
-            OperatorError: The script has too few epochs for these rounds.
-        """
+    def loop(self) -> OwnLoop:
         length, unit = self.length()
-        if length >= MAX_NUMBERS:
-            return rounds, epochs or 1
-
-        most_rounds = max(rounds or 0, MAX_DEFAULT_ROUNDS)
-        per_round = epochs or math.ceil(length / most_rounds)
-        possible_rounds = math.ceil(length / per_round)
-        if rounds is None:
-            return possible_rounds, per_round
-        if epochs is None and rounds > possible_rounds:  # rounding up has left the last rounds without epochs
-            per_round = max(1, length // rounds)
-        require_enough_epochs(length, unit, rounds, per_round)
-        return rounds, per_round
+        return OwnLoop.model_validate({"length": length if length < MAX_NUMBERS else None, "unit": unit})
 
     def length(self) -> tuple[int, str]:
         """Return how many epochs or steps the script has, and which of the two."""
         execution = self._started().execution
         return len(execution.numbers), execution.loop.unit
 
-    def warnings(self, settings: Train) -> list[CheckResult]:
-        """Return what a user may not expect of a training with these settings."""
-        findings = [*self._started().warnings(settings)]
+    def warnings(self, settings: Train | None = None) -> list[CheckResult]:
+        """Return what a user may not expect of the script. `settings` has no effect."""
+        findings = [*self._started().warnings()]
         return findings if self._is_divided else [NOT_DIVIDED, *findings]
 
     def take_share(self, place: int, sites: int) -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Protocol, TypeGuard
 
-from murmur.protocol.recipes.training import Train
+from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.recipes.profile import OwnLoop
+from murmur.protocol.task_references import GROUP
 
 from .check_result import CheckResult
 from .task import Task, optional
@@ -26,10 +28,10 @@ class TaskKind(StrEnum):
 class ScriptTask(Task, Protocol):
     """The custom loop of a training script, which loads its data and builds its model itself. See `murmur.Script`."""
 
-    def fit_run(self, rounds: int | None, epochs: int | None) -> tuple[int | None, int]: ...
+    def loop(self) -> OwnLoop: ...
     def length(self) -> tuple[int, str]: ...
     def metric_names(self) -> tuple[str, ...]: ...
-    def warnings(self, settings: Train) -> list[CheckResult]: ...
+    def warnings(self) -> list[CheckResult]: ...
     def take_share(self, place: int, sites: int) -> None: ...
     def show_output(self) -> None: ...
     def limit_examples(self, examples: int) -> None: ...
@@ -44,6 +46,18 @@ def kind_of(task: Task) -> TaskKind:
     if optional(task, "train") is not None and not _is_torch_module(task):
         return TaskKind.CUSTOM_LOOP
     return TaskKind.PLAIN
+
+
+def input_kind_of(task: Task) -> InputKind:
+    """Return the kind under which a task declares what it supports."""
+    if is_script(task):
+        return InputKind.SCRIPT
+    if optional(task, "app_run"):
+        return InputKind.FLOWER
+    if kind_of(task) is TaskKind.CUSTOM_LOOP:
+        return InputKind.CUSTOM_LOOP
+    module = getattr(optional(task, "recipe_defaults"), "__module__", "")  # also through a wrapper
+    return InputKind.BUILT_IN if module.startswith(f"{GROUP}.") else InputKind.TASK
 
 
 def is_script(task: object) -> TypeGuard[ScriptTask]:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import difflib
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from .kind import TaskKind, kind_of
-from .task import Task, member
+from .task import Task, member, optional
 
 OPTIMIZER_NAMES = ("optimizer", "configure_optimizers")
 PARAMETER_NAMES = ("params", "parameters")  # a function with such an argument gets the parameters, not the model
@@ -21,6 +21,12 @@ _LIKELY_NAMES = {
     "collate": ("collate", "collate_fn", "collate_batch", "collator", "data_collator"),
 }
 _MIN_SIMILARITY = 0.85  # "optimiser" has 0.89 with "optimizer", and "optimal" 0.83 with "optim"
+
+
+def scores_of(task: Task, names: Collection[str]) -> Callable[..., Any] | None:
+    """Return the task's `scores`. Tasks from arrays only have them if a run's metrics, `names`, ask for one."""
+    requested_scores = optional(task, "requested_scores", "names")
+    return requested_scores(names) if requested_scores else optional(task, "scores")
 
 
 def optimizer_of(task: Task) -> Callable[..., Any] | None:

@@ -21,7 +21,7 @@ from torch import nn
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import VALIDATION, Totals, on_validation
-from murmur.protocol.recipes.training import OPTIMIZER_SETTINGS, Train
+from murmur.protocol.recipes.training import Train
 
 from ..compute.undo import untraced
 from ..data.sources import sizes
@@ -30,7 +30,7 @@ from ..model.local_state import LOCAL, write_local_state
 from ..session import Session
 from ..task.check_result import Report as Findings
 from ..task.job import Cancelled, Job, JobProgress, Result
-from ..task.kind import TaskKind, is_script, kind_of
+from ..task.kind import TaskKind, input_kind_of, kind_of
 from ..task.task import Task, optional
 from .evaluation import evaluate, evaluation_batches
 from .kept import Kept, Stateful
@@ -40,17 +40,6 @@ from .progress_watch import Watch
 from .rank_totals import add_over_ranks
 
 REPORT_EVERY_S = 1.0
-# The settings in a recipe's `train` that only the engine's loop implements.
-ENGINE_LOOP_SETTINGS = (
-    "drop_last",
-    "balanced",
-    "mixture",
-    "qat",
-    "keep_zeros",
-    "distill",
-    "compile",
-    *OPTIMIZER_SETTINGS,
-)
 # What Accelerate, and thus the Hugging Face Trainer, leaves on a model that it has prepared for mixed precision.
 ACCELERATE_ATTRIBUTES = ("forward", "_original_forward", "_is_accelerate_prepared")
 Report = Callable[[JobProgress], None] | None
@@ -176,7 +165,7 @@ def run_custom_loop(
     ranks = session.ranks
     task = session.task
     if job.kind == "train":
-        _refuse_engine_settings(job, task)
+        input_kind_of(task).require_training(job.train, job.mu, job.algorithm, job.parallel, job.dp)
 
     steps = job.train.steps_over(examples)
     reporter = Reporter(
@@ -378,31 +367,3 @@ def _checkpoint_folder(job: Job) -> Path | None:
     folder = job.checkpoint / f"task-{job.digest[:16]}"
     folder.mkdir(parents=True, exist_ok=True)
     return folder
-
-
-def _refuse_engine_settings(job: Job, task: Task) -> None:
-    """Raise OperatorError for settings that only the engine's loop supports."""
-    plan = job.parallel
-    unsupported = [
-        f"train.{name}" for name in ENGINE_LOOP_SETTINGS if getattr(job.train, name) != getattr(Train(), name)
-    ]
-    if job.mu and not is_script(task):  # FedProx's proximal term
-        unsupported.append("strategy.mu")
-    if job.algorithm != "plain":
-        unsupported.append(f'strategy.name = "{job.algorithm}"')
-    unsupported += [f"parallel.{name}" for name in ("shard", "tensor", "pipeline") if getattr(plan, name) > 1]
-    if plan.reduce != "allreduce":
-        unsupported.append(f'parallel.reduce = "{plan.reduce}"')
-    if job.dp.mode == "local":  # DP-SGD
-        unsupported.append('dp.mode = "local"')
-
-    if unsupported and is_script(task):
-        raise OperatorError(
-            f"only Murmur's own training loop supports {', '.join(unsupported)}, and a script has its own: remove the "
-            "setting, or write a task"
-        )
-    if unsupported:
-        raise OperatorError(
-            f"only Murmur's own training loop supports {', '.join(unsupported)}, and this task has a train(context): "
-            "remove the setting, or define loss instead"
-        )

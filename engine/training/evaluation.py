@@ -32,6 +32,7 @@ from ..parallel.mesh import Mesh
 from ..parallel.whole_batch import Pair
 from ..session import Session
 from ..task.job import Job
+from ..task.script_members import scores_of
 from ..task.task import optional
 from .joined_examples import Examples, concatenate, has_example_rows, join_examples
 from .progress_watch import Watch
@@ -207,7 +208,7 @@ class AllExamples:
         """Start an empty collection. `names` are the requested metrics, of which the first is `loss`."""
         self._session = session
         self._objective = session.objective
-        self._scores = optional(session.task, "scores") if len(names) > 1 else None
+        self._scores = scores_of(session.task, names) if len(names) > 1 else None
         self._for_scores: list[Examples] = []
         self._for_loss: list[Examples] = []
         self._shapes: list[torch.Size] = []  # of one example's tensors in `_for_loss`

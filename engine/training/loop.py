@@ -19,6 +19,8 @@ from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import Totals
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.recipes.inputs import Feature
+from murmur.protocol.run_kinds import RunKind
 
 from ..checks.checklist import run_checks
 from ..compute.cuda_rules import explaining_devices
@@ -35,7 +37,7 @@ from ..model.tensor_roles import shared_kinds
 from ..parallel.mesh import Mesh
 from ..session import Session
 from ..task.job import Job, JobProgress, Result
-from ..task.kind import TaskKind, kind_of
+from ..task.kind import TaskKind, input_kind_of, kind_of
 from ..task.task import Task, reporting_progress, task_imports
 from .checkpoint import Checkpoints
 from .custom_algorithm import EngineSite, compute, custom_algorithm
@@ -146,6 +148,8 @@ class _Attempt:
 
 
 def _run_attempt(attempt: _Attempt) -> Result:
+    if attempt.job.run_kind is RunKind.EVALUATION:
+        input_kind_of(attempt.task).require(Feature.EVALUATION)
     match kind_of(attempt.task):
         case TaskKind.WORKER:
             return _run_worker(attempt)

@@ -1,7 +1,7 @@
-"""Combines a recipe's [train] with the task's own optimizer and DataLoader. What the recipe sets wins.
+"""Applies the task's own optimizer and DataLoader to a job, and says which of their settings the run can't follow.
 
 A site gets [train] with all defaults filled in. For it, a setting is set if it differs from its default or is named in
-`train.overrides`. Whoever starts a run with the task at hand writes that list, and the task's values, into the recipe.
+`train.overrides`.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.optimizers import OPTIMIZERS, TASK_OPTIMIZER
-from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipes.training import OVERRIDABLE, Train
-from murmur.protocol.task_references import GROUP
+from murmur.protocol.optimizers import OPTIMIZERS
+from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.own_settings import names_another, with_loader, with_optimizer
+from murmur.protocol.recipes.profile import OwnLoader, OwnOptimizer
+from murmur.protocol.recipes.training import Train
 
 from ..data.loaders import LoaderSettings, loader_settings
 from ..model.files import build_model
@@ -24,7 +24,7 @@ from ..task.check_result import CheckResult, Report, yellow
 from ..task.job import Job
 from ..task.kind import TaskKind, kind_of
 from ..task.script_members import optimizer_of
-from ..task.task import Task, optional, task_imports
+from ..task.task import Task, task_imports
 from .task_optimizer import TaskOptimizer, create_optimizer, session_optimizer
 from .task_schedule import Scheduler
 
@@ -67,20 +67,10 @@ class RunRules:
         )
 
 
-def defaults_of(task: Task) -> dict[str, Any]:
-    """Return a built-in task's defaults for a recipe; nothing for other tasks."""
-    recipe_defaults = optional(task, "recipe_defaults")
-    is_built_in = getattr(recipe_defaults, "__module__", "").startswith(f"{GROUP}.")  # also through a wrapper
-    return recipe_defaults() if recipe_defaults and is_built_in and not optimizer_of(task) else {}
-
-
-def complete_recipe(
-    recipe: Recipe, task: Task, findings: Report, loader: LoaderSettings | None = None
-) -> tuple[Recipe, str]:
-    """Return the recipe with the task's own settings, and a description of the optimizer; "" for a task's own loop.
+def review_settings(recipe: Recipe, task: Task, findings: Report, loader: LoaderSettings | None = None) -> str:
+    """Return a description of the optimizer with which a resolved recipe trains; "" for a task's own loop.
 
     Args:
-        recipe: A recipe whose `train.model_fields_set` are the settings that the user has chosen.
         findings: Gets a warning for each of the task's choices that is not followed.
         loader: The settings of the task's DataLoader for training, if it has one and its data was read.
 
@@ -88,25 +78,17 @@ def complete_recipe(
         OperatorError: The run can't use the task's optimizer.
     """
     if not kind_of(task).has_module:
-        return recipe, ""
+        return ""
     rules = RunRules.of(recipe)
-    created = _try_optimizer(task)
+    created = try_optimizer(task)
     train = recipe.train
-    if loader or optimizer_of(task):
-        chosen = (name for name in OVERRIDABLE if name in train.model_fields_set or name in train.overrides)
-        train = train.model_copy(update={"overrides": tuple(chosen)})
-
     if loader:
         findings.add(*_unused_loader_settings(train, loader, rules))
-        train = _with_loader(train, loader, rules, kind_of(task))
+        train = _with_loader(train, loader, rules, task)
     if created:
         findings.add(*_unused_optimizer_settings(train, created, rules, compares_lr=True))
         train = _with_optimizer(train, created, rules)
-
-    if train is not recipe.train:
-        parse_recipe(recipe.model_dump() | {"train": train.model_dump()})  # only to validate it
-        recipe = recipe.model_copy(update={"train": train})
-    return recipe, _describe(train, created, rules) if kind_of(task) is TaskKind.PLAIN else ""
+    return _describe(train, created, rules) if kind_of(task) is TaskKind.PLAIN else ""
 
 
 def complete_job(session: Session, job: Job) -> Job:
@@ -119,7 +101,7 @@ def complete_job(session: Session, job: Job) -> Job:
     train = job.train
     if (loader := loader_settings(session.loaded.data_if_read("train"))) and loader.is_loader:
         session.findings.add(*_unused_loader_settings(train, loader, rules))
-        train = _with_loader(train, loader, rules, kind_of(session.task))
+        train = _with_loader(train, loader, rules, session.task)
 
     if job.kind == "train" and optimizer_of(session.task):
         created = session_optimizer(session)
@@ -137,7 +119,7 @@ def complete_job(session: Session, job: Job) -> Job:
 
 def uses_optimizer(train: Train, created: TaskOptimizer, rules: RunRules) -> bool:
     """Return whether the task's optimizer takes the steps, instead of one that [train] describes."""
-    return not (_names_another(train, created) or train.grouped or train.standardize or rules.even_steps)
+    return not (names_another(train, created.name) or train.grouped or train.standardize or rules.even_steps)
 
 
 def usable_schedulers(train: Train, created: TaskOptimizer, rules: RunRules) -> list[Scheduler]:
@@ -154,7 +136,7 @@ def keeps_state(train: Train, created: TaskOptimizer, rules: RunRules) -> bool:
     return created.is_from_torch and not rules.no_state
 
 
-def _try_optimizer(task: Task) -> TaskOptimizer | None:
+def try_optimizer(task: Task) -> TaskOptimizer | None:
     """Return the task's optimizer, or None if it has none, or needs something that only sites have, such as data."""
     if optimizer_of(task) is None:
         return None
@@ -168,59 +150,39 @@ def _try_optimizer(task: Task) -> TaskOptimizer | None:
         return None
 
 
-def _with_loader(train: Train, loader: LoaderSettings, rules: RunRules, kind: TaskKind) -> Train:
+def own_optimizer(created: TaskOptimizer) -> OwnOptimizer:
+    return OwnOptimizer(
+        name=created.name,
+        is_in_recipes=created.is_from_torch and created.name in OPTIMIZERS,
+        lr=created.lr,
+        options=_common_options(created),
+        has_schedule=bool(created.schedulers),
+    )
+
+
+def own_loader(loader: LoaderSettings, task: Task) -> OwnLoader:
+    return OwnLoader(batch_size=loader.batch_size, drop_last=loader.drop_last and kind_of(task) is TaskKind.PLAIN)
+
+
+def _with_loader(train: Train, loader: LoaderSettings, rules: RunRules, task: Task) -> Train:
     if rules.is_private:  # the privacy ledger is charged by the recipe's batches
         return train
-    values: dict[str, Any] = {"batch_size": loader.batch_size}
-    if kind is TaskKind.PLAIN:
-        values["drop_last"] = loader.drop_last
-    return _filled_in(train, {name: value for name, value in values.items() if value})
-
-
-def _filled_in(train: Train, values: dict[str, Any]) -> Train:
-    """Return [train] with the task's values where it sets none. They then count as set, also if a run is cloned."""
-    overrides = tuple(name for name in OVERRIDABLE if name in train.overrides or name in values)
-    unset_values = {name: value for name, value in values.items() if not train.sets(name)}
-    return train.model_copy(update=unset_values | {"overrides": overrides})
+    return with_loader(train, own_loader(loader, task))
 
 
 def _with_optimizer(train: Train, created: TaskOptimizer, rules: RunRules) -> Train:
-    """Fill in the optimizer's name and rate, for pages and algorithms, and for schedules that change `lr` by round."""
-    if _names_another(train, created):
-        return train
-    is_in_recipes = created.is_from_torch and created.name in OPTIMIZERS
-    is_sgd = is_in_recipes and created.name == "SGD"
-    if rules.even_steps and not is_sgd:
-        raise OperatorError(
-            f'strategy.name = "{rules.even_steps}" works only with SGD, not with the task\'s {created.name}: set '
-            'train.optimizer = "SGD" and train.lr, or strategy.name = "fedavg"'
-        )
-    if train.grouped and not is_in_recipes:
-        raise OperatorError(
-            f"train.lr_factors and weight_decays can't change the task's {created.name}: give it parameter groups"
-        )
-
-    values: dict[str, Any] = {"optimizer": created.name if is_in_recipes else TASK_OPTIMIZER}
-    if created.lr:
-        values["lr"] = created.lr
-    train = _filled_in(train, values)
-
-    if train.grouped or (is_sgd and (rules.even_steps or rules.has_own_work)):  # these read the options in [train]
-        return train.model_copy(update={"optimizer_options": _common_options(created) | train.optimizer_options})
-    return train
+    return with_optimizer(train, own_optimizer(created), even_steps=rules.even_steps, has_own_work=rules.has_own_work)
 
 
 def _common_options(created: TaskOptimizer) -> dict[str, float | bool]:
     """Return the options that all parameter groups have, as a recipe writes them."""
+    if created.name not in OPTIMIZERS:
+        return {}
     first, *others = created.optimizer.param_groups
     numbers = {name: value for name, value in first.items() if isinstance(value, int | float) or name == "betas"}
     common = {name: value for name, value in numbers.items() if all(group.get(name) == value for group in others)}
     options = Train.model_validate({"optimizer_options": common}).optimizer_options
-    return {name: value for name, value in options.items() if name in OPTIMIZERS.get(created.name, ())}
-
-
-def _names_another(train: Train, created: TaskOptimizer) -> bool:
-    return train.sets("optimizer") and train.optimizer not in (created.name, TASK_OPTIMIZER)
+    return {name: value for name, value in options.items() if name in OPTIMIZERS[created.name]}
 
 
 def _unused_loader_settings(train: Train, loader: LoaderSettings, rules: RunRules) -> Iterator[CheckResult]:
@@ -237,7 +199,7 @@ def _unused_loader_settings(train: Train, loader: LoaderSettings, rules: RunRule
 def _unused_optimizer_settings(
     train: Train, created: TaskOptimizer, rules: RunRules, *, compares_lr: bool
 ) -> Iterator[CheckResult]:
-    if _names_another(train, created):
+    if names_another(train, created.name):
         schedule = " and its schedule" if created.schedulers else ""
         yield _recipe_wins(f'train.optimizer = "{train.optimizer}"', f"the task's {created.name}{schedule}")
         return
@@ -295,7 +257,7 @@ def _recipe_wins(setting: str, replaced: str) -> CheckResult:
 
 def _describe(train: Train, created: TaskOptimizer | None, rules: RunRules) -> str:
     """Return words such as "the task's Adam at the rate 0.001, StepLR by epoch, batches of 32"."""
-    if created is None or _names_another(train, created):
+    if created is None or names_another(train, created.name):
         parts = [f"{train.optimizer} at the rate {train.lr:g}"]
     else:
         parts = [f"the task's {created.name}" + (f" at the rate {train.lr:g}" if created.lr else "")]

@@ -9,6 +9,7 @@ import tempfile
 import time
 import warnings
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -18,7 +19,7 @@ from pydantic import ValidationError
 
 from murmur.client.access import Access, choose_access, find_access
 from murmur.client.model_upload import send_model
-from murmur.client.starting import cloned_recipe, recipe_json, start_once, start_recipe
+from murmur.client.starting import start_once, start_recipe
 from murmur.client.transport import Transport, parse_json
 from murmur.client.version_names import find_version
 from murmur.notebook import Run, overview
@@ -34,6 +35,9 @@ from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.offers import Offer
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.choices import request_values
+from murmur.protocol.recipes.clones import cloned_recipe
+from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.studies import StudyView
 from murmur.protocol.views import (
     OVER,
@@ -220,10 +224,20 @@ class Client(Transport):
             recipe: The run's settings.
             model: A safetensors file of the first model, which is uploaded. Without it, the bytes are unknown.
         """
-        body = {"recipe": recipe_json(recipe), "model": model and send_model(self._request, model)}
+        values = request_values(recipe)
+        values.pop("fallback", None)  # it changes no estimate, and coordinators before 0.5.0 reject it
+        body = {"recipe": values, "model": model and send_model(self._request, model)}
         return RunEstimate.model_validate(self._request_json("POST", "/runs/estimate", json=body))
 
-    def start_run(self, recipe: Recipe, model: Path | None = None, *, code: str = "", is_random: bool = False) -> str:
+    def start_run(
+        self,
+        recipe: Recipe,
+        model: Path | None = None,
+        *,
+        code: str = "",
+        is_random: bool = False,
+        profile: TaskProfile | None = None,
+    ) -> str:
         """Start a run and return its id.
 
         Args:
@@ -233,9 +247,10 @@ class Client(Transport):
             code: The SHA-256 of the task's file that made the model, for the lineage of its versions.
             is_random: Whether the model has only random weights. A site then creates others if an earlier run from
                 these had other sites, like for a run without a model.
+            profile: The task's own settings. Commands pass them if they have loaded the task.
         """
         sha256 = model and send_model(self._request, model)
-        return start_recipe(self._request, recipe, sha256, code, is_random=is_random)
+        return start_recipe(self._request, recipe, sha256, code, is_random=is_random, profile=profile)
 
     def offer(self, offer: Offer) -> str:
         """Store a task's source files from `murmur.offering.make_offer`, and return their hash.
@@ -256,15 +271,15 @@ class Client(Transport):
                 unless you give one.
         """
         original = self.run(run, rounds=0).run
-        recipe = cloned_recipe(original, changes)
+        start = partial(start_recipe, self._request, cloned_recipe(original, changes), clone_of=original.id)
         if init:
-            return start_recipe(self._request, recipe, self.version(init).sha256)
+            return start(self.version(init).sha256)
 
         first_version = next((version for version in self.versions(run, n=0) if version.n == 0), None)
         if first_version is None:
-            return start_recipe(self._request, recipe, None)
+            return start(None)
         is_random = original.model_is_random or bool(self.lineage(run, 0).creator)  # earlier releases didn't record it
-        return start_recipe(self._request, recipe, first_version.sha256, is_random=is_random)
+        return start(first_version.sha256, is_random=is_random)
 
     def stop_run(self, run: str) -> RunDetail:
         """End a run. Its versions stay."""

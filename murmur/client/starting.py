@@ -2,49 +2,59 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 from typing import Any
 
 from murmur.client.model_upload import UNKNOWN_ROUTE_STATUSES, SendRequest, repeat_until_done
 from murmur.client.transport import parse_json
-from murmur.protocol.errors import MurmurError
-from murmur.protocol.flower_apps import TRAIN_SETTINGS
-from murmur.protocol.recipe import Recipe, apply_changes, parse_recipe
-from murmur.protocol.recipes.built_in import may_be_built_in
-from murmur.protocol.recipes.flower_noise import chosen_dp_values
-from murmur.protocol.views import RunView
+from murmur.protocol.errors import BadRequest, MurmurError
+from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.choices import request_values
+from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.recipes.sites import resolve_for_sites
+from murmur.protocol.views import ClientView
 
-
-def recipe_json(recipe: Recipe) -> dict[str, Any]:
-    """Return a recipe for a request, without the settings that the coordinator chooses unless the user has set them.
-
-    These are what a Flower app's ServerApp or a built-in task decides, and a new seed for a repeated run.
-    """
-    unset: dict[str, Any] = {name: True for name in ("rounds", "seed") if name not in recipe.model_fields_set}
-    unset["train"] = {*TRAIN_SETTINGS} - recipe.train.model_fields_set
-    for name in ("cohort", "strategy", "dp"):
-        table = getattr(recipe, name)
-        unset[name] = type(table).model_fields.keys() - table.model_fields_set
-    if not may_be_built_in(recipe):
-        return recipe.model_dump(mode="json", exclude=unset)
-
-    if "metrics" not in recipe.model_fields_set:
-        unset["metrics"] = True
-    unset["train"] = type(recipe.train).model_fields.keys() - recipe.train.model_fields_set
-    values = recipe.model_dump(mode="json", exclude=unset)
-
-    # `model_dump` omits these at their defaults, but the user may have chosen just those.
-    for name in {"schedule", "standardize"} & recipe.train.model_fields_set:
-        values["train"][name] = getattr(recipe.train, name)
-    return values
+log = logging.getLogger(__name__)
 
 
 def start_recipe(
-    request: SendRequest, recipe: Recipe, sha256: str | None, code: str = "", *, is_random: bool = False
+    request: SendRequest,
+    recipe: Recipe,
+    sha256: str | None,
+    code: str = "",
+    *,
+    is_random: bool = False,
+    profile: TaskProfile | None = None,
+    clone_of: str = "",
 ) -> str:
     """Start a run from the uploaded model with this hash, or without a first model, and return the run's id."""
-    body = {"recipe": recipe_json(recipe), "model": sha256}
     params = {name: value for name, value in (("code", code), ("is_random", is_random)) if value}
+    body: dict[str, Any] = {"recipe": request_values(recipe), "model": sha256}
+    if profile:
+        body["profile"] = profile.model_dump(mode="json", exclude_defaults=True)
+    if clone_of:
+        body["clone_of"] = clone_of
+
+    try:
+        return _start(request, body, params)
+    except BadRequest:
+        return _start(request, {"recipe": _for_older_coordinator(request, recipe, profile), "model": sha256}, params)
+
+
+def _for_older_coordinator(request: SendRequest, recipe: Recipe, profile: TaskProfile | None) -> dict[str, Any]:
+    """Resolve a recipe here, because a coordinator before 0.5.0 rejects a profile and keys that it does not know."""
+    clients = [ClientView.model_validate(client) for client in parse_json(request("GET", "/clients"))]
+    resolved, provenance = resolve_for_sites(recipe, clients, profile)
+    for warning in provenance.warnings:
+        log.warning(warning)
+    if resolved.fallback:
+        log.warning("the coordinator is too old for the recipe's fallback: name the task's code, or set [train]")
+    left_out = {"fallback"} if "seed" in provenance.sources else {"fallback", "seed"}
+    return resolved.model_dump(mode="json", exclude=left_out)
+
+
+def _start(request: SendRequest, body: dict[str, Any], params: dict[str, Any]) -> str:
     try:
         return start_once(request, "/runs", json=body, params=params)
     except MurmurError as error:
@@ -63,14 +73,3 @@ def start_once(request: SendRequest, collection: str, **options: Any) -> str:
     idempotency_key = secrets.token_hex(16)
     response = repeat_until_done(lambda: request("PUT", f"{collection}/{idempotency_key}", **options))
     return response.json()["id"]
-
-
-def cloned_recipe(original: RunView, changes: dict[str, Any]) -> Recipe:
-    """Return a run's recipe with its current description and tags, and with the changes of `Client.clone_run`."""
-    # Without the seed of a masked run, the coordinator chooses a new one.
-    excluded = {"seed"} if original.recipe.secure.on else set[str]()
-    values = original.recipe.model_dump(mode="json", exclude=excluded)
-    values |= original.model_dump(include={"description", "tags"})
-    if changes.keys() & {"dp__mode", "dp__noise_multiplier"}:  # among all other keys, these would not count as chosen
-        values["dp"] = chosen_dp_values(original.recipe.dp)
-    return parse_recipe(apply_changes(values, changes), where=f"run {original.id}")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+from pathlib import Path
 from typing import Annotated, Any
 
 import click
@@ -10,15 +12,35 @@ from typer.core import TyperCommand
 
 from murmur.commands.output import USAGE, fail
 from murmur.protocol.system import toml
-from murmur.protocol.task_references import names_script
+from murmur.protocol.task_references import BUILT_IN, names_code, names_script
 
 Json = Annotated[bool, typer.Option("--json", help="print JSON instead of a table")]
-Clients = Annotated[
-    int | None, typer.Option(min=1, help="number of simulated clients \\[default: the function's own, or 10]")
-]
 Option = Annotated[list[str] | None, typer.Option("--option", "-o", help="task option as key=value, repeatable")]
 Set = Annotated[
     list[str] | None, typer.Option("--set", help="override a recipe setting, for example train.lr=0.1; repeatable")
+]
+
+# The options of the commands that start runs.
+CODE_HELP = "train.py, task.py:Class, module:Class, a built-in task, or flower:APP"
+RecipeFile = Annotated[Path | None, typer.Option("--recipe", help="recipe.toml \\[default: the code's own settings]")]
+Sites = Annotated[
+    int | None, typer.Option("--sites", "--clients", min=1, help="number of sites; a simulation has 10 by default")
+]
+Rounds = Annotated[int | None, typer.Option("--rounds", min=0, help="number of rounds, like --set rounds=N")]
+StrategyName = Annotated[str, typer.Option("--strategy", help="algorithm, like --set strategy.name=NAME")]
+Plain = Annotated[bool, typer.Option("--plain", help="without masks, like --set secure.on=false")]
+Init = Annotated[
+    Path | None,
+    typer.Option("--init", help="first weights: a safetensors file, or on a coordinator a version such as heart@3"),
+]
+SecureMode = Annotated[
+    str | None,
+    typer.Option(
+        "--secure",
+        metavar="[real|ideal|off]",
+        help="real, also without a value: masked updates; ideal: same result without masks; off: like --plain "
+        "\\[default: from the recipe, and off without one]",
+    ),
 ]
 ScriptArguments = Annotated[list[str] | None, typer.Argument(metavar="[-- ARGUMENTS]", help="a script's own arguments")]
 
@@ -47,25 +69,73 @@ def format_pair(key: str, value: Any) -> str:
     return f"{key}={value if stays_text else toml.value(value)}"
 
 
-def parse_changes(pairs: list[str] | None) -> dict[str, Any]:
-    """Convert `--set train.lr=0.1` to keyword arguments of `load_recipe`, here `train__lr=0.1`."""
-    return {key.replace(".", "__"): value for key, value in parse_values(pairs).items()}
+def parse_settings(
+    pairs: list[str] | None, *, rounds: int | None = None, strategy: str = "", plain: bool = False
+) -> dict[str, Any]:
+    """Return the user's choices by dotted key: those of --set, and those of --rounds, --strategy and --plain."""
+    settings = parse_values(pairs)
+    if rounds is not None:
+        settings["rounds"] = rounds
+    if strategy:
+        settings["strategy.name"] = strategy
+    if plain:
+        settings["secure.on"] = False
+    return settings
+
+
+def parse_changes(
+    pairs: list[str] | None, *, rounds: int | None = None, strategy: str = "", plain: bool = False
+) -> dict[str, Any]:
+    """Return the result of `parse_settings` as keyword arguments of `load_recipe`, such as `train__lr=0.1`."""
+    from murmur.protocol.recipes.choices import as_changes
+
+    return as_changes(parse_settings(pairs, rounds=rounds, strategy=strategy, plain=plain))
+
+
+def parse_secure(secure: str | None, *, plain: bool) -> str | None:
+    """Return the masks of a simulation from --secure and --plain; None if the recipe decides."""
+    if secure not in (None, *SECURE):
+        raise typer.BadParameter("real, ideal or off", param_hint="--secure")
+    return "off" if plain else secure
+
+
+def recipe_and_code(target: str, recipe: Path | None) -> tuple[Path | None, str]:
+    """Return the recipe's file and the code, for a command whose argument may be either."""
+    is_code = names_script(target) or ((names_code(target) or target in BUILT_IN) and not Path(target).is_file())
+    if not target or (is_code and not Path(target, "recipe.toml").is_file()):
+        return recipe, target
+    if recipe:
+        fail(f"with --recipe, name the code instead of {target}: {CODE_HELP}", USAGE)
+    return Path(target), ""
 
 
 class SecureCommand(TyperCommand):
-    """A command where `--secure` without a value means `--secure real`, and `--plain` means `--secure off`."""
+    """A command where `--secure` without a value means `--secure real`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        own_words, script_words = _split_at_dashes(args)
         expanded: list[str] = []
-        next_args = [*args[1:], ""]
-        for arg, next_arg in zip(args, next_args, strict=False):
-            if arg == "--plain":
-                expanded += ["--secure", "off"]
-            elif arg == "--secure" and next_arg not in SECURE:
-                expanded += ["--secure", "real"]
-            else:
-                expanded.append(arg)
-        return super().parse_args(ctx, expanded)
+        for word, next_word in pairwise([*own_words, ""]):
+            expanded.append(word)
+            if word == "--secure" and next_word not in SECURE:
+                expanded.append("real")
+        return super().parse_args(ctx, [*expanded, *script_words])
+
+
+class CompareCommand(SecureCommand):
+    """A command that has any number of arguments itself. Those of a script, after `--`, become its option `args`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        own_words, script_words = _split_at_dashes(args)
+        if script_words and any(map(names_script, own_words)):
+            args = [*own_words, "--option", format_pair("args", script_words[1:])]
+        return super().parse_args(ctx, args)
+
+
+def _split_at_dashes(words: list[str]) -> tuple[list[str], list[str]]:
+    """Return the words before `--`, and the others."""
+    end = words.index("--") if "--" in words else len(words)
+    return words[:end], words[end:]
 
 
 def _parse_value(text: str) -> Any:
@@ -80,5 +150,7 @@ def with_script_arguments(options: dict[str, Any], target: str, arguments: list[
     if not arguments:
         return options
     if not names_script(target):
-        raise typer.BadParameter(f"{target} is not a script: give a task its options with -o", param_hint=arguments[0])
+        raise typer.BadParameter(
+            f"{target or 'this'} is not a script: give a task its options with -o", param_hint=arguments[0]
+        )
     return options | {"args": arguments}

@@ -159,6 +159,10 @@ def _is_control(char: str) -> bool:
     )
 
 
+def print_warning(text: str) -> None:
+    err.print(f"[yellow]warning[/]: {plain(text)}", soft_wrap=True)
+
+
 def print_json(value: Any) -> None:
     """Print a value as one line of JSON on standard output."""
     sys.stdout.write(json.dumps(value, default=str) + "\n")

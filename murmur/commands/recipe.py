@@ -23,7 +23,7 @@ recipe = typer.Typer(
 
 MAX_LINE_WIDTH = 112  # of a setting and its comment together; a longer comment gets its own line
 # New recipes have these, because the defaults often give a poor model. Old recipes keep their results.
-RECOMMENDED = {"train.optimizer": "Adam", "train.lr": 0.001, "train.precision": "auto"}
+RECOMMENDED = {"fallback": {"optimizer": "Adam", "lr": 0.001, "precision": "auto"}}
 
 
 class Problem(NamedTuple):
@@ -61,7 +61,7 @@ def new_recipe(
     if task in BUILT_IN:
         training = "trains with the task's defaults"
     else:
-        training = "trains with Adam, even if the task has an optimizer"
+        training = "trains with the task's own optimizer or else with Adam"
     out.print(f"[bold]{plain(path)}[/] {training}, and lists every other setting: take the # away to change it")
 
 
@@ -112,7 +112,7 @@ def template(name: str, task: str) -> str:
     from murmur.protocol.recipe import Recipe
     from murmur.protocol.system import toml
 
-    recommended = {} if task in BUILT_IN else RECOMMENDED  # they would replace the task's own defaults
+    recommended = {} if task in BUILT_IN else RECOMMENDED  # built-in tasks have their own
     chosen = {key: toml.value(value) for key, value in {"name": name, "task": task, **recommended}.items()}
     return "\n".join(_template_lines(Recipe, table="", chosen=chosen)) + "\n"
 

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from murmur.commands.output import out, plain
+from murmur.commands.run.report import print_settings
 from murmur.engine.compute.devices import default_device
 from murmur.engine.compute.precision import resolve_precision
-from murmur.protocol.recipes.training import Train
+from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.provenance import Provenance
 
 
-def print_training(optimizer: str, train: Train) -> None:
+def print_training(optimizer: str, recipe: Recipe, provenance: Provenance | None) -> None:
     """Print how sites train, and how to change it. `optimizer` is empty for a task that trains by itself."""
     if not optimizer:
+        print_settings(recipe, provenance, out)
         return
+
+    train = recipe.train
     precision = resolve_precision(train.precision, default_device())
     out.print(f"Optimizer: {plain(optimizer)}. Precision: {precision}.", soft_wrap=True)
-    if train.scheduled:  # with a built-in task's defaults, a rate alone would replace all of them
-        return
 
     settings = ["train.lr=RATE"] if train.sets("optimizer") else ["train.optimizer=Adam", "train.lr=0.001"]
     if train.precision != "auto":

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -11,13 +12,27 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from murmur.commands.options import Json, Option, parse_values
-from murmur.commands.output import FAILED, exit_on_error, out, plain, print_json, print_table
+from murmur.commands.options import (
+    CODE_HELP,
+    Init,
+    Json,
+    Option,
+    Plain,
+    RecipeFile,
+    Rounds,
+    ScriptArguments,
+    Sites,
+    StrategyName,
+    parse_settings,
+    parse_values,
+    recipe_and_code,
+    with_script_arguments,
+)
+from murmur.commands.output import FAILED, exit_on_error, out, plain, print_json, print_table, print_warning
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
-    from murmur.protocol.recipe import Recipe
     from murmur.simulation.search.search import Search, Trial
     from murmur.simulation.search.space import Value
 
@@ -27,7 +42,7 @@ BEST_RECIPE_FILE = "best.toml"
 @exit_on_error()
 def tune(
     recipe: Annotated[
-        Path, typer.Argument(help="recipe.toml, or a folder with one; its table \\[tune] says what varies")
+        str, typer.Argument(metavar="CODE|RECIPE", help=f"{CODE_HELP}; or recipe.toml, or a folder with one")
     ],
     trials: Annotated[int | None, typer.Option(min=1, help="total number of trials, including earlier ones")] = None,
     set_: Annotated[
@@ -35,7 +50,7 @@ def tune(
         typer.Option(
             "--set",
             help='a range: train.lr=1e-3..1e-1:log, train.batch_size=8..64:8, train.optimizer=["SGD", "Adam"]; or '
-            "one value for all trials",
+            "one value for all trials. args.lr is a script's own --lr",
         ),
     ] = None,
     metric: Annotated[
@@ -51,24 +66,38 @@ def tune(
         str,
         typer.Option("--simulate", help="as for `murmur simulate` \\[default: the recipe's folder]"),
     ] = "",
-    clients: Annotated[int | None, typer.Option(min=1, help="number of simulated clients")] = None,
+    clients: Sites = None,
     federation: Annotated[
         str, typer.Option(metavar="URL|DIR", help="run trials on this coordinator: address or data folder")
     ] = "",
     task: Annotated[str, typer.Option(help="with --federation: task whose model() is the first model")] = "",
-    init: Annotated[Path | None, typer.Option(help="with --federation: file of the first model (safetensors)")] = None,
+    init: Init = None,
     option: Option = None,
     json_: Json = False,
+    recipe_file: RecipeFile = None,
+    rounds: Rounds = None,
+    strategy: StrategyName = "",
+    plain_: Plain = False,
+    arguments: ScriptArguments = None,
 ) -> None:
     """Search for the best settings with Optuna. Each trial is a simulation, or a run on a coordinator."""
     from murmur import tuning
     from murmur.client import Client, find_access
-    from murmur.commands.run.first_model import first_model
+    from murmur.commands.run.first_model import first_model, initial_weights, load_profile
+    from murmur.commands.run.new_recipe import presets_for_code, warn_of_local_arguments
+    from murmur.protocol.recipes.choices import nested
+    from murmur.simulation.resolve_recipe import UNNAMED
+    from murmur.simulation.search.effects import idle_settings, script_arguments
 
     if pruner not in (None, "median", "halving", "none"):
         raise typer.BadParameter("median, halving or none", param_hint="--pruner")
 
-    options = parse_values(option)
+    recipe_file, code = recipe_and_code(recipe, recipe_file)
+    if task and not federation:
+        raise OperatorError("--task needs --federation")
+    code = code or (task if federation else target)
+    options = with_script_arguments(parse_values(option), code, arguments)
+    space = parse_settings(set_, rounds=rounds, strategy=strategy, plain=plain_)
     search_settings: dict[str, Any] = {
         "trials": trials,
         "metric": metric,
@@ -76,11 +105,8 @@ def tune(
         "pruner": pruner,
         "budget": budget,
         "clients": clients,
-        "space": parse_values(set_),
+        "space": space,
     }
-
-    def first_model_of_trial(trial_recipe: Recipe) -> AbstractContextManager[Path]:
-        return first_model(task, options, trial_recipe, init)
 
     with ExitStack() as stack:
         # Trials run on the coordinator that --federation names, or else as simulations.
@@ -88,11 +114,15 @@ def tune(
         if federation:
             access = federation if "://" in federation else find_access(Path(federation))
             client = stack.enter_context(Client(access))
-            where_to_run = {"coordinator": client, "first_model": first_model_of_trial}
-        elif task or init:
-            raise OperatorError("--task and --init need --federation")
+            weights = stack.enter_context(initial_weights(init, client))
+            where_to_run = {"coordinator": client, "first_model": partial(first_model, code, options, init=weights)}
+            if code:
+                where_to_run["profile"] = partial(load_profile, code, options)
+                warn_of_local_arguments(code, options)
+            base = recipe_file or nested(presets_for_code(code, client.clients(), space))
         else:
-            where_to_run = {"federation": target or None, "options": options or None}
+            where_to_run = {"federation": code or None, "options": options or None, "init": init}
+            base = recipe_file or UNNAMED
 
         bar = stack.enter_context(_progress_bar(hidden=json_))
         bar_task = bar.add_task("searching", total=trials, current_trial="")
@@ -107,11 +137,15 @@ def tune(
                 bar.console.print(plain(line), soft_wrap=True)
 
         search = tuning.tune(
-            recipe, folder=folder, on_start=on_start, on_trial=on_trial, **where_to_run, **search_settings
+            base, folder=folder, on_start=on_start, on_trial=on_trial, **where_to_run, **search_settings
         )
 
+    for warning in idle_settings([(trial.params, trial.value) for trial in search.trials if trial.state == "complete"]):
+        print_warning(warning)
     if search.best:
         heading = f"# Trial {search.best.n} of {len(search.trials)}: {search.metric} = {search.best.value:.6g}\n"
+        if best_arguments := script_arguments(search.best.params):
+            heading += f"# The script's arguments: {_format_params(best_arguments)}\n"
         (folder / BEST_RECIPE_FILE).write_text(heading + toml.document(search.recipe))
     if json_:
         print_json(search.to_json() | {"file": str(folder / BEST_RECIPE_FILE) if search.best else None})

@@ -5,18 +5,14 @@ They are here, and not in the tasks, because a coordinator starts runs without l
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from typing import Any
 
-from ..messages import TASK_DEFAULTS
 from ..metrics import MAJORITY
-from ..run_kinds import RunKind
+from ..optimizers import OPTIMIZERS
 from ..system import toml
-from ..task_references import BUILT_IN
-from ..views import ClientView
-from .flower import sites_with_task, sites_without
-from .privacy import Secure
-from .recipe import Recipe
+from .adoption import Adoption
+from .choices import Choices
 
 HEAD_CLIP_VALUE = 1024.0  # of masked updates; features that hardly vary need weights of 50 and more
 _ADAMW = {"optimizer": "AdamW", "schedule": "cosine", "precision": "auto"}
@@ -35,7 +31,9 @@ _TRAIN: dict[tuple[str, str], dict[str, Any]] = {  # by task and `tune`
     # An epoch has only one patch of each scan, and a U-Net from random weights needs hundreds of steps.
     ("volumes", "all"): _ADAMW | {"lr": 0.01, "batch_size": 1, "epochs": 8},
 }
-_REQUIRED_OPTION = {"images": "base", "texts": "base", "chat": "base", "volumes": "channels"}  # of [model]
+# These only suit the optimizer that they were chosen for.
+OF_OPTIMIZER = ("optimizer", "lr", "schedule", "lr_factors", "standardize")
+REQUIRED_OPTION = {"images": "base", "texts": "base", "chat": "base", "volumes": "channels"}  # of [model]
 _USUAL_TUNE = {"images": "head", "texts": "head", "chat": "lora", "volumes": "all"}
 _METRICS = {  # by outcome, or by task if it has no choice of outcomes
     "class": ("loss", "accuracy", MAJORITY),
@@ -44,13 +42,6 @@ _METRICS = {  # by outcome, or by task if it has no choice of outcomes
     "chat": ("loss", "accuracy"),
     "volumes": ("loss", "dice"),
 }
-
-
-class Completed(NamedTuple):
-    """A recipe with a task's defaults, and a sentence that says which it has, or why not; "" if the user has chosen."""
-
-    recipe: Recipe
-    note: str = ""
 
 
 def built_in_defaults(task: str, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -62,115 +53,52 @@ def built_in_defaults(task: str, options: Mapping[str, Any]) -> dict[str, Any]:
     return {"train": train, "metrics": metrics} if train and metrics else {}
 
 
-def may_be_built_in(recipe: Recipe) -> bool:
-    """Return whether the recipe's [model] table has a key that a built-in task requires."""
-    return any(option in recipe.task_options for option in _REQUIRED_OPTION.values())
+def adopt_defaults(defaults: Mapping[str, Any], choices: Choices) -> Adoption:
+    """Return a built-in task's values for the settings of [train] that are still open."""
+    if obstacle := _obstacle(choices):
+        if "train.optimizer" in choices.decided:
+            return Adoption()
+        warning = f"the task's defaults ({_text_of(defaults)}) are not used with {obstacle}: set [train]"
+        return Adoption(differences=[warning])
+
+    adopted = usable_defaults(defaults, choices)
+    settings = {f"train.{name}": value for name, value in adopted.items()}
+    return Adoption(defaults=settings, lines=[f"The task's defaults: {_text_of(adopted)}."] if adopted else [])
 
 
-def defaults_at_sites(recipe: Recipe, clients: Sequence[ClientView]) -> dict[str, Any]:
-    """Return the defaults of the built-in task that the recipe names, or that its sites have under that name."""
-    task = recipe.task if recipe.task in BUILT_IN else _class_at_sites(recipe, clients).lower()
-    if _REQUIRED_OPTION.get(task) not in recipe.task_options:
-        return {}
-    return built_in_defaults(task, recipe.task_options)
+def usable_defaults(defaults: Mapping[str, Any], choices: Choices) -> dict[str, Any]:
+    """Return those values for [train] that the user's choices neither replace nor contradict."""
+    decided = choices.decided
+    unusable = {name for name in defaults if f"train.{name}" in decided}
+    if "optimizer" in defaults and _needs_other_optimizer(choices, defaults["optimizer"]):
+        unusable.update(OF_OPTIMIZER)
+    if choices.value("train.lr_decay") != 1:
+        unusable.add("schedule")
+    if choices.value("train.steps"):
+        unusable.add("epochs")
+    if choices.value("train.keep_zeros"):
+        unusable.add("standardize")
+    if any(choices.value(f"parallel.{name}") > 1 for name in ("shard", "tensor", "pipeline")):
+        unusable.update(("lr_factors", "standardize"))
+    return {name: value for name, value in defaults.items() if name not in unusable}
 
 
-def with_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
-    """Return the recipe with a task's defaults for the settings that the user has not chosen.
-
-    The defaults of [train] only work together. So a recipe gets none of them if it has its own rate or optimizer.
-    """
-    if not defaults or recipe.run_kind is not RunKind.TRAINING:
-        return Completed(recipe)
-
-    if "metrics" not in recipe.model_fields_set:
-        named_elsewhere = [name for name in recipe.metrics if name in (recipe.stop_metric, *recipe.directions)]
-        metrics = tuple(dict.fromkeys((*defaults["metrics"], *named_elsewhere)))
-        recipe = recipe.model_copy(update={"metrics": metrics})
-
-    recipe, note = _with_train_defaults(recipe, defaults["train"])
-    usual = Secure()
-    has_usual_range = (recipe.secure.clip_value, recipe.secure.ring_bits) == (usual.clip_value, usual.ring_bits)
-    if recipe.train.standardize and has_usual_range:
-        secure = recipe.secure.model_copy(update={"clip_value": HEAD_CLIP_VALUE})
-        recipe = recipe.model_copy(update={"secure": secure})
-    return Completed(recipe, note)
+def _needs_other_optimizer(choices: Choices, optimizer: str) -> bool:
+    if "train.optimizer" in choices.decided:
+        return choices.value("train.optimizer") != optimizer
+    options = set(choices.value("train.optimizer_options"))
+    options_of_sgd_only = set(OPTIMIZERS["SGD"]) - set(OPTIMIZERS.get(optimizer, ()))
+    has_options_of_sgd = bool(options & options_of_sgd_only)
+    needs_sgd = has_options_of_sgd or choices.value("strategy.name") in ("scaffold", "fednova")
+    return needs_sgd and optimizer != "SGD"
 
 
-def with_defaults_for_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Completed:
-    """Return the recipe with the defaults of the built-in task that it names, if all its sites' agents have them."""
-    if may_be_built_in(recipe) and recipe.task not in BUILT_IN and not _reported_classes(recipe, clients):
-        return Completed(recipe, _unknown_task_note(recipe))
-
-    completed = with_defaults(recipe, defaults_at_sites(recipe, clients))
-    older = sites_without(TASK_DEFAULTS, recipe, clients)
-    if not older:
-        return completed
-    if completed.recipe.train == recipe.train:
-        return Completed(recipe, completed.note)
-    return Completed(recipe, f"The task's defaults are not used: upgrade the agent of {older[0]}, or set [train].")
-
-
-def _reported_classes(recipe: Recipe, clients: Sequence[ClientView]) -> set[str]:
-    """Return the names of the classes that the recipe's sites have as its task."""
-    codes = [site.info.get("code", {}).get(recipe.task, "") for site in sites_with_task(recipe, clients)]
-    return {code.partition(":")[2] for code in codes if code}
-
-
-def _class_at_sites(recipe: Recipe, clients: Sequence[ClientView]) -> str:
-    """Return the name of the class that all sites have as the recipe's task; "" if they differ."""
-    classes = _reported_classes(recipe, clients)
-    return classes.pop() if len(classes) == 1 else ""
-
-
-def _unknown_task_note(recipe: Recipe) -> str:
-    if {"lr", "optimizer"} & recipe.train.model_fields_set or not recipe.rounds:
-        return ""
-    return (
-        f"No site has reported its task {recipe.task} yet. If that is a built-in task, this run lacks its defaults: "
-        "start the agents first, or set [train]."
-    )
-
-
-def _with_train_defaults(recipe: Recipe, defaults: Mapping[str, Any]) -> Completed:
-    train = recipe.train
-    chosen = {*train.model_fields_set, *train.overrides}
-    optimizer = defaults["optimizer"]
-    has_own_optimizer = "optimizer" in chosen and ("lr" in chosen or train.optimizer != optimizer)
-    if has_own_optimizer or not recipe.rounds:
-        return Completed(recipe)
-    if obstacle := _obstacle(recipe, chosen, defaults):
-        left_out = _settings_text(defaults)
-        note = f"The task's defaults ({left_out}) are not used with {obstacle}."
-        return Completed(recipe, f"{note} It trains with {train.optimizer} at the rate {train.lr:g}.")
-
-    if train.lr_decay != 1:
-        chosen.add("schedule")
-    if train.steps:
-        chosen.add("epochs")
-    if recipe.parallel.model > 1:  # a split model has one rate
-        chosen.add("lr_factors")
-    adopted = {name: value for name, value in defaults.items() if name not in chosen}
-    recipe = recipe.model_copy(update={"train": train.model_copy(update=adopted)})
-    note = f"The task's defaults: {_settings_text(adopted)}. To change the rate, copy all of them into [train]."
-    return Completed(recipe, note)
-
-
-def _obstacle(recipe: Recipe, chosen: set[str], defaults: Mapping[str, Any]) -> str:
-    """Return the recipe's setting that the defaults of [train] are not made for, or ""."""
-    train = recipe.train
-    standardizes = defaults.get("standardize", False)
-    obstacles = {
-        "train.lr": "lr" in chosen,
-        "train.optimizer_options": bool(train.optimizer_options) and "optimizer" not in chosen,
-        f'strategy.name = "{recipe.strategy.name}"': recipe.strategy.name not in ("fedavg", "fedprox"),
-        "differential privacy": recipe.dp.mode != "off",
-        "train.standardize = false": standardizes and "standardize" in chosen and not train.standardize,
-        "train.keep_zeros": standardizes and train.keep_zeros,
-        "a split model": standardizes and recipe.parallel.model > 1,
-    }
-    return next((setting for setting, applies in obstacles.items() if applies), "")
-
-
-def _settings_text(settings: Mapping[str, Any]) -> str:
+def _text_of(settings: Mapping[str, Any]) -> str:
     return ", ".join(f"{name} = {toml.value(value)}" for name, value in settings.items())
+
+
+def _obstacle(choices: Choices) -> str:
+    """Return the choice that a built-in task's defaults are not made for, or ""."""
+    if (strategy := choices.value("strategy.name")) not in ("fedavg", "fedprox"):
+        return f'strategy.name = "{strategy}"'
+    return "differential privacy" if choices.value("dp.mode") != "off" else ""

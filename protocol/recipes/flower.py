@@ -3,54 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping
 from typing import Any
 
 from ..errors import OperatorError
-from ..flower_apps import NAMES_STRATEGY, TRAIN_SETTINGS, UNKNOWN_STRATEGY, AppRun, Noise, Rule, Sampling
+from ..flower_apps import NAMES_STRATEGY, AppRun, Noise, Rule, Sampling
 from ..flower_messages import FlowerMessages
-from ..run_kinds import RunKind
 from ..system import toml
-from ..views import ClientView
-from .privacy import SMALLEST_SUM, Dp
-from .recipe import Recipe, apply_changes, parse_recipe
-from .rounds import Cohort, Strategy
-from .training import Train
+from .adoption import Adoption
+from .privacy import SMALLEST_SUM
+from .recipe import Recipe
+from .rounds import Strategy
 
 # The keys of [strategy] that say which algorithm runs. A recipe that sets one of them names a strategy of its own.
 ALGORITHM_KEYS = ("name", "flower", "combine", "server", "server_lr", "server_options")
 MAX_SHOWN_CHARACTERS = 24  # of a setting's value
-
-
-@dataclass(kw_only=True)
-class Adoption:
-    """What a run takes from an app.
-
-    Attributes:
-        defaults: The values for the keys that the user has not set, by dotted name, such as "train.lr".
-        lines: What was adopted and what the recipe has replaced, for the user.
-        differences: Where the run will differ from Flower's although the user has not asked for it.
-    """
-
-    defaults: dict[str, Any] = field(default_factory=dict[str, Any])
-    lines: list[str] = field(default_factory=list[str])
-    differences: list[str] = field(default_factory=list[str])
-
-    def apply(self, values: dict[str, Any]) -> dict[str, Any]:
-        """Put the defaults into a recipe's nested values, in place, and return these."""
-        return apply_changes(values, {key.replace(".", "__"): value for key, value in self.defaults.items()})
-
-    def complete(self, recipe: Recipe) -> Recipe:
-        """Return the recipe with the defaults. What is still unset stays so."""
-        if not self.defaults:
-            return recipe
-        return parse_recipe(self.apply(chosen_values(recipe)), where="the recipe with the Flower app's settings")
-
-
-def chosen_values(recipe: Recipe) -> dict[str, Any]:
-    """Return the nested values that the user has set."""
-    return recipe.model_dump(exclude_unset=True)
 
 
 def adopt(app: AppRun, chosen: Mapping[str, Any], *, clients: int, masked: bool) -> Adoption:
@@ -58,7 +25,7 @@ def adopt(app: AppRun, chosen: Mapping[str, Any], *, clients: int, masked: bool)
 
     Args:
         app: The run that the app's ServerApp would start.
-        chosen: The nested values that the user has set. They win.
+        chosen: The settings that are decided, by dotted key. They win.
         clients: The number of clients that may take part; 0 if there are none yet.
         masked: Whether the run has secure aggregation.
 
@@ -68,35 +35,16 @@ def adopt(app: AppRun, chosen: Mapping[str, Any], *, clients: int, masked: bool)
     return _Adopter(app, chosen, clients, masked).adopt()
 
 
-def sites_with_task(recipe: Recipe, clients: Sequence[ClientView]) -> list[ClientView]:
-    """Return the approved sites that the recipe allows, without those that have reported other tasks only."""
-    allowed = {*recipe.cohort.among([client.id for client in clients if client.state == "active"])}
-    sites = [client for client in clients if client.id in allowed]
-    return [site for site in sites if recipe.task in (site.info.get("tasks") or (recipe.task,))]
-
-
-def sites_without(feature: str, recipe: Recipe, clients: Sequence[ClientView]) -> list[str]:
-    """Return the names of the recipe's sites whose agents have connected, and are too old for a feature."""
-    sites = sites_with_task(recipe, clients)
-    return [site.id for site in sites if site.info.get("tasks") and feature not in site.info.get("knows", ())]
-
-
-def adopt_from_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Adoption:
-    """Return what a run takes from the app that its sites have installed as its task; nothing for other tasks.
+def adopt_from_sites(apps: Mapping[str, AppRun], chosen: Mapping[str, Any], *, clients: int, masked: bool) -> Adoption:
+    """Return what a run takes from the apps that its sites have installed, which are given by site.
 
     Raises:
         OperatorError: As in `adopt`, or the sites' apps differ in a setting that the recipe leaves out.
     """
-    chosen = chosen_values(recipe)
-    has_app_settings = recipe.train.flower and "mode" in chosen.get("dp", {})  # as `adopt` leaves a recipe
-    if has_app_settings or recipe.run_kind is not RunKind.TRAINING:
-        return Adoption()
-
-    sites = sites_with_task(recipe, clients)
     result = Adoption()
     source_by_key: dict[str, str] = {}
-    for site, app in _credible_apps(sites, recipe.task).items():
-        adoption = adopt(app, chosen, clients=len(sites), masked=recipe.secure.on)
+    for site, app in apps.items():
+        adoption = adopt(app, chosen, clients=clients, masked=masked)
         for key, value in adoption.defaults.items():
             source = source_by_key.setdefault(key, site)
             if result.defaults.setdefault(key, value) != value:
@@ -109,32 +57,6 @@ def adopt_from_sites(recipe: Recipe, clients: Sequence[ClientView]) -> Adoption:
     return result
 
 
-def _credible_apps(sites: Sequence[ClientView], task: str) -> dict[str, AppRun]:
-    """Return the sites' reports by name. Their ServerApps count only if most connected sites report one.
-
-    Otherwise a single site could decide a run's algorithm and its noise.
-    """
-    reports = {site.id: app for site in sites if (app := reported_app(site, task))}
-    with_server_app = {site for site, app in reports.items() if app.strategy or app.only_answers}
-    connected = sum(bool(site.info.get("tasks")) for site in sites)
-    if 2 * len(with_server_app) > connected:
-        return {site: app if site in with_server_app else AppRun(train=app.train) for site, app in reports.items()}
-
-    differences = (UNKNOWN_STRATEGY,)
-    if with_server_app:
-        differences += (f"only {len(with_server_app)} of {connected} sites report a ServerApp: use --task flower:APP",)
-    return {site: AppRun(train=app.train, differences=differences) for site, app in reports.items()}
-
-
-def reported_app(site: ClientView, task: str) -> AppRun | None:
-    """Return the run of the Flower app that a site has as this task; None if it has reported none."""
-    if (app := site.info.get("apps", {}).get(task)) is not None:
-        return AppRun.model_validate(app)
-    if defaults := site.info.get("defaults", {}).get(task):  # all that agents of earlier releases report
-        return AppRun(train={name: value for name, value in defaults.items() if value is not None})
-    return None
-
-
 class _Adopter:
     """Goes through the parts of an app's run, and collects an `Adoption`."""
 
@@ -145,13 +67,8 @@ class _Adopter:
         self._result = Adoption()
         self._replaced: list[str] = []
 
-        self._chosen: dict[str, Any] = {}  # by dotted name
-        for name, value in chosen.items():
-            if isinstance(value, Mapping):
-                self._chosen |= {f"{name}.{key}": member for key, member in value.items()}
-            else:
-                self._chosen[name] = value
-        self._algorithm = {key: value for key, value in chosen.get("strategy", {}).items() if key in ALGORITHM_KEYS}
+        self._chosen = chosen
+        self._algorithm = {name: chosen[f"strategy.{name}"] for name in ALGORITHM_KEYS if f"strategy.{name}" in chosen}
 
     def adopt(self) -> Adoption:
         app = self._app
@@ -181,7 +98,7 @@ class _Adopter:
         if app.noise:
             self._adopt_noise(app.noise, size)
         elif app.strategy:
-            self._adopt_no_noise()
+            self._offer("dp.mode", "off")
         self._say("Not run", ", ".join(app.not_run))
         self._say("The recipe replaces", "; ".join(self._replaced))
         return self._result
@@ -290,13 +207,6 @@ class _Adopter:
         for name, value in self._app.train.items():
             if name != "epochs" or not self._chosen.get("train.steps"):  # steps replace epochs
                 self._offer(f"train.{name}", value)
-
-        # A site can't tell these from Murmur's defaults, which it does not send to the app.
-        defaults = Train()
-        names = [name for name in TRAIN_SETTINGS if name not in self._app.train]
-        hidden = [name for name in names if self._chosen.get(f"train.{name}") == getattr(defaults, name)]
-        if hidden and "train.overrides" not in self._chosen and not self._is_complete:
-            self._result.defaults["train.overrides"] = hidden
         self._adopt_messages()
 
     def _adopt_messages(self) -> None:
@@ -313,20 +223,9 @@ class _Adopter:
         self._say("It sends", ", ".join(settings.values()))
 
     @property
-    def _is_complete(self) -> bool:
-        """Whether the recipe spells out every setting, as a stored one does. Its defaults then only look chosen."""
-        return all(f"cohort.{name}" in self._chosen for name in Cohort().model_dump())
-
-    @property
     def _has_noise(self) -> bool:
         """Whether the run takes the app's noise."""
         return self._app.noise is not None and self._chosen.get("dp.mode") not in ("off", "local")
-
-    def _adopt_no_noise(self) -> None:
-        self._offer("dp.mode", "off")
-        if "dp.mode" not in self._chosen:  # spelled out, so that `flower_noise` doesn't take it for the user's choice
-            defaults = {f"dp.{name}": value for name, value in Dp().model_dump().items()}
-            self._result.defaults |= {key: value for key, value in defaults.items() if key not in self._chosen}
 
     def _adopt_noise(self, noise: Noise, size: int) -> None:
         if not self._has_noise:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from ..flower_apps import AppRun
+from .choices import Choices
 from .privacy import Dp
 from .recipe import Recipe
 
@@ -37,12 +38,11 @@ def chosen_dp_values(dp: Dp) -> dict[str, Any]:
     return values
 
 
-def with_recorded_choice(recipe: Recipe) -> Recipe:
+def with_recorded_choice(recipe: Recipe, choices: Choices) -> Recipe:
     """Set `dp.replaces_app` if the user has named the mode "off", or a noise that equals Murmur's default."""
     dp = recipe.dp
-    is_spelled_out = dp.model_fields_set >= _DEFAULTS.model_dump().keys()  # as in a clone, where nobody chose these
     key = _deciding_key(dp)
-    if is_spelled_out or key not in dp.model_fields_set or getattr(dp, key) != getattr(_DEFAULTS, key):
+    if f"dp.{key}" not in choices.chosen or getattr(dp, key) != getattr(_DEFAULTS, key):
         return recipe
     return recipe.model_copy(update={"dp": dp.model_copy(update={"replaces_app": True})})
 

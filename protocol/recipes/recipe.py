@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import secrets
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import Field, ValidationError, field_validator, model_validator
 
 from ..errors import OperatorError
 from ..metrics import VALIDATION, Direction, parse_metric, selecting_metric, why_target_is_unclear
@@ -64,6 +64,11 @@ class Recipe(Section):
         exclude_if=lambda totals: not totals,  # programs of earlier releases reject it
         description="With rounds = 0: report each metric's total instead of its mean, as for a Flower app's query",
     )
+    fallback: dict[Literal["optimizer", "lr", "precision"], str | float] = Field(
+        default={},
+        exclude_if=lambda fallback: not fallback,  # programs of earlier releases reject it
+        description="The optimizer, lr and precision of a task without its own optimizer, unless [train] sets them",
+    )
     cohort: Cohort = Cohort()
     strategy: Strategy = Strategy()
     train: Train = Train()
@@ -107,6 +112,15 @@ class Recipe(Section):
 
         if directions:
             values["directions"] = directions
+        return values
+
+    @field_validator("fallback")
+    @classmethod
+    def _check_fallback(cls, values: dict[str, Any]) -> dict[str, Any]:
+        try:
+            Train.model_validate(values)
+        except ValidationError as error:
+            raise ValueError("; ".join(map(str, mistakes(error, Train)))) from None
         return values
 
     @property

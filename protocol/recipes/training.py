@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Annotated, Any, Literal, get_args
 
 from pydantic import (
@@ -148,7 +148,7 @@ class Train(Section):
         default=(),
         max_length=len(OVERRIDABLE),
         exclude_if=lambda names: not names,  # agents of earlier releases reject it
-        description="Settings that replace the task's own even at their default; filled in if the task is at hand",
+        description="Set by Murmur: the settings that replace the task's own even at their default",
     )
     flower: Annotated[dict[str, Any], AfterValidator(_check_flower_messages)] = Field(
         default={},
@@ -161,6 +161,11 @@ class Train(Section):
         """Return whether a setting replaces what the task's own optimizer or DataLoader says."""
         default = type(self).model_fields[name].get_default(call_default_factory=True)
         return name in self.overrides or getattr(self, name) != default
+
+    def overriding(self, names: Collection[str]) -> Train:
+        """Return these settings, of which the named ones also replace the task's own if they equal the default."""
+        overrides = tuple(name for name in OVERRIDABLE if name in self.overrides or name in names)
+        return self if overrides == self.overrides else self.model_copy(update={"overrides": overrides})
 
     @property
     def grouped(self) -> bool:
@@ -259,7 +264,7 @@ def changed_train(train: Train, changes: Mapping[str, Any], who: str) -> Train:
     if "epochs" in changes and "steps" not in changes:  # only one of them may be set
         values["steps"] = 0
     if train.overrides:  # the task has its own settings, which these replace as well
-        values["overrides"] = tuple(name for name in OVERRIDABLE if name in train.overrides or name in changes)
+        values["overrides"] = train.overriding(changes).overrides
 
     try:
         return Train.model_validate(values)

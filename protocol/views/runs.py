@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import Any, Literal
 
 from ..reasons import Reason, read
+from ..recipes.provenance import Provenance
 from ..recipes.recipe import Recipe
 from .base import Explained, View
 from .clients import SiteWait
@@ -135,6 +136,7 @@ class RunView(Explained):
 
     Attributes:
         paused_by: Who paused it; None if it is not paused; empty if the coordinator did, which resumes it when it can.
+        provenance: Where the settings of its recipe came from; None for a run of a release before 0.5.0.
         round: The number of completed rounds.
         version: The number of the newest model.
         has_model: False until a client has created version 0, if the run was started without a model.
@@ -163,6 +165,7 @@ class RunView(Explained):
     state: Literal["running", "paused", "finished", "failed", "stopped"]
     paused_by: str | None = None
     recipe: Recipe
+    provenance: Provenance | None = None
     round: int
     rounds: int
     version: int

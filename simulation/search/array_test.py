@@ -13,7 +13,7 @@ from murmur.engine.task.task import Task, member
 from murmur.protocol.errors import OperatorError
 
 from ..central_test import CentralTest
-from ..data.arrays import as_classes, has_classes, to_tensor
+from ..data.arrays import as_classes, has_classes, to_inputs, to_tensor
 from ..partitioning import as_array
 
 
@@ -38,7 +38,7 @@ class ArrayTest:
             raise OperatorError("the test's targets are not numbers: give each class the same number as in training")
         if labels.dtype.kind in "iu" and targets is not inputs:  # bytes are classes then, and not pixels
             targets = as_classes(labels) if labels.size == len(labels) else labels.astype(np.int64)
-        return cls(TensorDataset(_as_tensor(inputs), _as_tensor(targets)), every)
+        return cls(TensorDataset(to_inputs(inputs), _as_tensor(targets)), every)
 
     def for_task(self, task: Task) -> CentralTest:
         """Return the test for the clients that have this task."""

@@ -13,18 +13,20 @@ from typing import Any, cast
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import parse_metric
-from murmur.protocol.recipe import Recipe, load_recipe, parse_recipe
+from murmur.protocol.recipe import Recipe
 from murmur.web.paper.seed_statistics import Scoring
 
 from ..backends.base import Backend
 from ..central_test import CentralTest, is_personalized
-from ..resolve_recipe import UNNAMED, Secure
+from ..data.arrays import is_from_arrays
+from ..data.auc import AUC
+from ..resolve_recipe import Secure, load_simulated_recipe
 from ..worlds.settings import World, load_world
 from .array_test import ArrayTest
 from .candidates import Candidate, Choices, make_candidates
 from .comparison import AlgorithmComparison
 from .experiment import Experiment, Trial, check_repeatable
-from .experiment_folder import ExperimentRecord, claim_folder
+from .experiment_folder import ExperimentRecord, claim_folder, read_record
 from .points import Runner, run_points
 from .sweep import SweepResult
 from .trial_runner import TrialRunner
@@ -93,7 +95,7 @@ def compare(
     """
     experiment = Experiment(
         source=federation,
-        recipe=recipe or default_recipe(federation),
+        recipe=recipe or load_simulated_recipe(federation, {}),
         clients=clients,
         options=options or {},
         rounds=rounds,
@@ -143,6 +145,7 @@ def run_comparison(
         raise OperatorError(f"target = {target}: it must be a finite number")
     if metric:
         Scoring.of(metric, experiment.recipe.directions, target=target, best=best)  # refuses before any run
+    experiment = _with_metrics(experiment, metric, folder)
     record = _prepare(experiment, candidates, seed_list, metric)
     # Seed by seed, so that an interrupted comparison has complete pairs.
     trials = [Trial.of(candidate, seed) for seed in seed_list for candidate in candidates]
@@ -170,13 +173,15 @@ def run_comparison(
     return comparison
 
 
-def default_recipe(federation: Any) -> Recipe:
-    """Return the recipe in a federation's folder, or else all defaults, without masks."""
-    if isinstance(federation, str | Path):
-        path = Path(federation).expanduser() / "recipe.toml"
-        if path.is_file():
-            return load_recipe(path)
-    return parse_recipe(UNNAMED | {"secure": {"on": False}})
+def _with_metrics(experiment: Experiment, metric: str, folder: Path | None) -> Experiment:
+    """Return the experiment with the metrics of its folder's runs, or with the AUC if arrays are compared by it."""
+    if folder and any(folder.glob("points/*")):
+        return experiment.with_metrics(read_record(folder).settings["metrics"])
+    if metric and parse_metric(metric)[0] == AUC:
+        federation = experiment.federation(0)
+        if is_from_arrays(federation.task(federation.ids[0])):
+            return experiment.with_metrics((*experiment.resolve(federation).recipe.metrics, AUC))
+    return experiment
 
 
 def _list_seeds(seeds: int | Sequence[int]) -> list[int]:

@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
-from murmur.protocol.metrics import parse_metric, stated_directions
+from murmur.protocol.metrics import default_metric, parse_metric, stated_directions
 from murmur.web.curves import stacked_curves
 from murmur.web.paper.parts import Section
 from murmur.web.paper.seed_statistics import AlgorithmSummary, Scoring, SeedRun, summarize
@@ -165,7 +165,7 @@ class AlgorithmComparison:
         if histories and not measured:
             raise OperatorError("nothing was measured: give the clients test data, or the comparison a central test")
 
-        metric = self.metric or ("accuracy" if "accuracy" in measured else "loss")
+        metric = self.metric or default_metric(measured or ["loss"])
         name = parse_metric(metric)[0]
         if histories and name not in measured:
             raise OperatorError(f"no metric {name!r}: there are {', '.join(sorted(measured))}")

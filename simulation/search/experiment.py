@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from copy import copy, deepcopy
 from dataclasses import dataclass, fields, replace
-from hashlib import sha256
+from hashlib import file_digest, sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,18 +16,21 @@ from murmur.engine.compute.randomness import seeded
 from murmur.engine.task.task import is_task, load_task
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.choices import Choices
+from murmur.protocol.recipes.resolve import Resolved
 
 from ..algorithm_identity import fingerprint
 from ..backends.base import Backend
 from ..blame import noting
 from ..central_test import CentralTest
-from ..federation import Federation, as_federation, find_federation, find_source
+from ..federation import Federation, find_source, load_federation
 from ..history import History
 from ..resolve_recipe import Secure, resolve_recipe
 from ..run import simulate
 from ..worlds.settings import World
 from .array_test import ArrayTest
 from .candidates import Candidate, without_algorithm
+from .effects import require_effect
 from .federation_identity import identify
 
 if TYPE_CHECKING:
@@ -82,6 +85,13 @@ class Experiment:
     test: CentralTest | ArrayTest | None
     world: World | None
     backend: Backend
+    init: Path | None = None
+
+    def with_metrics(self, metrics: Sequence[str]) -> Experiment:
+        """Return the experiment with these metrics instead of the task's, unless its recipe names some."""
+        if "metrics" in Choices.of(self.recipe).chosen:
+            return self
+        return replace(self, recipe=self.recipe.model_copy(update={"metrics": tuple(metrics)}))
 
     @property
     def seeds_federation(self) -> bool:
@@ -95,10 +105,7 @@ class Experiment:
         """Create the clients for a seed, which also decides what the function draws from the global generators."""
         options = {**self.options, "seed": seed} if self.seeds_federation else self.options
         with seeded(seed, default_device()):
-            if isinstance(self.source, str | Path):
-                federation, _ = find_federation(str(self.source), self.clients, options)
-            else:
-                federation = as_federation(self.source, self.clients, options)
+            federation, _ = load_federation(self.source, self.clients, options, self.recipe)
             return federation.with_task_options(self.recipe.task_options)
 
     def identify(self, federation: Federation, seed: int) -> dict[str, str]:
@@ -107,22 +114,37 @@ class Experiment:
         test_task = test.task if test and not isinstance(test.task, str) else None
         return identify(federation, seed, test_task)
 
-    def recipe_for(self, federation: Federation, candidate: Candidate | None = None) -> Recipe:
+    def resolve(self, federation: Federation, candidate: Candidate | None = None) -> Resolved:
         """Return the recipe of a candidate's runs, or of FedAvg's, or raise OperatorError if it is invalid."""
         strategy = candidate.resolved_strategy if candidate else without_algorithm(self.recipe.strategy)
         train = {**self.train, **candidate.train} if candidate else self.train
-        return resolve_recipe(self.recipe, federation, strategy, train, self.rounds, 0, self.cohort, self.secure, None)
+        return resolve_recipe(
+            self.recipe,
+            federation,
+            strategy=strategy,
+            train=train,
+            rounds=self.rounds,
+            seed=0,
+            cohort=self.cohort,
+            secure=self.secure,
+            has_world=self.world is not None,
+        )
 
     def settings(self, federation: Federation) -> dict[str, Any]:
         """Return everything but the data that decides the results of all algorithms, as nested JSON values."""
         without_effect = {"name", "task", "description", "tags", "seed"}
-        settings = self.recipe_for(federation).model_dump(mode="json", exclude=without_effect)
+        settings = self.resolve(federation).recipe.model_dump(mode="json", exclude=without_effect)
         # Other objects, such as arrays, are recognized by the data that they lead to.
         settings["options"] = {
             name: value for name, value in self.options.items() if isinstance(value, bool | int | float | str)
         }
         if test := self._central_test(federation):
             settings["test"] = {field.name: getattr(test, field.name) for field in fields(test) if field.name != "task"}
+        if isinstance(script_arguments := self.options.get("args"), list):
+            settings["options"]["args"] = repr(script_arguments)
+        if self.init:
+            with self.init.open("rb") as file:
+                settings["init"] = file_digest(file, "sha256").hexdigest()
         if self.world:
             settings["world"] = self.world.model_dump(mode="json")
         return json.loads(json.dumps(settings))
@@ -171,6 +193,7 @@ class Experiment:
             backend=self.backend,
             world=self.world,
             test=self._central_test(federation),
+            init=self.init,
             by_client=True,
             store=store,
             resume=resume,
@@ -180,7 +203,8 @@ class Experiment:
     def check(self, federation: Federation, candidate: Candidate) -> None:
         """Raise OperatorError if the candidate can't run with these settings."""
         with noting(f"for {candidate.name}"):
-            recipe = self.recipe_for(federation, candidate)
+            recipe, provenance = self.resolve(federation, candidate)
+            require_effect(provenance.profile.kind, [f"train.{name}" for name in candidate.train])
             if recipe.train.steps and "epochs" in candidate.train:
                 raise OperatorError("train.steps replaces train.epochs: also give this algorithm train.steps=0")
 

@@ -26,6 +26,7 @@ from murmur.protocol.errors import MurmurError, NotAllowed, NotAuthenticated, Op
 from murmur.protocol.metrics import lower_is_better, parse_metric
 from murmur.protocol.recipe import Recipe, parse_recipe
 
+from .effects import script_arguments
 from .privacy_cost import Spent, combine_ledgers, epsilons, read_spent, spent_to_json
 from .space import Space, Value, grid, with_changes
 
@@ -130,6 +131,8 @@ class RunningTrial:
         self._reported = dict(trial.storage.get_trial(trial._trial_id).intermediate_values)  # pyright: ignore[reportPrivateUsage]: Optuna's own way to it
         self.n = trial.number + 1
         self.recipe = recipe
+        self.script_arguments = script_arguments(trial.params)
+        self.final_version = recipe.rounds  # a backend corrects it if the code has its own number of rounds
 
     def report(self, version: int, metrics: Mapping[str, float]) -> None:
         """Report the metrics of a version, and raise Pruned if the trial should end. Repeated reports are ignored."""
@@ -295,7 +298,7 @@ def _run_trial(
         if not math.isfinite(value):
             raise OperatorError(f"{metric} is not finite")
         state = states.COMPLETE
-        running_trial.set_attribute("version", recipe.rounds)  # the version that `value` belongs to
+        running_trial.set_attribute("version", running_trial.final_version)  # the version that `value` belongs to
     except Pruned as pruned:
         reason = str(pruned)
     except (Unavailable, NotAuthenticated, NotAllowed):

@@ -14,7 +14,7 @@ from typing import Any
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import escape_cell
 from murmur.protocol.metrics import lower_is_better, parse_metric, stated_directions
-from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.recipes.choices import DEFAULTS, nested
 from murmur.web.curves import curves
 from murmur.web.svg import INKS, Point, Series
 
@@ -42,7 +42,8 @@ class SweepResult:
 
 def axes(values: Mapping[str, Any], where: str = "") -> dict[str, tuple[Value, ...]]:
     """Return the settings of a recipe that have a list of values to try, by dotted name with the prefix `where`."""
-    return _find_axes(values, parse_recipe(dict(_PLACEHOLDER_RECIPE)).model_dump(), where)
+    arguments = dict.fromkeys(values.get("args", ()), "")  # those of a script count as single values
+    return _find_axes(values, nested(DEFAULTS) | _PLACEHOLDER_RECIPE | {"args": arguments}, where)
 
 
 def _find_axes(values: Mapping[str, Any], defaults: Mapping[str, Any], prefix: str) -> dict[str, tuple[Value, ...]]:

@@ -73,7 +73,10 @@ def test_a_coordinator_that_is_away_is_exit_code_four(path: tuple[str, ...], tmp
     (tmp_path / "recipe.toml").write_text('name = "t"\ntask = "t"\n')
     save_file({"w": np.zeros(1, np.float32)}, tmp_path / "model.safetensors")
     (tmp_path / "study.toml").write_text('name = "t"\n[columns]\nage = {}\n')
-    more = {"start": ("--init", tmp_path / "model.safetensors"), "fetch": ("--out", tmp_path / "out")}
+    more = {
+        "start": (tmp_path / "recipe.toml", "--init", tmp_path / "model.safetensors"),
+        "fetch": ("--out", tmp_path / "out"),
+    }
     more["export"] = ("--int8",) if path[0] == "model" else ("--to", "csv")
     more["export"] += ("--out", tmp_path / "small")
     more["report"] = ("--to", tmp_path / "paper") if path[0] == "study" else ()

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from murmur.client.starting import recipe_json
 from murmur.commands.recipe import template
-from murmur.coordinator.service.task_defaults import with_task_defaults
 from murmur.engine.task.task_code import task_code
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import FEATURES, TASK_DEFAULTS
 from murmur.protocol.metrics import is_no_better_than_majority
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipes.choices import request_values
+from murmur.protocol.recipes.sites import resolve_for_sites
 from murmur.protocol.recipes.training import Train
 from murmur.web.pages.recipe_form import values_of
 
@@ -24,8 +24,8 @@ def started(knows: str = FEATURES, **values: Any) -> tuple[Recipe, str]:
     """Return a run's recipe and the note about it, after their way through a client's request."""
     recipe = parse_recipe(IMAGES | values)
     site = SimpleNamespace(id="north", state="active", info={"tasks": [recipe.task], "knows": knows.split(",")})
-    completed, lines = with_task_defaults(parse_recipe(recipe_json(recipe)), [site])
-    return parse_recipe(completed.model_dump(mode="json")), " ".join(lines)
+    completed, provenance = resolve_for_sites(parse_recipe(request_values(recipe)), [site])
+    return parse_recipe(completed.model_dump(mode="json")), " ".join((*provenance.notes, *provenance.warnings))
 
 
 @pytest.mark.parametrize(
@@ -58,10 +58,6 @@ def test_chosen_settings_win_even_at_the_general_defaults():
 @pytest.mark.parametrize(
     ("values", "cause"),
     [
-        ({"train": {"lr": 0.01}}, "train.lr"),
-        ({"train": {"optimizer_options": {"momentum": 0.9}}}, "train.optimizer_options"),
-        ({"train": {"standardize": False}}, "train.standardize"),
-        ({"train": {"keep_zeros": True}}, "train.keep_zeros"),
         ({"strategy": {"name": "scaffold"}}, "scaffold"),
         ({"dp": {"mode": "local", "noise_multiplier": 1.0}}, "differential privacy"),
         ({"knows": FEATURES.replace(TASK_DEFAULTS, "")}, "upgrade the agent of north"),
@@ -72,10 +68,20 @@ def test_a_recipe_that_the_defaults_do_not_suit_keeps_its_settings_and_gets_a_no
     assert recipe.train == Train(**values.get("train", {})) and cause in note
 
 
-def test_the_defaults_in_the_note_can_be_copied_to_change_the_rate():
-    recipe, note = started()
-    settings = tomllib.loads(f"train = {{{note.partition(': ')[2].partition('. To')[0]}}}")["train"]
-    assert started(train=settings | {"lr": 0.05})[0].train == recipe.train.model_copy(update={"lr": 0.05})
+@pytest.mark.parametrize("train", [{"lr": 0.01}, {"optimizer": "AdamW", "lr": 0.05}, {"standardize": False}])
+def test_choosing_one_setting_changes_no_other(train: dict):
+    assert started(train=train)[0].train == started()[0].train.model_copy(update=train)
+
+
+@pytest.mark.parametrize("train", [{"optimizer": "SGD"}, {"optimizer_options": {"momentum": 0.9}}])
+def test_another_optimizer_keeps_the_batches_but_not_the_rate(train: dict):
+    recipe, _ = started(model={"base": "b", "tune": "all"}, train=train)
+    assert recipe.train == Train(**train, batch_size=16, precision="auto")
+
+
+def test_a_head_that_keeps_its_zeros_is_not_standardized():
+    train = started(train={"keep_zeros": True})[0].train
+    assert (train.optimizer, train.standardize) == ("AdamW", False)
 
 
 def test_the_head_beside_adapters_of_texts_gets_a_higher_rate_unless_the_model_is_split():
@@ -113,8 +119,10 @@ def test_a_sites_own_task_with_the_name_of_a_built_in_one_gets_no_defaults():
 def started_as_xray(*references: str) -> tuple[Recipe, str]:
     infos = [{"tasks": ["xray"], "knows": FEATURES.split(","), "code": {"xray": task_code(one)}} for one in references]
     sites = [SimpleNamespace(id=f"site-{number}", state="active", info=info) for number, info in enumerate(infos)]
-    completed, lines = with_task_defaults(parse_recipe(recipe_json(parse_recipe(IMAGES | {"task": "xray"}))), sites)
-    return completed, " ".join(lines)
+    completed, provenance = resolve_for_sites(
+        parse_recipe(request_values(parse_recipe(IMAGES | {"task": "xray"}))), sites
+    )
+    return completed, " ".join((*provenance.notes, *provenance.warnings))
 
 
 def test_a_built_in_task_has_its_defaults_under_the_name_that_sites_gave_it():
@@ -122,12 +130,6 @@ def test_a_built_in_task_has_its_defaults_under_the_name_that_sites_gave_it():
     assert (recipe.train, note) == (started()[0].train, started()[1])
     assert started_as_xray("images", "texts")[0].train == Train()
     assert started_as_xray(f"{__file__}:Own")[0].train == Train()
-
-
-def test_a_run_that_starts_before_any_site_has_reported_its_task_says_that_it_has_no_defaults():
-    recipe, note = started_as_xray()
-    assert recipe.train == Train() and "start the agents first, or set [train]" in note
-    assert started(task="xray", train={"optimizer": "AdamW", "lr": 0.1})[1] == ""
 
 
 def test_the_metric_that_stops_a_run_stays_measured():

@@ -200,8 +200,8 @@ class Registry:
         before = self._find_version(old)
         after = self._find_version(new)
 
-        old_settings = recipe_form.field_texts(before.run.recipe.model_dump(mode="json"))
-        new_settings = recipe_form.field_texts(after.run.recipe.model_dump(mode="json"))
+        old_settings = recipe_form.effective_texts(before.run.recipe, before.run.provenance)
+        new_settings = recipe_form.effective_texts(after.run.recipe, after.run.provenance)
         metrics = summary.main_metrics((*before.version.metrics, *after.version.metrics), most=None)
         old_clients = set(before.version.who)
         new_clients = set(after.version.who)

@@ -14,25 +14,14 @@ from pydantic import ValidationError
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import Mistake, mistakes
 from murmur.protocol.recipe import Recipe, with_model_table
+from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.system import toml
 
+from ..run.settings import RunSettings
 from ..text.form_errors import plain_form_error
 from ..text.labels import heading
 
 OPEN_SECTIONS = ("basic",)  # sections that are initially open
-# Empty at first, and kept even with their default value: a Flower app has its own for those that a recipe leaves out.
-FLOWER_APP_SETTINGS = (
-    "rounds",
-    "cohort.size",
-    "strategy.name",
-    "train.lr",
-    "train.epochs",
-    "train.batch_size",
-    "dp.mode",
-    "dp.clip_norm",
-    "dp.noise_multiplier",
-)
-TASK_SETTINGS = (*FLOWER_APP_SETTINGS, "metrics", "train.optimizer")  # built-in tasks have their own for these too
 SECTION_TITLES = {
     "": "Run",
     "cohort": "Sites",
@@ -101,11 +90,6 @@ class Field:
     choices: tuple[str, ...] = ()
     raw: bool = False
     required: bool = False
-
-    @property
-    def unset(self) -> str:
-        """The content of the field if the recipe leaves it out."""
-        return "" if self.key in TASK_SETTINGS else self.default
 
     @property
     def title(self) -> str:
@@ -247,8 +231,20 @@ def _format_value(value: Any, *, raw: bool) -> str:
 
 
 def field_texts(values: Mapping[str, Any]) -> dict[str, str]:
-    """Return the text of each field, by its dotted key, for a recipe's values, which may be incomplete."""
-    return {field.key: _field_text(field, values) for field in _all_fields()}
+    """Return the text of each field, by its dotted key, for a recipe's values. A missing value has its default."""
+    return {field.key: _field_text(field, values, missing=field.default) for field in _all_fields()}
+
+
+def entered_texts(values: Mapping[str, Any]) -> dict[str, str]:
+    """Return the form's fields for the values that a user has chosen. All others are empty."""
+    return {field.key: _field_text(field, values, missing="") for field in _all_fields()}
+
+
+def effective_texts(recipe: Recipe, provenance: Provenance | None) -> dict[str, str]:
+    """Return the text of each field for a resolved recipe, with "the script's own" where the code decides."""
+    texts = field_texts(recipe.model_dump(mode="json"))
+    left_to_code = RunSettings(recipe, provenance).left_to_code() if provenance else {}
+    return {key: left_to_code.get(key, text) for key, text in texts.items()}
 
 
 def differing_texts(recipes: Sequence[Recipe]) -> dict[str, list[str]]:
@@ -262,36 +258,30 @@ def differing_texts(recipes: Sequence[Recipe]) -> dict[str, list[str]]:
     differences: dict[str, list[str]] = {}
     for field in _all_fields():
         if field.path[0] in differing_names:
-            texts = [_field_text(field, values) for values in all_values]
+            texts = [_field_text(field, values, missing=field.default) for values in all_values]
             if len(set(texts)) > 1:
                 differences[field.key] = texts
     return differences
 
 
-def _field_text(field: Field, values: Mapping[str, Any]) -> str:
+def _field_text(field: Field, values: Mapping[str, Any], *, missing: str) -> str:
     value: Any = values
     for name in field.path:
         value = value.get(name) if isinstance(value, Mapping) else None
 
     if value is None:
-        return field.unset
+        return missing
     if field.kind == "list":
         return ", ".join(map(str, value))
     return _format_value(value, raw=field.raw)
 
 
-def changed_settings(recipe: Recipe) -> dict[str, str]:
-    """Return the text of each setting that differs from its default, by its dotted key, except name, task and notes."""
-    texts = field_texts(recipe.model_dump(mode="json", exclude={"name", "task", "description", "tags"}))
-    return {field.key: texts[field.key] for field in _all_fields() if texts[field.key] not in ("", field.default)}
-
-
 def values_of(texts: Mapping[str, str]) -> dict[str, Any]:
-    """Return a recipe's nested values from the texts of the form's fields, without empty fields and defaults."""
+    """Return a recipe's nested values from the texts of the form's fields. Each filled field is a choice."""
     values: dict[str, Any] = {}
     for field in _all_fields():
         text = texts.get(field.key, "").strip()
-        if not text or text == field.unset:
+        if not text:
             continue
 
         table = values
@@ -337,7 +327,7 @@ def values_from_toml(text: str) -> dict[str, Any]:
 
 
 def as_toml(values: Mapping[str, Any]) -> str:
-    """Return a recipe's text with these values, which are the settings that differ from their defaults."""
+    """Return a recipe's text with these values, which the user has chosen."""
     return toml.document(values) if values else ""
 
 

@@ -25,6 +25,7 @@ from ..run import attention, summary
 from ..run.fairness import fairness
 from ..run.late_sites import late_lines
 from ..run.participation import participation_table
+from ..run.settings import RunSettings
 from ..run.site_warnings import site_warnings
 from ..run.timeline import timeline
 from ..text import labels
@@ -37,7 +38,6 @@ from ..text.waits import brief_wait_lines, wait_lines, wait_text
 from ..voices import voices
 from . import run_table, study_results
 from .content import PAGE_ROWS, PAGES
-from .recipe_form import changed_settings
 from .study_questions import family_choices
 
 HERE = Path(__file__).parents[1]
@@ -137,7 +137,7 @@ def environment() -> Environment:
         question=study_results.question,
         family_choices=family_choices,
         why_not=partial(SiteStatus.why, words=_),
-        changed_settings=changed_settings,
+        run_settings=RunSettings.of,
         remaining_s=remaining_s,
         timeline=timeline,
         participation_table=participation_table,

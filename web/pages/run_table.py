@@ -139,7 +139,7 @@ def cells(run: RunView, table_columns: Sequence[RunColumn]) -> list[tuple[str, s
     """Return a run's cell in each column, as its text and a smaller text below it."""
     settings: dict[str, str] = {}
     if any(not column.measured for column in table_columns):
-        settings = recipe_form.field_texts(run.recipe.model_dump(mode="json"))
+        settings = recipe_form.effective_texts(run.recipe, run.provenance)
 
     row: list[tuple[str, str]] = []
     for column in table_columns:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 from urllib.parse import quote, urlencode
@@ -14,8 +15,9 @@ from starlette.responses import RedirectResponse, Response
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import MurmurError, NotFound
 from murmur.protocol.mistakes import Mistake
-from murmur.protocol.recipe import Recipe, new_seed
-from murmur.protocol.recipes.flower_noise import chosen_dp_values
+from murmur.protocol.recipe import Recipe, new_seed, parse_recipe
+from murmur.protocol.recipes.clones import values_to_repeat
+from murmur.protocol.recipes.sites import profile_at_sites, sites_with_task
 from murmur.protocol.views import RunEstimate, VersionView
 from murmur.protocol.views.roles import Account
 
@@ -79,8 +81,8 @@ class Starting:
         model = ""
         if source:
             run = self._console.run(source, rounds=0).run
-            values = run.recipe.model_dump(mode="json") | run.model_dump(include={"description", "tags"})
-            values["dp"] = chosen_dp_values(run.recipe.dp)  # a filled field counts as the user's choice
+            sites = sites_with_task(run.recipe, self._console.clients())
+            values = values_to_repeat(run, profile_at_sites(run.recipe, sites).kind)
             if run.recipe.secure.on:  # sites refuse a second sum of the same updates over other clients
                 values["seed"] = new_seed()
             initial_hashes = [version.sha256 for version in self._console.versions(source, n=0) if not version.deleted]
@@ -89,14 +91,13 @@ class Starting:
         # The address can change settings, as in ?train.lr=0.01.
         settings = {field.key for section in recipe_form.sections() for field in section.fields}
         changes = {key: value for key, value in request.query_params.items() if key in settings}
-        fields = recipe_form.field_texts(values) | changes
+        fields = recipe_form.entered_texts(values) | changes
 
         if not fields["task"]:
             tasks = list(self._count_online_by_task())
             if len(tasks) == 1:
                 fields["task"] = tasks[0]
 
-        # This keeps only the settings that differ from their defaults.
         values = recipe_form.values_of(fields)
         draft = Draft(fields=fields, model=model, text=recipe_form.as_toml(values) if text else None)
         return self._render(request, draft)
@@ -113,7 +114,7 @@ class Starting:
             self._check(draft, values)
         if action == "fields" and draft.recipe is not None:
             assert values is not None
-            return self._render(request, Draft(fields=recipe_form.field_texts(values), model=draft.model))
+            return self._render(request, Draft(fields=recipe_form.entered_texts(values), model=draft.model))
 
         if draft.recipe is None or draft.errors:
             return self._render(request, draft, 422)
@@ -121,8 +122,11 @@ class Starting:
             return self._render(request, draft)
 
         try:
+            source = request.query_params.get("source", "")
             account: Account = request.state.account
-            run = self._console.start_run(draft.recipe, draft.model or None, by=account.name, owner=account.id)
+            run = self._console.start_run(
+                draft.recipe, draft.model or None, by=account.name, owner=account.id, clone_of=source
+            )
             return RedirectResponse(f"/runs/{quote(run, safe='')}", 303)
         except MurmurError as error:
             draft.errors = _error_by_field(error)
@@ -193,10 +197,19 @@ class Starting:
             tasks=self._count_online_by_task(),
             chosen=chosen,
             boxes=clients if use_checkboxes else [],
-            # Clients report these for Flower apps, which have their own settings.
-            flower=any(client.info.get("defaults") or client.info.get("apps") for client in clients),
+            source=request.query_params.get("source", ""),
+            placeholders=self._placeholders(draft),
             open=[section.key for section in recipe_form.form_sections() if _is_open(section, draft)],
         )
+
+    def _placeholders(self, draft: Draft) -> dict[str, str]:
+        """Return what the run would have in each empty field. For an invalid draft, only its task counts."""
+        names = {"name": "draft", "task": draft.fields.get("task") or "draft"}
+        for values in (names | recipe_form.values_of(draft.fields), names):
+            with suppress(MurmurError):
+                resolved = self._console.preview(parse_recipe(values), draft.model or None)
+                return recipe_form.effective_texts(*resolved) | dict.fromkeys(names, "")
+        return recipe_form.field_texts({})
 
     def _count_online_by_task(self) -> dict[str, int]:
         """Return the tasks that sites offer, without studies, each with the number of its clients that are online."""
@@ -241,8 +254,6 @@ def _error_by_field(error: MurmurError) -> dict[str, list[str]]:
 
 def _is_open(section: recipe_form.FormSection, draft: Draft) -> bool:
     """Return whether a section is initially open, as common ones and those with changes or errors are."""
-    has_changes = any(
-        draft.fields.get(field.key, field.unset) not in (field.default, field.unset) for field in section.fields
-    )
+    has_changes = any(draft.fields.get(field.key, "") not in (field.default, "") for field in section.fields)
     has_errors = any(field.key in draft.errors for field in section.fields)
     return section.key in recipe_form.OPEN_SECTIONS or has_changes or has_errors

@@ -18,6 +18,7 @@ from ..paper.parts import Figure
 from ..text import labels
 from ..text.language import ENGLISH, use_language
 from ..text.reasons import translate_reason
+from .settings import RunSettings
 
 UNKNOWN_LICENCE = "unknown"  # model hubs' identifier for an unknown license
 MAX_LICENCE_CHARS = 64
@@ -140,7 +141,7 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         )
         rows += [
             ("contributors", contributors),
-            ("training in the recipe", _describe_training(recipe)),
+            ("training", f"{recipe.strategy.name}; {RunSettings.of(lineage.run).summary()}"),
             ("updates", "simulated" if lineage.run.simulation else _describe_updates(recipe)),
         ]
         if lineage.origin:
@@ -161,12 +162,6 @@ def _describe_origin(lineage: LineageView) -> str:
     if lineage.origin:
         return f"`{lineage.origin}`, a version of another run"
     return "nothing: it is what the run started from"
-
-
-def _describe_training(recipe: Recipe) -> str:
-    train = recipe.train
-    work = labels.many(train.steps, "step") if train.steps else labels.many(train.epochs, "epoch")
-    return f"{recipe.strategy.name}, {work} a round, {train.optimizer} at {train.lr:g}, batches of {train.batch_size}"
 
 
 def _describe_updates(recipe: Recipe) -> str:

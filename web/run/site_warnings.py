@@ -24,6 +24,8 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
     if run.state == "finished" and (warning := majority_warning(run.latest)):
         yield warning
 
+    if run.provenance:
+        yield from run.provenance.warnings
     if run.why_model_replaced:
         yield translate_reason(run.why_model_replaced)
 

@@ -30,6 +30,7 @@ AUDITED = (
     "client suspended",
     "client reinstated",
     "run started",
+    "recipe completed",
     "first model created",
     "run paused",
     "run resumed",

@@ -250,6 +250,7 @@ def _run_view(row: RowMapping, *, latest: dict[str, float], best: dict[str, Best
         paused_by=row["held_by"] if paused else None,
         simulation=SimulationView(**row["simulation"]) if row["simulation"] else None,
         recipe=recipe,
+        provenance=row["provenance"],
         round=row["done"] or 0,
         rounds=recipe.rounds,
         version=row["version"] or 0,

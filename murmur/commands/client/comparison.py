@@ -16,17 +16,18 @@ from murmur.clients.settings import Settings
 from murmur.clients.site.comparisons import keep_comparison
 from murmur.clients.site.prepared_data import cache_option_for_command
 from murmur.clients.site.record import FILE, Record
+from murmur.engine.inspect.profile import recipe_at_site
 from murmur.engine.model.files import initial_model
 from murmur.engine.model.initial_weights import as_model_file
 from murmur.engine.model.tensor_roles import local_of
+from murmur.engine.task.kind import input_kind_of
 from murmur.engine.task.local_state import LocalState
 from murmur.engine.task.task import load_task
-from murmur.engine.training.task_settings import defaults_of
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.evaluation.comparison import ALONE, FEDERATED, TUNED, SiteComparison
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipes.built_in import with_defaults
+from murmur.protocol.recipes.inputs import Feature
 from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import read_layout
 from murmur.simulation.baselines import Weights, predictions, refuse_personal_weights, train_alone
@@ -83,7 +84,8 @@ def compare_at_site(
     task = load_task(
         entry.reference, entry.options | cache_option_for_command(settings, recipe.task), recipe.task_options
     )
-    recipe, _ = with_defaults(recipe, defaults_of(task))
+    input_kind_of(task).require(Feature.BASELINES)
+    recipe = recipe_at_site(recipe, task)
 
     # Tensors that the task keeps at the site are not in the model's file, but in the site's local state.
     local_parts = None

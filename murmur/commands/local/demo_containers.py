@@ -97,7 +97,7 @@ def train(client: Client, folder: Path) -> int:
     options = {"data": str(folder / HOSPITALS[0] / "patients.csv")}
     recipe = load_recipe(folder / "recipe.toml")
     with prepare_first_model(f"{folder}/task.py:Heart", options, recipe, init=None) as first_model:
-        run_id = client.start_run(first_model.recipe, first_model.file)
+        run_id = client.start_run(recipe, first_model.file, profile=first_model.profile)
         return watch(client, run_id, as_json=False)
 
 

@@ -14,20 +14,28 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from murmur.commands.options import (
+    Init,
     Option,
+    Plain,
+    RecipeFile,
+    Rounds,
     ScriptArguments,
     Set,
+    Sites,
+    StrategyName,
     format_pair,
     parse_changes,
     parse_values,
     with_script_arguments,
 )
-from murmur.commands.output import FAILED, USAGE, err, exit_on_error, fail, out, plain, shell_command
+from murmur.commands.output import FAILED, USAGE, exit_on_error, fail, out, plain, print_warning, shell_command
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.task_references import names_script
 
 if TYPE_CHECKING:
     from murmur.clients.settings import TaskEntry
     from murmur.commands.local.federation import LocalFederation
+    from murmur.engine.task.task import Task
     from murmur.protocol.recipe import Recipe
 
 CLIENT_NAME = "local"  # of the one site without --sites
@@ -40,13 +48,9 @@ def up(
     task: Annotated[
         str, typer.Argument(help="train.py, file.py:Class or module:Class; omit it to continue an earlier `up`")
     ] = "",
-    sites: Annotated[
-        int | None, typer.Option(min=1, max=MAX_SITES, help="divide the task's data among this many sites, and train")
-    ] = None,
+    sites: Sites = None,
     option: Option = None,
-    recipe_file: Annotated[
-        Path | None, typer.Option("--recipe", help="recipe.toml for --sites \\[default: the default settings]")
-    ] = None,
+    recipe_file: RecipeFile = None,
     set_: Set = None,
     exit_: Annotated[bool, typer.Option("--exit", help="with --sites, exit after the run")] = False,
     baselines: Annotated[
@@ -60,19 +64,33 @@ def up(
         "murmur-up"
     ),
     arguments: ScriptArguments = None,
+    rounds: Rounds = None,
+    strategy: StrategyName = "",
+    plain_: Plain = False,
+    init: Init = None,
 ) -> None:
-    """Try your script or task with real agents and the dashboard, on this machine."""
-    from murmur.commands.client.enroll import task_entry
+    """Try your script or task with real agents and the dashboard, on this machine.
 
-    if not sites and (recipe_file or set_ or exit_ or baselines):
-        fail("--recipe, --set, --baselines and --exit need --sites", USAGE)
+    With --sites, it divides the data among that many sites, and trains.
+    """
+    from murmur.commands.client.enroll import task_entry
+    from murmur.protocol.recipes.inputs import Feature, InputKind
+
+    changes = parse_changes(set_, rounds=rounds, strategy=strategy, plain=plain_)
+    if not sites and (recipe_file or changes or init or exit_ or baselines):
+        fail("--recipe, --set, --rounds, --strategy, --plain, --init, --baselines and --exit need --sites", USAGE)
+    if sites and sites > MAX_SITES:
+        fail(f"`murmur up` starts at most {MAX_SITES} sites: use `murmur simulate` for more", USAGE)
+    if init and baselines:
+        fail("the baselines of `murmur up` start from new weights: leave out --init, or use `murmur simulate`", USAGE)
     if not task and (sites or not _enrolled_sites(folder)):
         raise OperatorError("name a script or a task: murmur up train.py --sites 4, or murmur up task.py:Class")
 
     entry = task_entry(task, with_script_arguments(parse_values(option), task, arguments)) if task else None
     if entry and sites:
-        recipe = _load_recipe(recipe_file, parse_changes(set_), sites)
-        _train(folder, port, entry, sites, recipe, processes, stay=not exit_, compares=baselines)
+        InputKind.of(task).require(Feature.UP)
+        recipe = _load_recipe(recipe_file, changes, sites)
+        _train(folder, port, entry, sites, recipe, processes, init=init, stay=not exit_, compares=baselines)
     else:
         _serve(folder, port, entry, processes)
 
@@ -85,6 +103,7 @@ def _train(
     recipe: Recipe,
     processes: int | None,
     *,
+    init: Path | None,
     stay: bool,
     compares: bool,
 ) -> None:
@@ -112,7 +131,7 @@ def _train(
             from murmur.commands.local.up_baselines import prepare_baselines
 
             baselines = prepare_baselines(shares, entry, recipe)
-        run_id = _start_run(federation, entry, recipe, names, folder.resolve())
+        run_id = _start_run(federation, entry, recipe, names, folder.resolve(), init)
         link = federation.link(f"/runs/{run_id}")
         out.print(f"Watch it live (the link signs in once):\n[bold]{plain(link)}[/]", soft_wrap=True)
         if stay:
@@ -132,73 +151,87 @@ def _train(
             federation.serve_until_interrupted()
 
 
-def _start_run(federation: LocalFederation, entry: TaskEntry, recipe: Recipe, names: list[str], folder: Path) -> str:
+def _start_run(
+    federation: LocalFederation, entry: TaskEntry, recipe: Recipe, names: list[str], folder: Path, init: Path | None
+) -> str:
     """Check the task here, where errors are easiest to read. Then start the agents and a run, and return its id."""
-    from murmur.commands.run.first_model import prepare_first_model, print_defaults
+    from murmur.commands.run.first_model import prepare_first_model
+    from murmur.commands.run.report import print_notes
     from murmur.commands.training_note import print_training
-    from murmur.engine.checks.member_check import unused_members
-    from murmur.engine.data.review import review_data
-    from murmur.engine.data.sources import read
-    from murmur.engine.inspect.metric_names import metric_names
-    from murmur.engine.task.check_result import Report
-    from murmur.engine.task.kind import is_script
-    from murmur.engine.task.task import load_task, task_imports
+    from murmur.engine.task.task import load_task
     from murmur.engine.task.task_code import code_digest
     from murmur.engine.task_share import check_shares
-    from murmur.engine.training.task_settings import complete_recipe, defaults_of
-    from murmur.protocol.recipes.built_in import with_defaults
+    from murmur.protocol.recipes.choices import Choices
+    from murmur.protocol.recipes.resolve import resolve
     from murmur.protocol.task_references import SHARE_OPTION
     from murmur.web.text.language import many
 
     check_shares(partial(load_task, entry.reference, entry.options, recipe.task_options), run=federation.call)
     options = entry.options | {SHARE_OPTION: f"1/{len(names)}"}
-    first_task = load_task(entry.reference, options, recipe.task_options)
-    completed = with_defaults(recipe, defaults_of(first_task))
-    print_defaults(completed)
-    recipe = completed.recipe
-    with task_imports(first_task):
-        train = read(first_task, "train")
-        review = review_data(first_task, train, read(first_task, "test"))
-        findings = Report(findings=[*review.warnings, *unused_members(first_task)])
-        recipe, optimizer = complete_recipe(recipe, first_task, findings, review.loader)
-    if is_script(first_task):
-        findings.add(*first_task.warnings(recipe.train))
-    for warning in findings.findings:  # the agents only write them to their logs
-        err.print(f"[yellow]warning[/]: {plain(str(warning))}", soft_wrap=True)
+    with prepare_first_model(entry.reference, options, recipe, init) as first:
+        assert first.profile is not None
+        resolved, provenance = resolve(Choices.of(recipe), first.profile, sites=len(names))
+        optimizer, examples = _review_task(load_task(entry.reference, options, recipe.task_options), resolved)
+        print_notes(provenance)
+        for warning in provenance.warnings:
+            print_warning(warning)
+
+        for name in names:
+            federation.start_agent(name, folder / name)
+        masking = "masked" if recipe.secure.on else "not masked"
+        divided = "the training data" if names_script(entry.reference) else "the data at random"
+        out.print(f"Divided {divided} among {len(names)} sites; {names[0]} has {examples:,} training examples.")
+        out.print(f"Training {many(resolved.rounds, 'round')}. Updates are {masking}.")
+        print_training(optimizer, resolved, provenance)
+
+        federation.wait_for_sites()
+        code = code_digest(entry.reference)
+        return federation.client.start_run(recipe, first.file, code=code, profile=first.profile)
+
+
+def _review_task(task: Task, recipe: Recipe) -> tuple[str, int]:
+    """Print the warnings that agents only log. Return the task's optimizer in words, and its training examples."""
+    from murmur.engine.checks.member_check import unused_members
+    from murmur.engine.data.review import review_data
+    from murmur.engine.data.sources import read
+    from murmur.engine.task.check_result import Report
+    from murmur.engine.task.kind import is_script
+    from murmur.engine.task.task import task_imports
+    from murmur.engine.training.task_settings import review_settings
+
+    with task_imports(task):
+        train = read(task, "train")
+        review = review_data(task, train, read(task, "test"))
+        findings = Report(findings=[*review.warnings, *unused_members(task)])
+        optimizer = review_settings(recipe, task, findings, review.loader)
+    if is_script(task):
+        findings.add(*task.warnings())
+        task.close()
+    for warning in findings.findings:
+        print_warning(str(warning))
 
     examples = len(train or ())  # pyright: ignore[reportArgumentType]: read() has checked it
     if not examples:
         raise OperatorError('the task has no training data: its data("train") is empty')
-    if "metrics" not in recipe.model_fields_set:
-        recipe = recipe.model_copy(update={"metrics": tuple(dict.fromkeys(("loss", *metric_names(first_task))))})
-
-    for name in names:
-        federation.start_agent(name, folder / name)
-    masking = "masked" if recipe.secure.on else "not masked"
-    divided = "the training data" if is_script(first_task) else "the data at random"
-    out.print(f"Divided {divided} among {len(names)} sites; {names[0]} has {examples:,} training examples.")
-
-    with prepare_first_model(entry.reference, options, recipe, init=None) as (first_model, recipe, _):
-        out.print(f"Training {many(recipe.rounds, 'round')}. Updates are {masking}.")
-        print_training(optimizer, recipe.train)
-        federation.wait_for_sites()
-        return federation.client.start_run(recipe, first_model, code=code_digest(entry.reference))
+    return optimizer, examples
 
 
 def _load_recipe(file: Path | None, changes: dict[str, Any], sites: int) -> Recipe:
     """Return the file's recipe, or else one in which all sites take part, with masks if there are enough of them."""
-    from murmur.protocol.recipe import apply_changes, load_recipe, parse_recipe
+    from murmur.protocol.recipe import apply_changes, load_recipe
+    from murmur.protocol.recipes.choices import parse_choices
     from murmur.protocol.recipes.privacy import SMALLEST_SUM
 
     if file is None:
         cohort_size = changes.get("cohort__size") or sites
-        defaults = {
+        presets = {
             "name": TASK_NAME,
             "task": TASK_NAME,
-            "cohort": {"min": cohort_size, "attempts": 1},  # a mistake in the task would only be repeated
-            "secure": {"on": sites >= SMALLEST_SUM},
+            "cohort.min": cohort_size,
+            "cohort.attempts": 1,  # a mistake in the task would only be repeated
+            "secure.on": sites >= SMALLEST_SUM,
         }
-        recipe = parse_recipe(apply_changes(defaults, changes))
+        recipe = parse_choices(apply_changes({}, changes), presets)
     else:
         recipe = load_recipe(file, **changes)
 
@@ -274,9 +307,9 @@ def _start_run_command(site_folder: Path, sites: int) -> Iterator[str]:
     from murmur.protocol.recipes.privacy import SMALLEST_SUM
 
     (name, entry), *_ = load_settings(site_folder).tasks.items()
-    yield from ("murmur", "run", "start", "recipe.toml", "--watch", "--task", entry.reference)
+    yield from ("murmur", "run", "start", entry.reference, "--watch")
     for key, value in entry.options.items():
         yield from ("--option", format_pair(key, value))
     yield from ("--set", f"task={name}")
     if sites < SMALLEST_SUM:
-        yield from ("--set", "secure.on=false", "--set", f"cohort.min={sites}")
+        yield "--plain"

@@ -68,6 +68,8 @@ def export(
     json_: Json = False,
 ) -> None:
     """Export a version: smaller, as ONNX, or as a folder for model hubs."""
+    from murmur.protocol.recipes.inputs import Feature
+
     compresses = bool(prune or int8 or bf16)
     format_count = sum([compresses, onnx, hf is not None])
     if format_count != 1:
@@ -86,6 +88,8 @@ def export(
             return _export_folder(tuned, hf, license_, merged, data, json_)
 
         assert to is not None
+        if onnx:
+            tuned.kind.require(Feature.ONNX)
         task_is_known = bool(tuned.reference)
         if onnx and not task_is_known:
             fail("--onnx needs --task, because a version has only weights", USAGE)

@@ -15,6 +15,7 @@ import typer
 from murmur.commands.connection import connected
 from murmur.commands.output import err, plain
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipes.inputs import Feature, InputKind
 from murmur.protocol.site_code import is_same_code, short_hash
 
 if TYPE_CHECKING:
@@ -49,6 +50,12 @@ class OpenedVersion:
         with self.file.open("rb") as file:
             return hashlib.file_digest(file, "sha256").hexdigest()
 
+    @property
+    def kind(self) -> InputKind:
+        """The kind of the code that the user has named, or else of the code that trained the version."""
+        provenance = self.lineage and self.lineage.run.provenance
+        return provenance.profile.kind if provenance and not self.reference else InputKind.of(self.reference)
+
     def hook(self, name: str) -> tuple[Callable[..., Any], Any]:
         """Load the task, and return its optional method with this name and the trained model.
 
@@ -61,6 +68,7 @@ class OpenedVersion:
         from murmur.engine.model.local_state import load_model
         from murmur.engine.task.task import load_task, optional
 
+        self.kind.require(Feature.PREDICTION)
         if not self.reference:
             raise OperatorError("name the version's task with --task, and for a file its recipe with --recipe")
 

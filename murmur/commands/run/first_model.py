@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Generator
-from contextlib import closing, contextmanager
+from collections.abc import Generator
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from murmur.commands.output import USAGE, err, fail, plain
+from murmur.client import Client
+from murmur.commands.output import USAGE, err, fail
 from murmur.engine.model.initial_weights import as_model_file
-from murmur.engine.task.kind import ScriptTask, is_script
-from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipes.built_in import Completed
-from murmur.protocol.recipes.flower import Adoption, adopt, chosen_values
+from murmur.engine.task.kind import is_script
+from murmur.engine.task.task import Task, load_task, optional
+from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.choices import Choices
+from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.recipes.profile import TaskProfile
 
 
 class FirstModel(NamedTuple):
@@ -21,19 +24,19 @@ class FirstModel(NamedTuple):
 
     Attributes:
         file: The model's file, which may be temporary; None if a site creates the model.
-        recipe: The run's recipe, with the task's defaults.
+        profile: The task's own settings; None if it was not loaded.
         is_random: Whether the model is known to have only random weights.
     """
 
     file: Path | None
-    recipe: Recipe
+    profile: TaskProfile | None = None
     is_random: bool = False
 
 
 @contextmanager
 def first_model(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[Path]:
     """Yield the initial model's file: `init`, or a new model of the task with the recipe's seed."""
-    with prepare_first_model(task, options, recipe, init, count_sites=None) as prepared:
+    with prepare_first_model(task, options, recipe, init, with_profile=False) as prepared:
         assert prepared.file
         yield prepared.file
 
@@ -45,45 +48,35 @@ def prepare_first_model(
     recipe: Recipe,
     init: Path | None,
     *,
-    count_sites: Callable[[], int] | None = lambda: 0,
+    with_profile: bool = True,
 ) -> Generator[FirstModel]:
-    """Yield a run's initial model as a file, and its recipe with the task's defaults.
+    """Yield a run's initial model as a file, and the task's own settings.
 
     The command exits if there is neither a task nor `init`.
 
     Args:
         task: The task's reference; empty to use `init` without loading a task.
         options: The task's options.
-        recipe: The run's recipe. A Flower app, a script or a task with its own optimizer adds settings to it.
+        recipe: The user's recipe.
         init: A file with the first weights; None for a new model of the task, with the recipe's seed.
-        count_sites: A function that returns the number of sites with the task, of which a Flower app may draw a share.
-            With None, such an app adds no settings.
+        with_profile: Whether the caller needs the task's settings, for which its data is read.
     """
     if not task and not init:
         fail("name the first model: --task file.py:Class, or --init model.safetensors", USAGE)
 
     if init is not None and not task:
         with tempfile.TemporaryDirectory() as folder:
-            yield FirstModel(as_model_file(init, Path(folder) / "model.safetensors"), recipe)
+            yield FirstModel(as_model_file(init, Path(folder) / "model.safetensors"))
         return
 
     from murmur.engine.model.files import initial_model
     from murmur.engine.model.first_model import is_random
     from murmur.engine.model.layer_modes import log_mode_warnings
-    from murmur.engine.task.check_result import Report, log_finding
-    from murmur.engine.task.task import load_task, optional
-    from murmur.engine.training.task_settings import complete_recipe
 
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, _loaded(task, options, recipe) as loaded_task:
         path = Path(folder) / "model.safetensors"
-        loaded_task = load_task(task, options, recipe.task_options)
-        if count_sites and (app_run := optional(loaded_task, "app_run")):
-            chosen = chosen_values(recipe)
-            app = app_run(chosen.get("rounds"), recipe.seed)
-            adoption = adopt(app, chosen, clients=count_sites(), masked=recipe.secure.on)
-            print_adoption(adoption)
-            recipe = adoption.complete(recipe)
-
+        if app_run := optional(loaded_task, "app_run"):  # its ServerApp then starts once, for the model and the profile
+            app_run(Choices.of(recipe).decided.get("rounds"), recipe.seed)
         if init is None:
             initial_model(loaded_task, recipe.seed, path, look=lambda module: log_mode_warnings(loaded_task, module))
         else:
@@ -91,35 +84,46 @@ def prepare_first_model(
         # Only a masked run may need another first model.
         has_random_weights = init is None and recipe.secure.on and is_random(loaded_task, recipe.seed, path)
 
+        # After the model, which must not depend on data that the task has read.
+        profile = _profile(loaded_task, task, options, recipe) if with_profile else None
         if is_script(loaded_task):
-            with closing(loaded_task):
-                recipe = _fitted_to_script(recipe, loaded_task)
-        elif not recipe.train.overrides:  # otherwise that has been done
-            recipe, _ = complete_recipe(recipe, loaded_task, Report(log_finding))
-        yield FirstModel(path, recipe, has_random_weights)
+            loaded_task.close()  # the caller may follow the run for hours
+        yield FirstModel(path, profile, has_random_weights)
 
 
-def print_adoption(adoption: Adoption) -> None:
-    """Print what a run takes from a Flower app. It goes to standard error, so that --json stays valid."""
-    for line in adoption.lines:
-        err.print(plain(line), soft_wrap=True)
-    for difference in adoption.differences:
-        err.print(f"[yellow]warning[/]: {plain(difference)}", soft_wrap=True)
+def load_profile(task: str, options: dict[str, Any], recipe: Recipe) -> TaskProfile:
+    """Load a task, and return its own settings."""
+    with _loaded(task, options, recipe) as loaded_task:
+        return _profile(loaded_task, task, options, recipe)
 
 
-def print_defaults(completed: Completed) -> None:
-    """Print to standard error what a run takes from a built-in task, or why it doesn't."""
-    if completed.note:
-        err.print(plain(completed.note), soft_wrap=True)
+@contextmanager
+def initial_weights(init: Path | None, client: Client) -> Generator[Path | None]:
+    """Yield the file that --init names, if any. What does not look like a path is a version, and is downloaded."""
+    if init is None or init.exists() or init.suffix == ".safetensors" or len(init.parts) > 1:
+        yield init
+        return
+
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder) / "version.safetensors"
+        client.pull(client.version(str(init)).sha256, file)
+        yield file
 
 
-def _fitted_to_script(recipe: Recipe, script: ScriptTask) -> Recipe:
-    """Return the recipe with the script's epochs and metrics, unless it sets them itself."""
-    settings = recipe.model_dump(exclude_unset=True)
-    train_settings = settings.setdefault("train", {})
-    rounds, train_settings["epochs"] = script.fit_run(settings.get("rounds"), train_settings.get("epochs"))
-    if rounds is not None:
-        settings["rounds"] = rounds
-    if "metrics" not in settings:
-        settings["metrics"] = script.metric_names()
-    return parse_recipe(settings)
+@contextmanager
+def _loaded(reference: str, options: dict[str, Any], recipe: Recipe) -> Generator[Task]:
+    task = load_task(reference, options, recipe.task_options)
+    with closing(task) if is_script(task) else nullcontext():
+        yield task
+
+
+def _profile(task: Task, reference: str, options: dict[str, Any], recipe: Recipe) -> TaskProfile:
+    from murmur.engine.inspect.profile import profile_of
+    from murmur.engine.inspect.written_settings import for_all_sites
+
+    choices = Choices.of(recipe)
+    profile = profile_of(task, choices)
+    may_have_metrics = profile.kind is InputKind.FLOWER or not profile.has_read_data
+    if may_have_metrics and not profile.metrics and "metrics" not in choices.decided:
+        err.print("The code measured nothing on this machine. For more than loss and accuracy, set `metrics`.")
+    return for_all_sites(profile, reference, [*options.values(), *recipe.task_options.values()])

@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager, nullcontext
-from functools import partial
+from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from murmur.commands import completion
 from murmur.commands.connection import Data, connect_for_runs, connected
-from murmur.commands.options import Json, Option, Set, parse_changes, parse_values
-from murmur.commands.output import USAGE, exit_on_error, fail, out, plain, print_json, print_table
+from murmur.commands.options import (
+    CODE_HELP,
+    Init,
+    Json,
+    Option,
+    Plain,
+    RecipeFile,
+    Rounds,
+    ScriptArguments,
+    Set,
+    Sites,
+    StrategyName,
+    parse_changes,
+    parse_settings,
+    parse_values,
+    recipe_and_code,
+    with_script_arguments,
+)
+from murmur.commands.output import USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
 
 if TYPE_CHECKING:
     from murmur.client import Client
@@ -40,13 +55,9 @@ Timeout = Annotated[
 @run.command("start")
 def start_run(
     context: typer.Context,
-    recipe: Annotated[Path, typer.Argument(help="recipe.toml")],
-    task: Annotated[
-        str, typer.Option(help="task whose model() is the first model: file.py:Class or module:Class")
-    ] = "",
-    init: Annotated[
-        Path | None, typer.Option(help="first weights: a safetensors file, or a version such as heart@3")
-    ] = None,
+    recipe: Annotated[str, typer.Argument(metavar="[CODE|RECIPE]", help=f"{CODE_HELP}; or recipe.toml")] = "",
+    task: Annotated[str, typer.Option(help="the code, if the argument is a recipe")] = "",
+    init: Init = None,
     option: Option = None,
     set_: Set = None,
     watch_: Annotated[bool, typer.Option("--watch", help="follow the run")] = False,
@@ -57,114 +68,106 @@ def start_run(
     require: Annotated[
         list[str] | None, typer.Option(help="package that offered code needs, such as monai>=1.4, repeatable")
     ] = None,
-    plain_: Annotated[bool, typer.Option("--plain", help="without masks, like --set secure.on=false")] = False,
+    plain_: Plain = False,
     include: Annotated[
         list[Path] | None,
         typer.Option(help="text file, or folder of code or settings, to add to the offer, repeatable"),
     ] = None,
+    recipe_file: RecipeFile = None,
+    sites: Sites = None,
+    rounds: Rounds = None,
+    strategy: StrategyName = "",
+    arguments: ScriptArguments = None,
 ) -> None:
-    """Start a run. One site creates its first model, unless --task, --offer or --init gives one."""
-    from murmur.commands.run.first_model import FirstModel, prepare_first_model, print_adoption, print_defaults
+    """Start a run. Its first model comes from the code that you name, or from --init, or else from one site."""
+    from murmur.commands.run.first_model import FirstModel, initial_weights, prepare_first_model
+    from murmur.commands.run.new_recipe import presets_for_code, warn_of_local_arguments
     from murmur.commands.run.offer import offered_copy, report_offer
     from murmur.commands.run.other_start import suggesting_other_start
     from murmur.commands.run.report import warn_of_memory
     from murmur.engine.task.task_code import code_digest
-    from murmur.protocol.recipes.built_in import may_be_built_in, with_defaults_for_sites
-    from murmur.protocol.recipes.flower import adopt_from_sites
-    from murmur.protocol.task_references import FLOWER
+    from murmur.protocol.recipe import load_recipe
+    from murmur.protocol.recipes.choices import as_changes, nested, parse_choices
+    from murmur.protocol.recipes.inputs import Feature, InputKind
 
-    with exit_on_error():
-        from murmur.protocol.recipe import load_recipe
+    if offer and recipe.startswith("-"):  # the first word after `--` has taken the place of the missing argument
+        arguments = [recipe, *(arguments or ())]
+        recipe = ""
+    recipe_file, code = recipe_and_code(recipe, recipe_file)
+    if task and offer:
+        fail("--offer also makes the first model: leave out --task", USAGE)
+    if code and (task or offer) not in ("", code):
+        fail(f"name the code once: {code} or {task or offer}", USAGE)
+    code = code or task or offer
+    if not code and not recipe_file:
+        fail("name the code or a recipe: murmur run start train.py", USAGE)
+    if option and not (code or init):
+        fail("--option needs --task: sites have their options in their own client.toml", USAGE)
+    if require and not offer:
+        fail("--require needs --offer", USAGE)
+    if include and not offer:
+        fail("--include needs --offer", USAGE)
 
-        changes = parse_changes(set_) | ({"secure__on": False} if plain_ else {})
-        run_recipe = load_recipe(recipe, **changes)
-        if option and not (task or offer or init):
-            fail("--option needs --task: sites have their options in their own client.toml", USAGE)
-        if task and offer:
-            fail("--offer also makes the first model: leave out --task", USAGE)
-        if require and not offer:
-            fail("--require needs --offer", USAGE)
-        if include and not offer:
-            fail("--include needs --offer", USAGE)
+    options = with_script_arguments(parse_values(option), code, arguments)
+    chosen = parse_settings(set_, rounds=rounds, strategy=strategy, plain=plain_)
+    if sites:
+        chosen.setdefault("cohort.min", chosen.get("cohort.size") or sites)
 
-        if (task or offer) and not init:
-            run_recipe = _with_unused_seed(run_recipe, data)
+    with exit_on_error(), ExitStack() as stack:
+        if offer:
+            InputKind.of(offer).require(Feature.OFFER)
+        run_recipe = load_recipe(recipe_file, **as_changes(chosen)) if recipe_file else None
+        client = stack.enter_context(connected(data))
+        if run_recipe is None:
+            presets = presets_for_code(code, client.clients(), chosen, is_offer=bool(offer))
+            run_recipe = parse_choices(nested(chosen), presets)
+        if code and not init:
+            run_recipe = _with_unused_seed(run_recipe, client)
+        warn_of_local_arguments(code, options)
 
-        options = parse_values(option)
-        offering = nullcontext()
+        weights_file = stack.enter_context(initial_weights(init, client))
+        offered = None
         if offer:
             option_paths = [Path(value) for value in options.values() if isinstance(value, str)]
-            used_paths = [path for path in (recipe, init, data, *option_paths) if path]
+            used_paths = [path for path in (recipe_file, init, data, *option_paths) if path]
             offering = offered_copy(run_recipe.task, offer, require or (), include or (), used_paths)
+            offered = stack.enter_context(offering)
+            code = offered.reference
+            run_recipe = run_recipe.model_copy(update={"task_sha256": offered.offer.sha256})
 
-        with _initial_weights(init, data) as weights_file, offering as offered:
-            if offered:
-                task = offered.reference
-                run_recipe = run_recipe.model_copy(update={"task_sha256": offered.offer.sha256})
+        first = FirstModel(file=None)  # a site creates the model
+        if code or weights_file:
+            first = stack.enter_context(prepare_first_model(code, options, run_recipe, weights_file))
 
-            # Both give the first model's file and the recipe, to which a task may add defaults.
-            if task or weights_file:
-                count_sites = partial(_count_sites, run_recipe, data)
-                first_model = prepare_first_model(task, options, run_recipe, weights_file, count_sites=count_sites)
-            else:
-                first_model = nullcontext(FirstModel(None, run_recipe))  # a site creates the model
-
-            with first_model as (model_file, run_recipe, is_random), connected(data) as client:
-                if may_be_built_in(run_recipe):  # the coordinator adds its defaults
-                    print_defaults(with_defaults_for_sites(run_recipe, client.clients()))
-                if not task or task.startswith(FLOWER):  # the coordinator takes what is missing from the sites' apps
-                    print_adoption(adopt_from_sites(run_recipe, client.clients()))
-                warn_of_memory(run_recipe, model_file)  # if the coordinator will need much memory to aggregate
-                # The hash of the task's code goes into the versions' lineage. It is empty without --task.
-                code = client.offer(offered.offer) if offered else code_digest(task)
-                with suggesting_other_start(context):
-                    run_id = client.start_run(run_recipe, model_file, code=code, is_random=is_random)
-                if offered and not json_:
-                    report_offer(offered.offer)
-                _report_new_run(client, run_id, data, watch_=watch_, timeout=timeout, json_=json_)
+        # The hash of the task's code goes into the versions' lineage. It is empty without the code.
+        digest = client.offer(offered.offer) if offered else code_digest(code)
+        with suggesting_other_start(context):
+            run_id = client.start_run(
+                run_recipe, first.file, code=digest, is_random=first.is_random, profile=first.profile
+            )
+        warn_of_memory(client.run(run_id, rounds=0).run.recipe, first.file)
+        if offered and not json_:
+            report_offer(offered.offer)
+        _report_new_run(client, run_id, data, watch_=watch_, timeout=timeout, json_=json_)
 
 
-def _count_sites(recipe: Recipe, data: Path | None) -> int:
-    from murmur.protocol.recipes.flower import sites_with_task
-
-    with connected(data) as client:
-        return len(sites_with_task(recipe, client.clients()))
-
-
-def _with_unused_seed(recipe: Recipe, data: Path | None) -> Recipe:
+def _with_unused_seed(recipe: Recipe, client: Client) -> Recipe:
     """Return a recipe whose seed doesn't build the first model of an earlier masked run, unless the user set it."""
     from murmur.protocol.recipe import new_seed
+    from murmur.protocol.recipes.choices import Choices
 
-    if "seed" in recipe.model_fields_set or not recipe.secure.on:
+    if "seed" in Choices.of(recipe).chosen or not recipe.secure.on:
         return recipe
-    with connected(data) as client:
-        earlier_runs = [run for run in client.runs(task=recipe.task) if not run.simulation]
+    earlier_runs = [run for run in client.runs(task=recipe.task) if not run.simulation]
     is_used = any(run.recipe.secure.on and run.recipe.seed == recipe.seed for run in earlier_runs)
     return recipe.model_copy(update={"seed": new_seed()}) if is_used else recipe
-
-
-@contextmanager
-def _initial_weights(init: Path | None, data: Path | None) -> Generator[Path | None]:
-    """Yield the file that --init names, if any. What does not look like a path is a version, and is downloaded."""
-    from murmur.commands.run.report import find_version
-
-    if init is None or init.exists() or init.suffix == ".safetensors" or len(init.parts) > 1:
-        yield init
-        return
-
-    with TemporaryDirectory() as folder:
-        file = Path(folder) / "version.safetensors"
-        with connected(data) as client:
-            version = find_version(client, str(init))
-            client.pull(version.sha256, file)
-        yield file
 
 
 def _report_new_run(
     client: Client, run_id: str, data: Path | None, *, watch_: bool, timeout: float | None, json_: bool
 ) -> None:
     """Print a new run's id and the warnings about its sites. With `watch_`, follow it and exit with its exit code."""
-    from murmur.commands.run.report import warn
+    from murmur.commands.run.report import print_notes, print_settings, warn
     from murmur.commands.run.watch import watch
 
     if not json_:
@@ -172,13 +175,20 @@ def _report_new_run(
     elif not watch_:
         print_json({"id": run_id})
     # With `rounds=0`, the run is fetched without its list of rounds.
-    printed_warnings = warn(client.run(run_id, rounds=0))
+    at_start = client.run(run_id, rounds=0)
+    print_notes(at_start.run.provenance)
+    if not json_:
+        print_settings(at_start.run.recipe, at_start.run.provenance, err)
+    printed_warnings = warn(at_start)
 
     if watch_:
         exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=True, data=data)
         if exit_code == 0:
             # These are the warnings that arose during the run. Its last rounds show whether a site is too slow.
-            warn(client.run(run_id, rounds=WARNING_ROUNDS), already_printed=printed_warnings)
+            at_end = client.run(run_id, rounds=WARNING_ROUNDS)
+            if not json_ and at_end.run.provenance != at_start.run.provenance:  # a site has reported the task's own
+                print_settings(at_end.run.recipe, at_end.run.provenance, err)
+            warn(at_end, already_printed=printed_warnings)
         raise typer.Exit(exit_code)
 
 
@@ -192,13 +202,17 @@ def clone_run(
     data: Data = None,
     json_: Json = False,
     init: Annotated[str, typer.Option(help="start from this version instead, such as heart@3")] = "",
+    rounds: Rounds = None,
+    strategy: StrategyName = "",
+    plain_: Plain = False,
 ) -> None:
     """Start a run with the recipe and first model of another. Masked runs get a new seed, unless --set has one."""
     from murmur.commands.run.other_start import suggesting_other_start
 
+    changes = parse_changes(set_, rounds=rounds, strategy=strategy, plain=plain_)
     with exit_on_error(), connected(data) as client:
         with suggesting_other_start(context):
-            clone_id = client.clone_run(run_id, init=init, **parse_changes(set_))
+            clone_id = client.clone_run(run_id, init=init, **changes)
         _report_new_run(client, clone_id, data, watch_=watch_, timeout=timeout, json_=json_)
 
 

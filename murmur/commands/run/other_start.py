@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import typer
 
@@ -50,12 +51,14 @@ def _command_with(context: typer.Context, **changes: object) -> str:
     """Return the current command of `murmur run`, with other values for some of its options."""
     words: list[object] = ["murmur", "run", context.info_name]
     for parameter in context.command.params:
-        value = (context.params | changes).get(parameter.name or "")
+        value: Any = (context.params | changes).get(parameter.name or "")
         flag = parameter.opts[0]
-        if value in (None, False, ""):
+        if value is False or value in (None, "", (), []):
             continue
 
-        if parameter.param_type_name == "argument":
+        if parameter.nargs == -1:  # a script's own arguments, which are the last parameter
+            words += ["--", *value]
+        elif parameter.param_type_name == "argument":
             words.append(value)
         elif value is True:
             words.append(flag)

@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from rich.console import Console
+
 from murmur.client import Client
-from murmur.commands.output import USAGE, err, fail, out, plain, print_json, print_table
+from murmur.commands.output import USAGE, err, fail, out, plain, print_json, print_table, print_warning
 from murmur.commands.run.other_start import instead_of_waiting
 from murmur.commands.run.watch import describe_run_state, describe_updates
 from murmur.protocol.errors import OperatorError
@@ -15,12 +17,14 @@ from murmur.protocol.memory import WORKER_BYTES, whole_model_need, worker_bytes
 from murmur.protocol.metrics import VALIDATION, parse_metric
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.run_length import describe_progress
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, RunView, VersionView
 from murmur.protocol.views.registry import LineageView
 from murmur.web.run.attention import describe_failure
 from murmur.web.run.late_sites import late_lines
+from murmur.web.run.settings import RunSettings
 from murmur.web.run.site_warnings import site_warnings
 from murmur.web.text.labels import format_duration, headline, many, size
 from murmur.web.text.reasons import translate_reason
@@ -35,8 +39,20 @@ def warn(detail: RunDetail, already_printed: Sequence[str] = ()) -> list[str]:
     """Print and return the warnings about a run's sites, except those that were printed before."""
     warnings = [warning for warning in site_warnings(detail) if warning not in already_printed]
     for warning in warnings:
-        err.print(f"[yellow]warning[/]: {plain(warning)}", soft_wrap=True)
+        print_warning(warning)
     return warnings
+
+
+def print_notes(provenance: Provenance | None) -> None:
+    """Print what a run has taken from a built-in task or a Flower app. Standard output stays valid for --json."""
+    for note in provenance.notes if provenance else ():
+        err.print(plain(note), soft_wrap=True)
+
+
+def print_settings(recipe: Recipe, provenance: Provenance | None, console: Console) -> None:
+    """Print the main settings of a training, each with where it came from."""
+    if provenance and (summary := RunSettings(recipe, provenance).summary()):
+        console.print(plain(f"Settings: {summary}."), soft_wrap=True)
 
 
 def warn_of_memory(recipe: Recipe, model: Path | None) -> None:
@@ -92,6 +108,7 @@ def show(detail: RunDetail, newest: VersionView | None, data: Path | None = None
     progress = f"round {run.round} of {run.rounds}" if has_planned_rounds else describe_progress(run)
     summary = f"{run.recipe.strategy.name}, {describe_updates(run)}, {progress}"
     out.print(f"[bold]{run.id}[/]  {summary}, {plain(describe_run_state(run))}", soft_wrap=True)
+    print_settings(run.recipe, run.provenance, out)
     warn(detail)
     for line in wait_lines(detail.waits):
         out.print(f"waiting for {plain(line)}", soft_wrap=True)

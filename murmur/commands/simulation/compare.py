@@ -9,7 +9,20 @@ from typing import Annotated
 
 import typer
 
-from murmur.commands.options import SECURE, Clients, Json, Option, Set, parse_changes, parse_values
+from murmur.commands.options import (
+    Init,
+    Json,
+    Option,
+    Plain,
+    RecipeFile,
+    Rounds,
+    SecureMode,
+    Set,
+    Sites,
+    parse_changes,
+    parse_secure,
+    parse_values,
+)
 from murmur.commands.output import FAILED, err, exit_on_error, out, plain, print_json
 from murmur.commands.simulation.simulate import command_for_store
 
@@ -21,7 +34,10 @@ def compare_algorithms(
     ],
     algorithms: Annotated[
         list[str],
-        typer.Argument(help="names or files, perhaps with options: fedavg fedprox:mu=0.01 mine.py:train.lr=0.05"),
+        typer.Argument(
+            help="names or files, perhaps with options: fedavg fedprox:mu=0.01 mine.py:train.lr=0.05. A "
+            "script's own arguments follow after --"
+        ),
     ],
     seeds: Annotated[int, typer.Option(min=1, help="number of seeds, from 0")] = 3,
     metric: Annotated[
@@ -31,12 +47,10 @@ def compare_algorithms(
         float | None, typer.Option(help="report the rounds and bytes until the metric reaches this value")
     ] = None,
     best: Annotated[bool, typer.Option("--best", help="compare each run's best value, not its final one")] = False,
-    clients: Clients = None,
-    rounds: Annotated[int | None, typer.Option(min=1, help="overrides the recipe")] = None,
+    clients: Sites = None,
+    rounds: Rounds = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round; 0: all")] = None,
-    secure: Annotated[
-        str | None, typer.Option(metavar="[real|ideal|off]", help="as for `murmur simulate`; --plain means off")
-    ] = None,
+    secure: SecureMode = None,
     backend: Annotated[str, typer.Option(help="as for `murmur simulate`")] = "auto",
     world: Annotated[str | None, typer.Option(help="simulate time: hospitals, laptops, phones, or a TOML file")] = None,
     option: Option = None,
@@ -54,6 +68,9 @@ def compare_algorithms(
     ] = Path("murmur-compare"),
     data: Annotated[Path | None, typer.Option(help="data folder that stores the runs \\[default: murmur-data]")] = None,
     json_: Json = False,
+    recipe_file: RecipeFile = None,
+    plain_: Plain = False,
+    init: Init = None,
 ) -> None:
     """Simulate several algorithms with the same seeds, and write a table with intervals, and curves with bands."""
     from murmur.commands.model.evaluate import print_section
@@ -63,8 +80,7 @@ def compare_algorithms(
     from murmur.simulation.sigterm import ended_by_sigterm
     from murmur.web.paper.table_formats import split_tables
 
-    if secure not in (None, *SECURE):
-        raise typer.BadParameter("real, ideal or off", param_hint="--secure")
+    secure = parse_secure(secure, plain=plain_)
     call = CompareCall(
         federation=federation,
         algorithms=algorithms,
@@ -79,6 +95,8 @@ def compare_algorithms(
         test_clients=test_clients,
         test_task=test_task,
         test_every=test_every,
+        recipe_file=recipe_file,
+        init=init,
         folder=folder,
         store=data or Path(os.environ.get("MURMUR_DATA", "murmur-data")),
     )

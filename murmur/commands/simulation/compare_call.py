@@ -11,10 +11,10 @@ from pydantic import BaseModel
 
 from murmur.engine.task.task import find
 from murmur.protocol.errors import MurmurError, OperatorError
-from murmur.protocol.recipe import Recipe, apply_changes, load_recipe, parse_recipe
+from murmur.protocol.recipe import Recipe
 from murmur.simulation import Backend, CentralTest
 from murmur.simulation.federation import default_clients, find_source
-from murmur.simulation.resolve_recipe import UNNAMED, Secure
+from murmur.simulation.resolve_recipe import Secure, load_simulated_recipe
 from murmur.simulation.search.array_test import ArrayTest
 from murmur.simulation.search.candidates import Candidate, make_candidates
 from murmur.simulation.search.experiment import Experiment, Trial
@@ -42,6 +42,8 @@ class CompareCall(BaseModel, frozen=True):
     test_every: int
     folder: Path
     store: Path
+    recipe_file: Path | None = None
+    init: Path | None = None
 
     def load(self) -> tuple[Experiment, list[Candidate]]:
         """Load the recipe, the test and the algorithms, or raise OperatorError."""
@@ -57,6 +59,7 @@ class CompareCall(BaseModel, frozen=True):
             test=self._load_test(),
             world=load_world(self.world) if self.world else None,
             backend=cast(Backend, self.backend),
+            init=self.init,
         )
         return experiment, make_candidates(self.algorithms, experiment.recipe.strategy)
 
@@ -74,12 +77,7 @@ class CompareCall(BaseModel, frozen=True):
         changes = dict(self.changes)
         if self.secure is not None:  # a recipe is validated as a whole, including masks
             changes.setdefault("secure__on", self.secure != "off")
-
-        path = Path(self.federation).expanduser() / "recipe.toml"
-        if path.is_file():
-            return load_recipe(path, **changes)
-        changes_masks = any(name.startswith("secure__") for name in changes)
-        return parse_recipe(apply_changes(UNNAMED | {"secure": {"on": changes_masks}}, changes))
+        return load_simulated_recipe(self.federation, changes, self.recipe_file)
 
     def _load_test(self) -> CentralTest | ArrayTest | None:
         if not self.test_clients and not self.test_task:
@@ -99,6 +97,7 @@ def _simulate_trial(call: CompareCall, name: str, seed: int, key: str) -> str:
     experiment, candidates = call.load()
     trial = Trial.of(next(candidate for candidate in candidates if candidate.name == name), seed)
     record = read_record(call.folder)
+    experiment = experiment.with_metrics(record.settings["metrics"])
     # This process has read the files again, perhaps hours after the comparison began.
     if trial.key != key or experiment.settings(experiment.federation(0)) != record.settings:
         raise OperatorError("the recipe or the algorithm has changed since the comparison began")

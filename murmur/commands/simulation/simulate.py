@@ -15,13 +15,19 @@ import typer
 
 from murmur.commands.model.evaluate import print_section
 from murmur.commands.options import (
-    SECURE,
-    Clients,
+    Init,
     Json,
     Option,
+    Plain,
+    RecipeFile,
+    Rounds,
     ScriptArguments,
+    SecureMode,
     Set,
+    Sites,
+    StrategyName,
     parse_changes,
+    parse_secure,
     parse_values,
     with_script_arguments,
 )
@@ -54,18 +60,11 @@ def simulate(
             "with task.py and recipe.toml; module:name of a federation; or flower:APP"
         ),
     ] = "",
-    clients: Clients = None,
-    rounds: Annotated[int | None, typer.Option(min=0, help="overrides the recipe")] = None,
+    clients: Sites = None,
+    rounds: Rounds = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round, overrides the recipe; 0: all")] = None,
     seed: Annotated[int | None, typer.Option(help="overrides the recipe")] = None,
-    secure: Annotated[
-        str | None,
-        typer.Option(
-            metavar="[real|ideal|off]",
-            help="real, also without a value: masked updates; ideal: same result without masks; off, also "
-            "--plain: plain updates \\[default: from the recipe]",
-        ),
-    ] = None,
+    secure: SecureMode = None,
     backend: Annotated[str, typer.Option(help="auto, vectorized, sequential, processes or ray")] = "auto",
     workers: Annotated[int, typer.Option(min=0, help="worker processes or Ray actors; 0: one per core")] = 0,
     ray: Annotated[str, typer.Option(help="address of a Ray cluster; by default, Ray starts on this machine")] = "",
@@ -77,7 +76,7 @@ def simulate(
     ] = None,
     option: Option = None,
     set_: Set = None,
-    init: Annotated[Path | None, typer.Option(help="file with the first model (safetensors)")] = None,
+    init: Init = None,
     baselines: Annotated[
         bool, typer.Option("--baselines", help="compare with training at each client alone, and on the pooled data")
     ] = False,
@@ -103,9 +102,9 @@ def simulate(
     plot: Annotated[Path | None, typer.Option(help="file for a chart of the simulated time (SVG)")] = None,
     json_: Json = False,
     script_arguments: ScriptArguments = None,
-    recipe_file: Annotated[
-        Path | None, typer.Option("--recipe", help="recipe.toml \\[default: that of the target's folder, if any]")
-    ] = None,
+    recipe_file: RecipeFile = None,
+    strategy: StrategyName = "",
+    plain_: Plain = False,
 ) -> None:
     """Simulate many clients on this machine, with the tasks and algorithms of a real run."""
     from murmur.protocol.recipe import parse_recipe
@@ -118,8 +117,7 @@ def simulate(
     from murmur.simulation.worlds.picture import picture
     from murmur.web.paper.comparison import baselines_section
 
-    if secure not in (None, *SECURE):
-        raise typer.BadParameter("real, ideal or off", param_hint="--secure")
+    secure = parse_secure(secure, plain=plain_)
     if not target and not resume:
         raise typer.BadParameter("name what to simulate, or use --resume RUN", param_hint="TARGET")
 
@@ -143,7 +141,7 @@ def simulate(
     }
     if test_target is not None:  # only if given, so that the calls of earlier releases are still recognized
         test_options["target"] = test_target
-    simulated_world, recipe_changes = _load_world(world, parse_changes(set_))
+    simulated_world, recipe_changes = _load_world(world, parse_changes(set_, strategy=strategy))
     if plot is not None and simulated_world is None and not resume:
         raise OperatorError("--plot needs --world")
     if recipe_changes and secure is not None:  # a recipe is validated as a whole, including masks
@@ -288,19 +286,9 @@ def _recipe_digest(recipe: Recipe | None) -> str:
 
 def _load_recipe(target: str, changes: dict[str, Any], file: Path | None = None) -> Recipe | None:
     """Return the recipe of the file or the target's folder, or a default one, with the changes; None without any."""
-    from murmur.protocol.recipe import apply_changes, load_recipe, parse_recipe
-    from murmur.simulation.resolve_recipe import UNNAMED
+    from murmur.simulation.resolve_recipe import load_simulated_recipe, recipe_file_of
 
-    path = file or Path(target).expanduser() / "recipe.toml"
-    if file or path.exists():
-        return load_recipe(path, **changes)
-    if not changes:
-        return None
-
-    # Masks are off, as they are without any changes, unless a change is about them.
-    changes_masks = any(name.startswith("secure__") for name in changes)
-    defaults = UNNAMED | {"secure": {"on": changes_masks}}
-    return parse_recipe(apply_changes(defaults, changes))
+    return load_simulated_recipe(target, changes, file) if changes or recipe_file_of(target, file) else None
 
 
 def _load_world(name_or_file: str | None, changes: dict[str, Any]) -> tuple[World | None, dict[str, Any]]:
@@ -345,7 +333,7 @@ def _show_history(history: History, *, ideal: bool, is_built_in: bool) -> None:
     seconds = sum(round_.seconds for round_ in history.rounds)
     why_not_vectorized = f": {plain(history.unsuited)}" if history.unsuited and not is_built_in else ""
     out.print(f"{_describe_rounds(history)} in {seconds:.1f} s, {history.backend}{why_not_vectorized}", soft_wrap=True)
-    print_training(history.optimizer, history.recipe.train)
+    print_training(history.optimizer, history.recipe, history.provenance)
 
     validation_metric = history.recipe.selects_by
     best_version = history.best

@@ -15,8 +15,24 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from murmur.commands.options import Clients, Json, Option, parse_pairs
-from murmur.commands.output import FAILED, err, exit_on_error, out, plain, print_json, print_table
+from murmur.commands.options import (
+    Init,
+    Json,
+    Option,
+    Plain,
+    RecipeFile,
+    Rounds,
+    ScriptArguments,
+    SecureMode,
+    Sites,
+    StrategyName,
+    format_pair,
+    parse_pairs,
+    parse_secure,
+    parse_settings,
+    with_script_arguments,
+)
+from murmur.commands.output import FAILED, err, exit_on_error, out, plain, print_json, print_table, print_warning
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
@@ -49,38 +65,61 @@ class SweepPoint:
 def sweep(
     target: Annotated[str, typer.Argument(help="as for `murmur simulate`; lists in recipe.toml are varied")],
     set_: Annotated[
-        list[str] | None, typer.Option("--set", help="values to combine: train.lr=0.1,0.01; or one value for all")
+        list[str] | None,
+        typer.Option(
+            "--set", help="values to combine: train.lr=0.1,0.01, or a script's args.lr=0.1,0.01; or one for all"
+        ),
     ] = None,
-    clients: Clients = None,
-    rounds: Annotated[int | None, typer.Option(min=1, help="overrides the recipe")] = None,
+    clients: Sites = None,
+    rounds: Rounds = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round; 0: all")] = None,
     seed: Annotated[int | None, typer.Option(help="overrides the recipe")] = None,
-    secure: Annotated[
-        str | None, typer.Option(metavar="[real|ideal|off]", help="as for `murmur simulate`; --plain means off")
-    ] = None,
+    secure: SecureMode = None,
     backend: Annotated[str, typer.Option(help="as for `murmur simulate`")] = "auto",
     option: Option = None,
     metric: Annotated[
-        str, typer.Option(help="metric for the ranking: accuracy, loss, or name:min or name:max")
-    ] = "loss",
+        str, typer.Option(help="metric for the ranking: accuracy, loss, or name:min or name:max \\[default: loss]")
+    ] = "",
     jobs: Annotated[int, typer.Option(min=0, help="simulations at a time; 0: as many as cores and memory allow")] = 0,
     folder: Annotated[
         Path, typer.Option("--dir", help="folder for the results; the same command continues there")
     ] = Path("murmur-sweep"),
     data: Annotated[Path | None, typer.Option(help="data folder that stores the runs \\[default: murmur-data]")] = None,
     json_: Json = False,
+    recipe_file: RecipeFile = None,
+    strategy: StrategyName = "",
+    plain_: Plain = False,
+    init: Init = None,
+    script_arguments: ScriptArguments = None,
 ) -> None:
     """Simulate every combination of settings, several at once, and write a table, charts and a notebook."""
     from murmur.commands.simulation.sweep_processes import run_in_processes
+    from murmur.protocol.metrics import default_metric
     from murmur.simulation.search.points import run_points
     from murmur.simulation.search.sweep import curves_csv, notebook, picture, rank_trials, table_csv
     from murmur.simulation.sigterm import ended_by_sigterm
 
-    flags = {"clients": clients, "rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure, "backend": backend}
+    secure = parse_secure(secure, plain=plain_)
+    flags = {
+        "clients": clients,
+        "rounds": rounds,
+        "cohort": cohort,
+        "seed": seed,
+        "secure": secure,
+        "backend": backend,
+        "recipe": recipe_file,
+        "init": init,
+    }
     arguments = [f"--{name}={value}" for name, value in flags.items() if value is not None]
     arguments += [f"--option={pair}" for pair in option or ()]
+    script_options = with_script_arguments({}, target, script_arguments)
+    arguments += [f"--option={format_pair(name, value)}" for name, value in script_options.items()]
     data = data or Path(os.environ.get("MURMUR_DATA", "murmur-data"))
-    points = _list_points(target, set_, [*arguments, "--data", str(data)], secure)
+    settings = parse_pairs(set_) | parse_settings(None, strategy=strategy)
+    points = _list_points(target, settings, [*arguments, "--data", str(data)], secure, recipe_file)
+    for flag, key in (("rounds", "rounds"), ("seed", "seed"), ("cohort", "cohort.size"), ("secure", "secure.on")):
+        if flags[flag] is not None and key in points[0].params:
+            raise OperatorError(f"--{flag} replaces each value of {key}: leave out one of the two")
 
     extra_path = [Path.cwd()] if _names_module(target) else []
     in_processes = partial(
@@ -90,6 +129,8 @@ def sweep(
     with ended_by_sigterm():
         trials = run_points(points, folder, in_processes if json_ else _with_progress(in_processes, len(points)))
 
+    _print_warnings(trials)
+    metric = metric or default_metric({name for trial in trials for name in trial.final}, "loss")
     # Best first; trials without a finite value of the metric are last.
     trials = rank_trials(trials, metric)
 
@@ -125,6 +166,16 @@ def _with_progress(runner: Runner[SweepPoint], total: int) -> Runner[SweepPoint]
     return run
 
 
+def _print_warnings(trials: Sequence[SweepResult]) -> None:
+    """Print once what the simulations have only logged about their settings, and which settings changed nothing."""
+    from murmur.simulation.search.effects import idle_settings
+
+    logged = [warning for trial in trials for warning in (trial.history or {}).get("warnings", ())]
+    idle = idle_settings([(trial.params, trial.final) for trial in trials if trial.final])
+    for warning in dict.fromkeys((*logged, *idle)):
+        print_warning(warning)
+
+
 def _trial_to_json(trial: SweepResult) -> dict[str, Any]:
     return {
         "params": dict(trial.params),
@@ -142,52 +193,68 @@ def _show_trials(trials: list[SweepResult], metric: str, folder: Path) -> None:
     out.print(f"table.csv, curves.csv, sweep.svg and sweep.ipynb are in [bold]{plain(str(folder))}[/]")
 
 
-def _list_points(target: str, settings: list[str] | None, arguments: list[str], secure: str | None) -> list[SweepPoint]:
+def _list_points(
+    target: str, settings: Mapping[str, str], arguments: list[str], secure: str | None, file: Path | None
+) -> list[SweepPoint]:
     """Return every distinct combination of the varied settings. All are validated before the first simulation.
 
     A setting varies if it has a list of values, in the target's recipe.toml or in `settings`.
 
     Args:
         target: What to simulate.
-        settings: The values of --set, each as key=value or key=value,value.
+        settings: The texts of --set by key, each a value or values with commas.
         arguments: The arguments of `murmur simulate` that all points share.
         secure: The value of --secure, if any.
+        file: The value of --recipe, if any.
 
     Raises:
-        OperatorError: No setting varies, or a combination is not a valid recipe.
+        OperatorError: No setting varies, one varies without effect, or a combination is not a valid recipe.
     """
     from murmur.protocol.recipe import apply_changes, parse_recipe
-    from murmur.simulation.resolve_recipe import UNNAMED
+    from murmur.protocol.recipes.inputs import InputKind
+    from murmur.protocol.recipes.resolve import require_supported
+    from murmur.simulation.resolve_recipe import UNNAMED, recipe_file_of
+    from murmur.simulation.search.effects import require_effect
     from murmur.simulation.search.sweep import axes, grid
 
-    path = Path(target) / "recipe.toml"
+    path = recipe_file_of(target, file)
     # UNNAMED has only a name and a task, so all defaults apply.
-    values: dict[str, Any] = toml.read(path, missing="") if path.exists() else dict(UNNAMED)
+    values: dict[str, Any] = toml.read(path, missing=f"there is no recipe {path}") if path else dict(UNNAMED)
     values.pop("tune", None)  # only `murmur tune` reads this table
 
     # `apply_changes` modifies its first argument.
     if secure is not None:
         apply_changes(values, {"secure__on": secure != "off"})
-    setting_texts = parse_pairs(settings)
-    for name, text in setting_texts.items():
+    for name, text in settings.items():
         apply_changes(values, {name.replace(".", "__"): _parse_value(text)})
 
     varied = axes(values)
     if not varied:
         raise OperatorError("no setting varies: use --set train.lr=0.1,0.01, or lists in recipe.toml")
-    fixed_flags = [f"--set={name}={text}" for name, text in setting_texts.items() if name not in varied]
+    kind = InputKind.of(target)
+    require_effect(kind, varied)
+    fixed_flags = [_flag(name, text) for name, text in settings.items() if name not in varied]
 
     points_by_key: dict[str, SweepPoint] = {}
     for params in grid(varied):
         point_values = json.loads(json.dumps(values))  # a deep copy
         apply_changes(point_values, {name.replace(".", "__"): value for name, value in params.items()})
+        point_values.pop("args", None)
         recipe = parse_recipe(point_values, where=", ".join(f"{name} = {value}" for name, value in params.items()))
+        require_supported(recipe, kind)
 
-        varied_flags = [f"--set={name}={json.dumps(value)}" for name, value in params.items()]
+        varied_flags = [_flag(name, json.dumps(value)) for name, value in params.items()]
         point_arguments = (target, *arguments, *varied_flags, *fixed_flags)
         point = SweepPoint(params=params, arguments=point_arguments, recipe=recipe.model_dump_json())
         points_by_key[point.key] = point
     return list(points_by_key.values())
+
+
+def _flag(key: str, text: str) -> str:
+    """Return the option that gives `murmur simulate` a setting, or an argument for its script."""
+    from murmur.simulation.search.effects import ARGUMENTS
+
+    return f"--option={key.removeprefix(ARGUMENTS)}={text}" if key.startswith(ARGUMENTS) else f"--set={key}={text}"
 
 
 def _parse_value(text: str) -> Any:

@@ -6,13 +6,15 @@ from typing import Any
 
 import pytest
 
-from murmur.client.starting import cloned_recipe, recipe_json
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_apps import AppRun, Noise, Rule, Sampling
 from murmur.protocol.messages import CREATE
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipes.flower import adopt
+from murmur.protocol.recipes.choices import Choices, request_values
+from murmur.protocol.recipes.clones import cloned_recipe
+from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.recipes.resolve import resolve
 
 from ..harness import INFO, SQLITE_IN_CI, Agent, World, service
 
@@ -31,7 +33,7 @@ def only_enrolled(agents: list[Agent]) -> None:
 
 
 def start(world: World, recipe: Recipe) -> str:
-    return service(world).start_run(parse_recipe(recipe_json(recipe)), None, by="ada")
+    return service(world).start_run(parse_recipe(request_values(recipe)), None, by="ada")
 
 
 def any_gets_work(world: World, agents: list[Agent]) -> bool:
@@ -50,7 +52,7 @@ def any_gets_work(world: World, agents: list[Agent]) -> bool:
     [
         (RECIPE, False),
         (parse_recipe(RECIPE).model_dump(), False),
-        (adopt(WITHOUT_NOISE, RECIPE, clients=4, masked=True).apply({**RECIPE}), False),
+        (resolve(Choices(chosen=RECIPE), TaskProfile(app=WITHOUT_NOISE), sites=4).recipe.model_dump(), False),
         (FOR_NOISE | {"dp": {"mode": "central"}}, False),
         (FOR_NOISE | {"dp": {"mode": "central", "noise_multiplier": 1.0}}, True),
         (RECIPE | {"dp": {"mode": "off"}}, True),

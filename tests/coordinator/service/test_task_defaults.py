@@ -3,12 +3,12 @@ from typing import Any
 
 import pytest
 
-from murmur.client.starting import recipe_json
-from murmur.coordinator.service.task_defaults import with_task_defaults
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_apps import UNKNOWN_STRATEGY, AppRun, Noise, Obstacle, Rule, Sampling
 from murmur.protocol.messages import FEATURES
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipes.choices import request_values
+from murmur.protocol.recipes.sites import resolve_for_sites
 
 
 def site(name: str, state: str = "active", task: str = "t", **defaults: Any) -> Any:
@@ -16,7 +16,7 @@ def site(name: str, state: str = "active", task: str = "t", **defaults: Any) -> 
 
 
 def trained(sites: list[Any], **train: Any) -> tuple[float, int, int]:
-    found = with_task_defaults(parse_recipe({"name": "t", "task": "t", "train": train}), sites)[0].train
+    found = resolve_for_sites(parse_recipe({"name": "t", "task": "t", "train": train}), sites)[0].train
     return found.lr, found.epochs, found.batch_size
 
 
@@ -49,8 +49,8 @@ def sites_with(*apps: AppRun, knows: str = FEATURES) -> list[Any]:
 
 def started(sites: list[Any], **values: Any) -> Recipe:
     """Return the recipe of a run as it is stored, after its way through a client's request."""
-    request = recipe_json(parse_recipe({"name": "t", "task": "t", **values}))
-    return with_task_defaults(parse_recipe(request), sites)[0]
+    request = request_values(parse_recipe({"name": "t", "task": "t", **values}))
+    return resolve_for_sites(parse_recipe(request), sites)[0]
 
 
 def test_a_run_without_the_app_takes_the_strategy_and_the_noise_that_sites_report():
@@ -81,15 +81,15 @@ def test_sites_must_agree_on_the_strategy():
 
 def test_a_server_app_that_starts_at_no_site_is_named():
     recipe, unknown = Recipe(name="t", task="t"), AppRun(differences=(UNKNOWN_STRATEGY,))
-    assert with_task_defaults(recipe, sites_with(unknown))[1] == [UNKNOWN_STRATEGY]
-    assert with_task_defaults(recipe, [site("old", lr=0.1)])[1] == [UNKNOWN_STRATEGY]
-    assert UNKNOWN_STRATEGY not in with_task_defaults(recipe, sites_with(unknown, PRIVATE, PRIVATE))[1]
+    assert resolve_for_sites(recipe, sites_with(unknown)).provenance.warnings == (UNKNOWN_STRATEGY,)
+    assert resolve_for_sites(recipe, [site("old", lr=0.1)]).provenance.warnings == (UNKNOWN_STRATEGY,)
+    assert UNKNOWN_STRATEGY not in resolve_for_sites(recipe, sites_with(unknown, PRIVATE, PRIVATE)).provenance.warnings
 
 
 def test_a_minority_of_sites_cannot_decide_a_run():
-    recipe, lines = with_task_defaults(Recipe(name="t", task="t"), sites_with(PRIVATE, AppRun(), AppRun()))
+    recipe, provenance = resolve_for_sites(Recipe(name="t", task="t"), sites_with(PRIVATE, AppRun(), AppRun()))
     assert recipe.model_dump() == Recipe(name="t", task="t").model_dump()
-    assert lines == [UNKNOWN_STRATEGY, "only 1 of 3 sites report a ServerApp: use --task flower:APP"]
+    assert [*provenance.warnings] == [UNKNOWN_STRATEGY, "only 1 of 3 sites report a ServerApp: use --task flower:APP"]
 
 
 def test_messages_in_a_recipe_do_not_turn_the_noise_off():

@@ -91,7 +91,7 @@ def test_a_data_contract_is_refused_instead_of_ignored(job: Job):
     [{"algorithm": "scaffold"}, {"algorithm": "fednova"}, {"custom": CustomAlgorithm(name="feddyn", sha256="0" * 64)}],
 )
 def test_algorithms_that_change_local_training_are_refused(job: Job, asked: dict[str, Any]):
-    with pytest.raises(OperatorError, match="needs Murmur's own training loop"):
+    with pytest.raises(OperatorError, match=r"does not support SCAFFOLD|needs Murmur's own training loop"):
         run_job(load_task(APP, {}), replace(job, **asked))
 
 
@@ -160,7 +160,7 @@ def test_an_answer_that_no_update_can_be_made_of_is_refused_with_words(job: Job,
 
 def test_local_differential_privacy_is_refused_before_anything_is_charged(job: Job):
     private = replace(job, kind="inspect", dp=Dp(mode="local"))
-    with pytest.raises(OperatorError, match="a Flower app trains by itself"):
+    with pytest.raises(OperatorError, match="a Flower app does not support local differential privacy"):
         run_job(load_task(APP, {}), private)
 
 

@@ -91,13 +91,13 @@ def test_rounds_of_such_tasks_are_masked_or_plain_as_any(tmp_path: Path) -> None
         ({"train": {"distill": {"weight": 1.0}}}, r"train\.distill"),
         ({"train": {"balanced": True, "compile": True}}, r"train\.balanced, train\.compile"),
         ({"mu": 0.1}, r"strategy\.mu"),
-        ({"algorithm": "scaffold"}, r'strategy\.name = "scaffold"'),
+        ({"algorithm": "scaffold"}, "SCAFFOLD"),
         ({"parallel": Parallel(reduce="powersgd")}, r'parallel\.reduce = "powersgd"'),
         ({"dp": Dp(mode="local")}, r'dp\.mode = "local"'),
     ],
 )
 def test_what_the_engines_loop_does_is_refused(tmp_path: Path, settings: dict[str, Any], words: str) -> None:
-    with pytest.raises(OperatorError, match=words + ".*this task has a train"):
+    with pytest.raises(OperatorError, match=f"(?=.*a task with train).*{words}"):
         run_job(Hand(), make(tmp_path, **settings))
 
 

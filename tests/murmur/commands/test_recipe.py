@@ -9,7 +9,6 @@ import pytest
 
 from murmur.commands.recipe import schema, template, with_comment
 from murmur.protocol.recipe import Recipe, load_recipe
-from murmur.protocol.recipes.training import Train
 
 from ...command import murmur
 
@@ -28,7 +27,7 @@ def settings(model, table=()):
 def test_a_new_recipe_trains_with_adam_and_has_every_other_setting_at_its_default(tmp_path: Path):
     path = tmp_path / "recipe.toml"
     assert murmur("recipe", "new", path, "--task", "xray").code == 0
-    expected = Recipe(name="xray", task="xray", train=Train(optimizer="Adam", lr=0.001, precision="auto"))
+    expected = Recipe(name="xray", task="xray", fallback={"optimizer": "Adam", "lr": 0.001, "precision": "auto"})
     assert load_recipe(path) == expected
     spelled = re.sub(r"^# (\w+ = )", r"\1", path.read_text(), flags=re.MULTILINE)  # all settings uncommented
     values = tomllib.loads(spelled)

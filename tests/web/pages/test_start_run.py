@@ -32,7 +32,7 @@ def keys(model: type[Section] = Recipe, table: str = "") -> list[str]:
 
 def sent(**changes: str) -> dict[str, str]:
     """The form data sent by a browser, with some fields set; `__` replaces the dot."""
-    given = recipe_form.field_texts({"name": "pilot", "task": "heart-disease"})
+    given = recipe_form.entered_texts({"name": "pilot", "task": "heart-disease"})
     return given | {"model": MODEL, "action": "check"} | {k.replace("__", "."): v for k, v in changes.items()}
 
 
@@ -69,12 +69,12 @@ def test_a_recipe_goes_through_the_form_unchanged() -> None:
         "secure": {"ring_bits": 24},
     }
     given = Recipe.model_validate(values)
-    assert Recipe.model_validate(recipe_form.values_of(recipe_form.field_texts(values))) == given
+    assert Recipe.model_validate(recipe_form.values_of(recipe_form.entered_texts(values))) == given
     assert Recipe.model_validate(recipe_form.values_from_toml(recipe_form.as_toml(values))) == given
 
 
 def test_what_has_its_default_is_left_out() -> None:
-    assert recipe_form.values_of(recipe_form.field_texts({"name": "a", "task": "t"})) == {"name": "a", "task": "t"}
+    assert recipe_form.values_of(recipe_form.entered_texts({"name": "a", "task": "t"})) == {"name": "a", "task": "t"}
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_only_admins_start_runs(viewer: TestClient, stranger: TestClient, federa
 
 @pytest.mark.parametrize("name", recipe_form.PRESETS)
 def test_a_preset_is_a_valid_recipe(name: str) -> None:
-    given = recipe_form.field_texts({"name": "a", "task": "t"}) | recipe_form.PRESETS[name]
+    given = recipe_form.entered_texts({"name": "a", "task": "t"}) | recipe_form.PRESETS[name]
     found, wrong = recipe_form.validate_recipe(recipe_form.values_of(given))
     assert found is not None and wrong == []
 

@@ -1,0 +1,64 @@
+"""The recipe of a real run that is started with its code alone."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from murmur.commands.output import print_warning
+from murmur.engine.task.task_code import task_code
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.offers import OPEN
+from murmur.protocol.recipes.choices import DEFAULTS
+from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.recipes.sites import reported_app
+from murmur.protocol.views import ClientView
+
+
+def presets_for_code(
+    reference: str, clients: Sequence[ClientView], chosen: Mapping[str, Any], *, is_offer: bool = False
+) -> dict[str, Any]:
+    """Return the name and the task of a run without a recipe file, and a minimum that few sites without masks reach.
+
+    Raises:
+        OperatorError: The user has not chosen a task, and the sites have this code under no name or under several.
+    """
+    sites = [client for client in clients if client.state == "active"]
+    task = chosen.get("task") or _task_at_sites(reference, sites, is_offer=is_offer)
+    presets: dict[str, Any] = {"name": task, "task": task}
+
+    site_count = sum(task in site.info.get("tasks", ()) for site in sites)
+    if chosen.get("secure.on") is False and "cohort.size" not in chosen and 0 < site_count < DEFAULTS["cohort.min"]:
+        presets["cohort.min"] = site_count
+    return presets
+
+
+def warn_of_local_arguments(reference: str, options: Mapping[str, Any]) -> None:
+    """Say that a script's arguments don't reach the sites. They may name files, so only a site's staff choose them."""
+    if options and InputKind.of(reference) is InputKind.SCRIPT:
+        print_warning(
+            "the script's arguments only decide the first model and the rounds. Each site trains with those in its "
+            "own client.toml: give settings such as a rate to every site, or make them the script's defaults"
+        )
+
+
+def _task_at_sites(reference: str, sites: Sequence[ClientView], *, is_offer: bool) -> str:
+    installed = [(site, task) for site in sites for task in site.info.get("tasks", ())]
+    code = OPEN if is_offer else task_code(reference)
+    if InputKind.of(reference) is InputKind.FLOWER and not code:  # an app's folder has no hash
+        names = {task for site, task in installed if reported_app(site, task)}
+    else:
+        names = {task for site, task in installed if site.info.get("code", {}).get(task) == code}
+
+    if len(names) == 1:
+        return names.pop()
+    if names:
+        raise OperatorError(f"{reference} fits the tasks {', '.join(sorted(names))}: choose one with --set task=NAME")
+    if is_offer:
+        raise OperatorError("no site has reported a task that accepts offers: see docs/offers.md, or --set task=NAME")
+
+    tasks = ", ".join(sorted({task for _, task in installed})) or "none"
+    remedy = "install the same files and start the agents, or train with their own code by --set task=NAME"
+    if any(OPEN in site.info.get("code", {}).values() for site in sites):
+        remedy = f"send it with --offer {reference}, or {remedy}"
+    raise OperatorError(f"no site has reported the code of {reference} (their tasks: {tasks}): {remedy}")

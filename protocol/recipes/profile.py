@@ -1,0 +1,89 @@
+"""What a task, a script or an app brings to a run, as plain data. `engine.inspect.profile` finds it out."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from pydantic import Field
+
+from ..flower_apps import AppRun
+from .base import Name, Section
+from .inputs import InputKind
+
+MAX_REPORTED_METRICS = 100
+
+
+class OwnOptimizer(Section):
+    """A task's own optimizer.
+
+    Attributes:
+        name: Its class; empty if only a site can create it.
+        is_in_recipes: Whether `train.optimizer` could name it.
+        lr: Its highest rate; 0 if it has none, or if that may differ between sites.
+        options: What all its parameter groups have in common, as in `train.optimizer_options`.
+        has_schedule: Whether it comes with a scheduler.
+    """
+
+    name: str = Field(default="", pattern=r"^\w{0,100}$")
+    is_in_recipes: bool = False
+    lr: float = Field(default=0.0, ge=0)
+    options: dict[str, float | bool] = Field(default={}, max_length=30)
+    has_schedule: bool = False
+
+
+class OwnLoader(Section):
+    """A task's own DataLoader for training. Its `batch_size` is 0 if that may differ between sites."""
+
+    batch_size: int = Field(default=0, ge=0)
+    drop_last: bool = False
+
+
+class OwnLoop(Section):
+    """A script's loop. Its `length` is None if it has no end."""
+
+    length: int | None = Field(ge=0)
+    unit: Literal["epoch", "step"] = "epoch"
+
+
+class TaskReport(Section):
+    """The part of a profile that a site may report. It can't change a run's masks, noise, strategy or sites.
+
+    Attributes:
+        has_read_data: Whether the training data was at hand. If not, the task may have an unknown `loader`.
+        metrics: The names of what the code measures.
+    """
+
+    kind: InputKind = InputKind.TASK
+    has_read_data: bool = False
+    metrics: tuple[Name, ...] = ()
+    optimizer: OwnOptimizer | None = None
+    loader: OwnLoader | None = None
+    loop: OwnLoop | None = None
+
+
+class TaskProfile(TaskReport):
+    """The settings that a run's code brings.
+
+    Attributes:
+        is_loaded: Whether anybody has loaded the code. If not, it may have settings that only its sites know.
+        defaults: A built-in task's values for [train].
+        app: The run that a Flower app's ServerApp would start.
+        messages: The `messages` of that run, which its JSON omits.
+    """
+
+    is_loaded: bool = False
+    defaults: dict[str, Any] = Field(default={}, max_length=30)
+    app: AppRun | None = None
+    messages: dict[str, Any] = Field(default={})
+
+    @classmethod
+    def of_built_in(cls, defaults: Mapping[str, Any]) -> TaskProfile:
+        """Return the profile for a result of `built_in_defaults`."""
+        return cls(
+            kind=InputKind.BUILT_IN,
+            is_loaded=True,
+            has_read_data=True,
+            metrics=defaults["metrics"],
+            defaults=defaults["train"],
+        )

@@ -1,0 +1,219 @@
+"""The one function that decides a run's settings, for simulations and real runs alike."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from ..flower_apps import TRAIN_SETTINGS, AppRun
+from ..run_kinds import RunKind
+from .adoption import Adoption
+from .built_in import HEAD_CLIP_VALUE, adopt_defaults, usable_defaults
+from .choices import DEFAULTS, Choices, nested
+from .flower import adopt, adopt_from_sites
+from .inputs import InputKind
+from .own_settings import fit_loop, names_another, with_loader, with_optimizer
+from .privacy import SMALLEST_SUM
+from .profile import OwnLoop, TaskProfile
+from .provenance import Provenance, Source
+from .recipe import Recipe, parse_recipe
+from .training import OVERRIDABLE, Train
+
+
+class Resolved(NamedTuple):
+    """A run's settings, and where they came from."""
+
+    recipe: Recipe
+    provenance: Provenance
+
+    def with_warnings(self, *warnings: str) -> Resolved:
+        all_warnings = (*self.provenance.warnings, *warnings)
+        return Resolved(self.recipe, self.provenance.model_copy(update={"warnings": all_warnings}))
+
+
+def resolve(
+    choices: Choices,
+    profile: TaskProfile,
+    *,
+    sites: int = 0,
+    site_apps: Mapping[str, AppRun] | None = None,
+    fit: Callable[[dict[str, Any]], None] | None = None,
+) -> Resolved:
+    """Return a run's recipe. Each setting is the user's, or else that of the run's code, or else the default.
+
+    For example, if a task has AdamW at 0.0003 and the user chooses `train.lr = 0.01`, the run has AdamW at 0.01.
+
+    Args:
+        choices: What the user has chosen.
+        profile: What the task, script or app brings.
+        sites: The number of sites that may take part, of which a Flower app may draw a share.
+        site_apps: The Flower apps that these sites have installed, by site.
+        fit: Changes the nested values before they are checked. A simulation fits the cohort to its clients with it.
+
+    Raises:
+        OperatorError: The settings are invalid together, or the code does not support them.
+    """
+    adoption = _adopt(choices, profile, sites, site_apps or {})
+    fallback = _fallback(choices, profile)
+    # An adopted value never replaces a choice. It only completes one, such as a strategy's options.
+    values = nested({**choices.presets, **choices.decided, **fallback, **adoption.defaults})
+    values.setdefault("strategy", {}).setdefault("mu", 0.0)  # the user's recipe has warned if FedProx lacks it
+    if fit:
+        fit(values)
+
+    recipe = parse_recipe(values)
+    require_supported(recipe, profile.kind)
+
+    values = recipe.model_dump() | {"train": _with_own_settings(recipe, choices, profile).model_dump()}
+    if profile.is_loaded:
+        values.pop("fallback", None)  # it has been used or is not needed
+    completed = parse_recipe(values)
+
+    filled_in = _filled_in_keys(recipe, completed)
+    sources = dict.fromkeys((*adoption.defaults, *filled_in), Source.TASK)
+    sources |= dict.fromkeys((*fallback, *choices.chosen), Source.USER)
+    sources.pop("train.overrides", None)
+    trains = recipe.run_kind is RunKind.TRAINING and recipe.rounds > 0
+    if trains:
+        sources |= _left_to_code(completed, profile, sources)
+    warnings = [*_ignored_choices(choices, profile.kind)] if trains else []
+    if "train.lr" in choices.stored and "train.lr" in filled_in:
+        warnings.append("[train] lists every default, so the task's own rate replaces it: keep only what you choose")
+    provenance = Provenance(
+        sources=sources,
+        profile=profile.model_copy(update={"app": None, "messages": {}}),  # the recipe has all that it took from them
+        notes=tuple(adoption.lines),
+        warnings=(*adoption.differences, *warnings),
+    )
+    return Resolved(completed, provenance)
+
+
+def require_supported(recipe: Recipe, kind: InputKind) -> None:
+    """Raise OperatorError if this kind of input can't train with the recipe. Sites check a custom algorithm."""
+    strategy = recipe.strategy
+    if recipe.rounds and not strategy.custom:
+        kind.require_training(recipe.train, strategy.mu, strategy.algorithm, recipe.parallel, recipe.dp)
+
+
+def _adopt(choices: Choices, profile: TaskProfile, sites: int, site_apps: Mapping[str, AppRun]) -> Adoption:
+    """Return the code's values for the settings that are still open, except those of its optimizer and its loader."""
+    adoption = Adoption()
+    if RunKind.of(choices.value("strategy.name")) is not RunKind.TRAINING:
+        return adoption
+
+    adoption.add(_adopt_app(choices, profile, sites, site_apps))
+    if profile.loop:
+        adoption.defaults |= _rounds_of_script(choices, profile.loop)
+    if profile.metrics and "metrics" not in choices.decided:
+        adoption.defaults["metrics"] = _metrics(choices, profile)
+    if profile.defaults and choices.value("rounds"):
+        adoption.add(adopt_defaults(profile.defaults, choices))
+
+    standardizes = adoption.defaults.get("train.standardize") or choices.value("train.standardize")
+    has_usual_ring = choices.value("secure.ring_bits") == DEFAULTS["secure.ring_bits"]
+    has_open_range = "secure.clip_value" not in choices.chosen and not choices.has_stored_train
+    if profile.defaults and standardizes and has_usual_ring and has_open_range:
+        adoption.defaults["secure.clip_value"] = HEAD_CLIP_VALUE
+    return adoption
+
+
+def _adopt_app(choices: Choices, profile: TaskProfile, sites: int, site_apps: Mapping[str, AppRun]) -> Adoption:
+    """Return the settings of the Flower app at hand, and of the sites' apps if that has no ServerApp."""
+    adoption = Adoption()
+    masked = choices.value("secure.on")
+    if app := profile.app:
+        if app.has_masks and "secure.on" not in choices.decided and sites >= SMALLEST_SUM:
+            masked = True
+            adoption.defaults["secure.on"] = True
+        app = app.model_copy(update={"messages": profile.messages})
+        adoption.add(adopt(app, choices.decided, clients=sites, masked=masked))
+
+    decided = choices.decided | adoption.defaults
+    has_run_of_server_app = decided.get("train.flower") and "dp.mode" in decided
+    if not has_run_of_server_app:
+        adoption.add(adopt_from_sites(site_apps, decided, clients=sites, masked=masked))
+    return adoption
+
+
+def _rounds_of_script(choices: Choices, loop: OwnLoop) -> dict[str, int]:
+    rounds, epochs = fit_loop(loop, choices.decided.get("rounds"), choices.decided.get("train.epochs"))
+    return {"train.epochs": epochs} if rounds is None else {"rounds": rounds, "train.epochs": epochs}
+
+
+def _metrics(choices: Choices, profile: TaskProfile) -> tuple[str, ...]:
+    """Return the code's metrics, and those of the default ones that other settings name."""
+    named = (choices.value("stop.metric"), *choices.value("directions"))
+    needed = [name for name in DEFAULTS["metrics"] if name in named]
+    return tuple(dict.fromkeys(("loss", *profile.metrics, *needed)))
+
+
+def _fallback(choices: Choices, profile: TaskProfile) -> dict[str, Any]:
+    """Return the settings of the recipe's `fallback` that apply, if the task is known to have no optimizer."""
+    is_task = profile.kind in (InputKind.TASK, InputKind.CUSTOM_LOOP)
+    if not is_task or not profile.is_loaded or profile.optimizer:
+        return {}
+    usable = usable_defaults(choices.value("fallback"), replace(choices, stored={}))
+    return {f"train.{name}": value for name, value in usable.items()}
+
+
+def _with_own_settings(recipe: Recipe, choices: Choices, profile: TaskProfile) -> Train:
+    """Return [train] with the task's own optimizer and batches, and with the `overrides` that sites need."""
+    train = recipe.train
+    chosen = {name for name in OVERRIDABLE if f"train.{name}" in choices.chosen}
+    if not profile.optimizer and not profile.loader:
+        # A site gets all settings, so it can't tell a chosen default from one that nobody has named.
+        chosen_defaults = {name for name in chosen if not train.sets(name)}
+        return train.overriding(chosen_defaults & {*_unknown_settings(profile)})
+
+    train = train.overriding(chosen)
+    if profile.loader and recipe.dp.mode != "local":  # the privacy ledger is charged by the recipe's batches
+        train = with_loader(train, profile.loader)
+    if profile.optimizer:
+        algorithm = recipe.strategy.algorithm
+        train = with_optimizer(train, profile.optimizer, even_steps="" if algorithm == "plain" else algorithm)
+    return train
+
+
+def _unknown_settings(profile: TaskProfile) -> Iterator[str]:
+    """Yield the settings of [train] that the code may have, although its profile does not show them."""
+    if profile.kind is InputKind.FLOWER:
+        known = profile.app.train if profile.app else ()
+        yield from (name for name in TRAIN_SETTINGS if name not in known)
+    elif profile.kind is not InputKind.SCRIPT:
+        if not profile.is_loaded:
+            yield from ("optimizer", "lr", "schedule", "keep_optimizer")
+        if not profile.has_read_data:
+            yield from ("batch_size", "drop_last")
+
+
+def _filled_in_keys(before: Recipe, after: Recipe) -> list[str]:
+    return [f"train.{name}" for name in Train.model_fields if after.train.sets(name) and not before.train.sets(name)]
+
+
+def _left_to_code(recipe: Recipe, profile: TaskProfile, sources: Mapping[str, Source]) -> dict[str, Source]:
+    """Return the sources of the settings whose values in the recipe may have no effect."""
+    train = recipe.train
+    by_name = dict.fromkeys(_unknown_settings(profile), Source.CODE_IF_ANY)
+    if profile.kind is InputKind.CUSTOM_LOOP:  # it may or may not use the optimizer and the batches of its context
+        by_name |= dict.fromkeys(("optimizer", "lr", "batch_size"), Source.CODE_IF_ANY)
+    if profile.loader:
+        by_name["batch_size"] = Source.CODE
+    if recipe.dp.mode == "local":
+        by_name.pop("batch_size", None)
+
+    own = profile.optimizer
+    if own and not names_another(train, own.name):
+        by_name |= dict.fromkeys(("optimizer", "lr", "optimizer_options", "keep_optimizer"), Source.CODE)
+        if own.has_schedule and not train.scheduled:
+            by_name["schedule"] = Source.CODE
+
+    unset = {f"train.{name}": source for name, source in by_name.items() if not train.sets(name)}
+    undecided = {key: source for key, source in unset.items() if key not in sources}
+    return undecided | dict.fromkeys(profile.kind.ignored_settings, Source.CODE)
+
+
+def _ignored_choices(choices: Choices, kind: InputKind) -> Iterator[str]:
+    if ignored := [key for key in kind.ignored_settings if key in choices.chosen]:
+        keys = ", ".join(ignored)
+        yield f"a {kind.noun} trains with its own settings, and ignores {keys}: change the {kind.noun} instead"

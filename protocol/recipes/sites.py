@@ -1,0 +1,162 @@
+"""What a coordinator knows about a run's task from its sites' polls."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..errors import OperatorError
+from ..flower_apps import UNKNOWN_STRATEGY, AppRun
+from ..flower_messages import FlowerMessages
+from ..messages import FLOWER_MESSAGES, TASK_DEFAULTS
+from ..run_kinds import RunKind
+from ..task_references import BUILT_IN, SCRIPT
+from ..views import ClientView
+from .built_in import REQUIRED_OPTION, built_in_defaults
+from .choices import Choices
+from .flower_noise import drops_noise, with_recorded_choice
+from .inputs import InputKind
+from .profile import TaskProfile
+from .recipe import Recipe
+from .resolve import Resolved, resolve
+
+_RELEASES_WITHOUT_TASK_SETTINGS = ("0.1.", "0.2.", "0.3.")
+
+
+def resolve_for_sites(
+    recipe: Recipe, clients: Sequence[ClientView], profile: TaskProfile | None = None, choices: Choices | None = None
+) -> Resolved:
+    """Return the settings of a real run, in a form that all its agents read.
+
+    Args:
+        recipe: The user's recipe.
+        clients: All clients of the coordinator.
+        profile: That of the run's code, if somebody has loaded it.
+        choices: The user's choices, if the recipe no longer shows them.
+
+    Raises:
+        OperatorError: As in `resolve`; or the run would drop a Flower app's noise, or an agent is too old for it.
+    """
+    choices = choices or Choices.of(recipe)
+    sites = sites_with_task(recipe, clients)
+    if recipe.run_kind is not RunKind.TRAINING:
+        return resolve(choices, TaskProfile())
+    if profile is None or (profile.kind is InputKind.BUILT_IN and not profile.defaults):
+        profile = profile_at_sites(recipe, sites)
+
+    older = [site.id for site in sites if _ignores_task_settings(site)]
+    warnings: list[str] = []
+    if older and profile.defaults:
+        profile = profile.model_copy(update={"defaults": {}, "metrics": ()})
+        if "train.optimizer" not in choices.decided:
+            warnings.append(f"the task's defaults are not used: upgrade the agent of {older[0]}, or set [train]")
+
+    resolved = resolve(choices, profile, sites=len(sites), site_apps=_credible_apps(sites, recipe.task))
+    recipe = _with_checked_noise(resolved.recipe, choices, sites)
+    if recipe.train.flower:
+        recipe = _without_unread_messages(recipe, sites)
+    if older and recipe.train.overrides:
+        recipe = _without_train_setting(recipe, "overrides")
+        if profile.optimizer or len(older) < len(sites):
+            warnings.append(f"if the task has its own optimizer or DataLoader, sites may differ: upgrade {older[0]}")
+    return Resolved(recipe, resolved.provenance).with_warnings(*warnings)
+
+
+def sites_with_task(recipe: Recipe, clients: Sequence[ClientView]) -> list[ClientView]:
+    """Return the approved sites that the recipe allows, without those that have reported other tasks only."""
+    allowed = {*recipe.cohort.among([client.id for client in clients if client.state == "active"])}
+    sites = [client for client in clients if client.id in allowed]
+    return [site for site in sites if recipe.task in (site.info.get("tasks") or (recipe.task,))]
+
+
+def kind_at_sites(task: str, sites: Sequence[ClientView]) -> InputKind:
+    """Return whether the sites have a Flower app, a script, or any other task under this name."""
+    connected = [site for site in sites if site.info.get("knows")] or sites
+    if connected and all(reported_app(site, task) for site in connected):
+        return InputKind.FLOWER
+    return InputKind.SCRIPT if _class_at_sites(task, sites) == SCRIPT else InputKind.TASK
+
+
+def profile_at_sites(recipe: Recipe, sites: Sequence[ClientView]) -> TaskProfile:
+    """Return what is known about a task that nobody has loaded: its kind, and a built-in task's defaults."""
+    name = recipe.task if recipe.task in BUILT_IN else _class_at_sites(recipe.task, sites).lower()
+    is_built_in = REQUIRED_OPTION.get(name) in recipe.task_options
+    if is_built_in and (defaults := built_in_defaults(name, recipe.task_options)):
+        return TaskProfile.of_built_in(defaults)
+    return TaskProfile(kind=kind_at_sites(recipe.task, sites))
+
+
+def codes_at_sites(task: str, sites: Sequence[ClientView]) -> set[str]:
+    """Return the task's code at the sites that have reported it, each as "SHA256:Class"."""
+    return {code for site in sites if (code := site.info.get("code", {}).get(task))}
+
+
+def reported_app(site: ClientView, task: str) -> AppRun | None:
+    """Return the run of the Flower app that a site has as this task; None if it has reported none."""
+    if (app := site.info.get("apps", {}).get(task)) is not None:
+        return AppRun.model_validate(app)
+    if defaults := site.info.get("defaults", {}).get(task):  # all that agents of earlier releases report
+        return AppRun(train={name: value for name, value in defaults.items() if value is not None})
+    return None
+
+
+def _credible_apps(sites: Sequence[ClientView], task: str) -> dict[str, AppRun]:
+    """Return the sites' reports by name. Their ServerApps count only if most connected sites report one.
+
+    Otherwise a single site could decide a run's algorithm and its noise.
+    """
+    reports = {site.id: app for site in sites if (app := reported_app(site, task))}
+    with_server_app = {site for site, app in reports.items() if app.strategy or app.only_answers}
+    connected = sum(bool(site.info.get("tasks")) for site in sites)
+    if 2 * len(with_server_app) > connected:
+        return {site: app if site in with_server_app else AppRun(train=app.train) for site, app in reports.items()}
+
+    differences = (UNKNOWN_STRATEGY,)
+    if with_server_app:
+        differences += (f"only {len(with_server_app)} of {connected} sites report a ServerApp: use --task flower:APP",)
+    return {site: AppRun(train=app.train, differences=differences) for site, app in reports.items()}
+
+
+def _class_at_sites(task: str, sites: Sequence[ClientView]) -> str:
+    """Return the name of the class that all sites have as this task; "" if they differ."""
+    classes = {code.partition(":")[2] for code in codes_at_sites(task, sites)}
+    return classes.pop() if len(classes) == 1 else ""
+
+
+def _ignores_task_settings(site: ClientView) -> bool:
+    """Return whether a site's agent is older than 0.4.0. Before its first poll, only its enrollment tells."""
+    if features := site.info.get("knows"):
+        return TASK_DEFAULTS not in features
+    return site.info.get("version", "").startswith(_RELEASES_WITHOUT_TASK_SETTINGS)
+
+
+def _with_checked_noise(recipe: Recipe, choices: Choices, sites: Sequence[ClientView]) -> Recipe:
+    """Record the user's choice about a Flower app's noise. Raise OperatorError if no site could train without one."""
+    apps = [reported_app(site, recipe.task) for site in sites if site.info.get("knows")]
+    if apps and not any(apps):  # the task is no Flower app
+        return recipe
+
+    recipe = with_recorded_choice(recipe, choices)
+    if apps and all(app and drops_noise(recipe, app) for app in apps):
+        raise OperatorError(
+            "the sites' Flower app asks for differential privacy that this recipe lacks: start from a recipe without "
+            "[dp], with --task flower:APP, or set dp.replaces_app = true to do without",
+            key="dp.mode",
+        )
+    return recipe
+
+
+def _without_unread_messages(recipe: Recipe, sites: Sequence[ClientView]) -> Recipe:
+    """Leave out `train.flower` if an agent would reject it. Such an agent reads its own ServerApp's first message."""
+    older = [site.id for site in sites if site.info.get("tasks") and FLOWER_MESSAGES not in site.info.get("knows", ())]
+    if not older:
+        return recipe
+    if changing_keys := FlowerMessages.model_validate(recipe.train.flower).changing_keys:
+        raise OperatorError(
+            f"the Flower app changes {min(changing_keys)} between rounds, which the agent of {older[0]} can't follow: "
+            "upgrade it"
+        )
+    return _without_train_setting(recipe, "flower")
+
+
+def _without_train_setting(recipe: Recipe, name: str) -> Recipe:
+    return Recipe.model_validate(recipe.model_dump(exclude={"train": {name}}))

@@ -1,0 +1,121 @@
+"""The settings that took effect in a run and where they came from, for the terminal, pages and model cards."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from murmur.protocol.optimizers import TASK_OPTIMIZER
+from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.choices import DEFAULTS, settings_of
+from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.recipes.provenance import Provenance, Source
+from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.system import toml
+from murmur.protocol.task_references import SCRIPT
+from murmur.protocol.views import RunView
+
+from ..text.language import _
+
+MAIN_SETTINGS = ("rounds", "train.epochs", "train.optimizer", "train.lr", "train.batch_size")
+_NOT_LISTED = ("name", "task", "description", "tags", "train.overrides")
+
+
+class SettingRow(NamedTuple):
+    """A setting as people read it. `source` is empty if it is unknown, or if `value` says it."""
+
+    key: str
+    value: str
+    source: str
+
+
+class RunSettings:
+    """A recipe with its provenance, which runs of releases before 0.5.0 lack."""
+
+    def __init__(self, recipe: Recipe, provenance: Provenance | None) -> None:
+        self._recipe = recipe
+        self._values = settings_of(recipe)
+        self._has_sources = provenance is not None
+        self._profile = provenance.profile if provenance else TaskProfile()
+        self._sources = provenance.sources if provenance else {}
+
+    @classmethod
+    def of(cls, run: RunView) -> RunSettings:
+        settings = cls(run.recipe, run.provenance)
+        if run.provenance is None and run.code.endswith(f":{SCRIPT}"):
+            settings._profile = TaskProfile(kind=InputKind.SCRIPT)
+            settings._sources = dict.fromkeys(InputKind.SCRIPT.ignored_settings, Source.CODE)
+        return settings
+
+    def left_to_code(self) -> dict[str, str]:
+        """Return words such as "the script's own" for each setting whose value in the recipe may have no effect."""
+        return {key: self.text(key) for key in self._sources if self._is_left_to_code(key)}
+
+    def text(self, key: str) -> str:
+        """Return a setting's value, or who decides it instead."""
+        value = self._values[key]
+        source = self._sources.get(key)
+        if source is Source.CODE:
+            return self._own
+        if source is Source.CODE_IF_ANY:
+            return _("{own}, or {default}", own=self._own, default=_format(value))
+        if key == "train.optimizer" and value == TASK_OPTIMIZER:
+            optimizer = self._profile.optimizer
+            return optimizer.name if optimizer else self._own
+        return _format(value)
+
+    def rows(self) -> list[SettingRow]:
+        """Return the main settings, and the others that the user has chosen or that differ from the defaults."""
+        main_keys = self._main_keys()
+        other_keys = [key for key in self._values if key not in (*main_keys, *_NOT_LISTED) and self._is_notable(key)]
+        return [self._row(key) for key in (*main_keys, *other_keys)]
+
+    def summary(self) -> str:
+        """Return the main settings by source, as in "lr 0.01 (chosen); optimizer AdamW (the task's own)"."""
+        by_source: dict[str, list[str]] = {}
+        for key, value, source in map(self._row, self._main_keys()):
+            name = key.removeprefix("train.")
+            if self._is_left_to_code(key):
+                by_source.setdefault(value, []).append(name)
+            else:
+                by_source.setdefault(source, []).append(f"{name} {value}")
+
+        groups = {source: ", ".join(settings) for source, settings in by_source.items()}
+        return "; ".join(f"{group} ({source})" if source else group for source, group in groups.items())
+
+    def _main_keys(self) -> list[str]:
+        if self._recipe.run_kind is not RunKind.TRAINING or not self._recipe.rounds:
+            return []
+        counts_steps = self._recipe.train.steps and not self._is_left_to_code("train.steps")
+        return ["train.steps" if key == "train.epochs" and counts_steps else key for key in MAIN_SETTINGS]
+
+    def _is_notable(self, key: str) -> bool:
+        source = self._sources.get(key)
+        is_tasks_own = source is Source.CODE and key not in self._profile.kind.ignored_settings
+        return source is Source.USER or is_tasks_own or self._values[key] != DEFAULTS[key]
+
+    def _is_left_to_code(self, key: str) -> bool:
+        return self._sources.get(key) in (Source.CODE, Source.CODE_IF_ANY)
+
+    def _row(self, key: str) -> SettingRow:
+        if not self._has_sources or self._is_left_to_code(key):
+            source = ""
+        elif self._sources.get(key) is Source.USER:
+            source = _("chosen")
+        elif self._sources.get(key) is Source.TASK:
+            source = self._own
+        else:
+            source = _("default") if self._values[key] == DEFAULTS[key] else _("set by Murmur")
+        return SettingRow(key, self.text(key), source)
+
+    @property
+    def _own(self) -> str:
+        if self._profile.kind is InputKind.SCRIPT:
+            return _("the script's own")
+        return _("the app's own") if self._profile.kind is InputKind.FLOWER else _("the task's own")
+
+
+def _format(value: Any) -> str:
+    if isinstance(value, list):
+        return ", ".join(map(str, value))
+    return value if isinstance(value, str) else toml.value(value)
