@@ -51,7 +51,8 @@ def _journal_ms(folder: Path) -> float:
     """The median time to add an entry to a full journal."""
     sums = {os.urandom(32).hex(): f"10 {'0' * 64}" for _ in range(MAX_ENTRIES)}
     (folder / "journal.json").write_text(json.dumps({"joined": [*sums], "summed": sums, "computed": sums}))
-    journal, took_s = PeerJournal(folder), list[float]()
+    journal = PeerJournal(folder)
+    took_s: list[float] = []
     for _ in range(21):
         began = time.perf_counter()
         journal.join(os.urandom(32).hex())

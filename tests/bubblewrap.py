@@ -6,6 +6,8 @@ import subprocess
 import pytest
 
 _TRIAL = ("bwrap", "--unshare-all", "--ro-bind", "/", "/", "--proc", "/proc", "true")
-_WORKS = shutil.which("bwrap") is not None and subprocess.run(_TRIAL, capture_output=True).returncode == 0
+HAS_SANDBOX = shutil.which("bwrap") is not None and subprocess.run(_TRIAL, capture_output=True).returncode == 0
 
-needs_bubblewrap = pytest.mark.skipif(not _WORKS, reason="bubblewrap is not installed, or may not create namespaces")
+needs_bubblewrap = pytest.mark.skipif(
+    not HAS_SANDBOX, reason="bubblewrap is not installed, or may not create namespaces"
+)

@@ -26,6 +26,10 @@ from murmur.protocol.views import ClientView, RunView
 from ..store import Store
 
 _NAME_THE_CODE = "name it, as in `murmur run start CODE --recipe FILE`"
+_NO_MODEL_OF_SCRIPT = (
+    "a site only creates a script's first model if its policy has create_models = true. Otherwise, choose an earlier "
+    "run's model, or use `murmur run start SCRIPT`"
+)
 
 
 def of_new_run(
@@ -48,7 +52,11 @@ def of_new_run(
     resolved = resolve_for_sites(recipe, clients, profile)
     if original:
         return Resolved(resolved.recipe, with_sources_of(original, resolved))
-    return resolved.with_warnings(*_gaps(resolved, clients)) if model else resolved
+    if model:
+        return resolved.with_warnings(*_gaps(resolved, clients))
+    if resolved.provenance.profile.kind is InputKind.SCRIPT:
+        return resolved.with_warnings(_NO_MODEL_OF_SCRIPT)
+    return resolved
 
 
 def complete(store: Store, run_id: str, report: TaskReport, *, by: str) -> None:
@@ -99,11 +107,12 @@ def _choices_of(recipe: Recipe, provenance: Provenance) -> Choices:
 
 def _merged(at_start: Provenance, later: Provenance) -> Provenance:
     adopted = {key: source for key, source in at_start.sources.items() if source is Source.TASK}
+    warnings = dict.fromkeys((*at_start.warnings, *later.warnings))
     return Provenance(
         sources=later.sources | adopted,
         profile=later.profile,
         notes=at_start.notes or later.notes,
-        warnings=tuple(dict.fromkeys((*at_start.warnings, *later.warnings))),
+        warnings=tuple(warning for warning in warnings if warning != _NO_MODEL_OF_SCRIPT),
     )
 
 
@@ -141,8 +150,6 @@ def _gaps(resolved: Resolved, clients: Sequence[ClientView]) -> Iterator[str]:
     if profile.kind is not InputKind.TASK or provenance.sources.get("train.optimizer") is not Source.CODE_IF_ANY:
         return
 
-    if recipe.fallback:
-        yield f"the recipe's fallback is not used, because the task may have its own optimizer: {_NAME_THE_CODE}"
     may_be_built_in = any(option in recipe.task_options for option in REQUIRED_OPTION.values())
     if may_be_built_in and not codes_at_sites(recipe.task, clients):
         yield f"if {recipe.task} is a built-in task, the run lacks its defaults: start the agents first, or set [train]"

@@ -8,12 +8,14 @@ from murmur.engine.compute.devices import default_device
 from murmur.engine.compute.precision import resolve_precision
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.provenance import Provenance
+from murmur.web.run.settings import RunSettings
 
 
 def print_training(optimizer: str, recipe: Recipe, provenance: Provenance | None) -> None:
     """Print how sites train, and how to change it. `optimizer` is empty for a task that trains by itself."""
     if not optimizer:
-        print_settings(recipe, provenance, out)
+        if provenance:
+            print_settings(RunSettings(recipe, provenance), out)
         return
 
     train = recipe.train

@@ -169,6 +169,7 @@ def _progress_bar(*, hidden: bool) -> Progress:
 
 def _show_search(search: Search, folder: Path) -> None:
     """Print the trials, the privacy that they spent together, and where the best recipe is."""
+    from murmur.simulation.search.effects import script_arguments
     from murmur.simulation.search.privacy_cost import ALL_CLIENTS
 
     _show_trials(search)
@@ -190,6 +191,9 @@ def _show_search(search: Search, folder: Path) -> None:
     if search.stopped:
         out.print(f"[yellow]stopped[/] before its last trial: {plain(search.stopped)}", soft_wrap=True)
     if search.best:
+        if best_arguments := script_arguments(search.best.params):
+            flags = " ".join(f"--{name} {value}" for name, value in best_arguments.items())
+            out.print(f"the best arguments are [bold]{plain(flags)}[/]: give them to the script at each site")
         out.print(f"the best recipe is in [bold]{plain(str(folder / BEST_RECIPE_FILE))}[/]", soft_wrap=True)
     else:
         out.print("[bold red]no trial finished[/]: see the reasons above")

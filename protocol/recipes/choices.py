@@ -117,8 +117,10 @@ def settings_of(recipe: Recipe) -> dict[str, Any]:
 
 
 def named_settings(table: str, section: Section) -> dict[str, Any]:
-    """Return the settings with which one table was created."""
-    return {f"{table}.{name}": getattr(section, name) for name in section.model_fields_set}
+    """Return the settings with which one table was created. The header of an empty inner table chooses nothing."""
+    named = {name: getattr(section, name) for name in section.model_fields_set}
+    empty = {name for name, value in named.items() if isinstance(value, Section) and not value.model_fields_set}
+    return {f"{table}.{name}": value for name, value in named.items() if name not in empty}
 
 
 def flattened(values: Mapping[str, Any]) -> dict[str, Any]:

@@ -73,7 +73,8 @@ def resolve(
     filled_in = _filled_in_keys(recipe, completed)
     sources = dict.fromkeys((*adoption.defaults, *filled_in), Source.TASK)
     sources |= dict.fromkeys((*fallback, *choices.chosen), Source.USER)
-    sources.pop("train.overrides", None)
+    for key in ("train.overrides", "fallback"):  # they only carry other settings
+        sources.pop(key, None)
     trains = recipe.run_kind is RunKind.TRAINING and recipe.rounds > 0
     if trains:
         sources |= _left_to_code(completed, profile, sources)

@@ -30,7 +30,7 @@ from murmur.protocol.recipes.choices import nested
 from murmur.protocol.system import toml
 from murmur.protocol.views import RunView
 
-from ..bubblewrap import needs_bubblewrap
+from ..bubblewrap import HAS_SANDBOX
 from ..command import murmur
 from ..tasks.tiny_text import CLASSES, make_base, site_options
 from .sites import Sites, begun
@@ -167,6 +167,8 @@ class Input:
         return Trained(trial["value"], self.sites.told("run", "show", trial["run"])["run"]["recipe"])
 
     def offer(self) -> Trained:
+        if not HAS_SANDBOX:
+            pytest.skip("offered code needs bubblewrap")
         output("run", "start", "--offer", *self.words, "--data", self.sites.data)
         accept = ("client", "code", "accept", self.newest().recipe.task_sha256, "--dir", self.sites.folder / "north")
         self.sites.until(lambda: murmur(*accept).code == 0, "the offer at the site")
@@ -253,11 +255,11 @@ def in_new_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-WAYS = ("compare", "sweep", "tune", "up", "code_alone", "recipe", "python", "form", "clone", "real_tune")
+WAYS = ("compare", "sweep", "tune", "up", "code_alone", "recipe", "python", "form", "clone", "real_tune", "offer")
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("way", [*WAYS, pytest.param("offer", marks=needs_bubblewrap)])
+@pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("kind", STEPS)
 def test_each_way_trains_like_the_simulation_or_says_why_not(inputs: dict[str, Input], kind: str, way: str):
     start = getattr(inputs[kind], way)

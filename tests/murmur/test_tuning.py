@@ -21,6 +21,8 @@ from murmur.privacy.dp import release
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError, Unavailable
 from murmur.protocol.recipe import Recipe, load_recipe
+from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.recipes.sites import resolve_for_sites
 from murmur.protocol.views import EventView, MetricPoint
 from murmur.simulation.search.search import Search
 from murmur.tuning import tune
@@ -197,9 +199,9 @@ class Runs:
     def runs(self, **_: Any) -> list[Any]:
         return [self.run(run).run for run in self.started]
 
-    def start_run(self, recipe: Recipe, model: Path) -> str:
+    def start_run(self, recipe: Recipe, model: Path, profile: TaskProfile) -> str:
         run = f"run-{len(self.started) + 1}"
-        self.started[run] = recipe
+        self.started[run] = resolve_for_sites(recipe, [], profile).recipe
         self._cut("started")
         return run
 
@@ -219,7 +221,9 @@ class Runs:
         if known == recipe.rounds:
             points.append(MetricPoint(version=known, name="loss", value=loss_of(rate, known), count=12))
         state = "stopped" if over else "finished" if known == recipe.rounds else "running"
-        view = SimpleNamespace(id=run, recipe=recipe, state=state, reason="", version=known, privacy=None)
+        view = SimpleNamespace(
+            id=run, recipe=recipe, rounds=recipe.rounds, state=state, reason="", version=known, privacy=None
+        )
         if recipe.dp.of_clients:
             view.privacy = SimpleNamespace(spent=known)
         return SimpleNamespace(run=view, metrics=points)

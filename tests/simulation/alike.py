@@ -56,6 +56,7 @@ TRAININGS: dict[str, dict[str, Any]] = {
 
 def recipe(train: dict[str, Any] | None = None, **values: Any) -> Recipe:
     plain: dict[str, Any] = {"name": "test", "task": "test", "rounds": 2, "secure": {"on": False}}
+    plain["metrics"] = ["loss", "accuracy"]
     plain["cohort"] = {"size": 5, "min": 1}
     settings: dict[str, Any] = {"epochs": 2, "batch_size": 4, "lr": 0.1}
     return parse_recipe(plain | {"train": settings | (train or {})} | values)

@@ -25,6 +25,8 @@ from murmur.engine.flower.task import FlowerTask
 from murmur.engine.model.files import initial_model
 from murmur.protocol.errors import ContractViolated
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipes.choices import Choices
+from murmur.protocol.recipes.resolve import resolve
 from murmur.simulation import History, find_federation, simulate
 
 pytestmark = pytest.mark.slow
@@ -140,11 +142,9 @@ def test_an_app_trains_with_its_own_settings_unless_the_recipe_has_others() -> N
     assert (own.lr, own.epochs, own.batch_size) == (0.1, 1, 16)
     set_ = simulate(f"flower:{APP}", parse_recipe(values | {"train": {"lr": 0.01}}), clients=2).recipe.train
     assert (set_.lr, set_.batch_size) == (0.01, 16)
-    with prepare_first_model(f"flower:{APP}", {}, parse_recipe(values | {"train": {"epochs": 3}}), None) as (
-        _,
-        started,
-        _,
-    ):
+    recipe = parse_recipe(values | {"train": {"epochs": 3}})
+    with prepare_first_model(f"flower:{APP}", {}, recipe, None) as first:
+        started = resolve(Choices.of(recipe), first.profile).recipe
         assert (started.train.lr, started.train.epochs, started.train.batch_size) == (0.1, 3, 16)
 
 

@@ -98,7 +98,7 @@ def test_a_masked_run_without_settings_learns_and_one_that_learns_nothing_says_s
     assert history.recipe.train.standardize and history.final["majority_accuracy"] == pytest.approx(0.75)
     assert history.final["accuracy"] > 0.8 and "most common class" not in caplog.text
 
-    simulate(sites, recipe, rounds=2, train={"lr": 1e-9}, progress=False)
+    simulate(sites, recipe, rounds=2, train={"optimizer": "SGD", "lr": 1e-9}, progress=False)
     assert "no more accurate than always predicting each site's most common class" in caplog.text
 
 

@@ -18,7 +18,11 @@ from murmur.protocol.views import RunView
 from ..text.language import _
 
 MAIN_SETTINGS = ("rounds", "train.epochs", "train.optimizer", "train.lr", "train.batch_size")
-_NOT_LISTED = ("name", "task", "description", "tags", "train.overrides")
+_NOT_LISTED = ("name", "task", "description", "tags", "fallback", "train.overrides")
+_UNUSED_FALLBACK = (
+    "the recipe's fallback is not used, because the task may have its own optimizer: start the run with --task, or "
+    "set train.optimizer and train.lr"
+)
 
 
 class SettingRow(NamedTuple):
@@ -32,16 +36,19 @@ class SettingRow(NamedTuple):
 class RunSettings:
     """A recipe with its provenance, which runs of releases before 0.5.0 lack."""
 
-    def __init__(self, recipe: Recipe, provenance: Provenance | None) -> None:
+    def __init__(self, recipe: Recipe, provenance: Provenance | None, *, has_model: bool = True) -> None:
+        """Until a run `has_model`, the site that creates it may still report that the recipe's fallback applies."""
+        self._has_model = has_model
         self._recipe = recipe
         self._values = settings_of(recipe)
         self._has_sources = provenance is not None
         self._profile = provenance.profile if provenance else TaskProfile()
+        self._warnings = provenance.warnings if provenance else ()
         self._sources = provenance.sources if provenance else {}
 
     @classmethod
     def of(cls, run: RunView) -> RunSettings:
-        settings = cls(run.recipe, run.provenance)
+        settings = cls(run.recipe, run.provenance, has_model=run.has_model)
         if run.provenance is None and run.code.endswith(f":{SCRIPT}"):
             settings._profile = TaskProfile(kind=InputKind.SCRIPT)
             settings._sources = dict.fromkeys(InputKind.SCRIPT.ignored_settings, Source.CODE)
@@ -51,6 +58,13 @@ class RunSettings:
         """Return words such as "the script's own" for each setting whose value in the recipe may have no effect."""
         return {key: self.text(key) for key in self._sources if self._is_left_to_code(key)}
 
+    def warnings(self) -> list[str]:
+        """Return what the user may not expect of these settings."""
+        has_open_optimizer = self._sources.get("train.optimizer") is Source.CODE_IF_ANY
+        if self._recipe.fallback and self._has_model and has_open_optimizer:
+            return [*self._warnings, _UNUSED_FALLBACK]
+        return [*self._warnings]
+
     def text(self, key: str) -> str:
         """Return a setting's value, or who decides it instead."""
         value = self._values[key]
@@ -58,6 +72,8 @@ class RunSettings:
         if source is Source.CODE:
             return self._own
         if source is Source.CODE_IF_ANY:
+            if not self._has_model:
+                value = self._values["fallback"].get(key.removeprefix("train."), value)
             return _("{own}, or {default}", own=self._own, default=_format(value))
         if key == "train.optimizer" and value == TASK_OPTIMIZER:
             optimizer = self._profile.optimizer
@@ -72,16 +88,18 @@ class RunSettings:
 
     def summary(self) -> str:
         """Return the main settings by source, as in "lr 0.01 (chosen); optimizer AdamW (the task's own)"."""
-        by_source: dict[str, list[str]] = {}
+        values_by_source: dict[str, list[str]] = {}
+        names_by_text: dict[str, list[str]] = {}
         for key, value, source in map(self._row, self._main_keys()):
-            name = key.removeprefix("train.")
+            name = "epochs per round" if key == "train.epochs" else key.removeprefix("train.")
             if self._is_left_to_code(key):
-                by_source.setdefault(value, []).append(name)
+                names_by_text.setdefault(value, []).append(name)
             else:
-                by_source.setdefault(source, []).append(f"{name} {value}")
+                values_by_source.setdefault(source, []).append(f"{name} {value}")
 
-        groups = {source: ", ".join(settings) for source, settings in by_source.items()}
-        return "; ".join(f"{group} ({source})" if source else group for source, group in groups.items())
+        known = [", ".join(values) + (f" ({source})" if source else "") for source, values in values_by_source.items()]
+        left_to_code = [f"{', '.join(names)}: {text}" for text, names in names_by_text.items()]
+        return "; ".join((*known, *left_to_code))
 
     def _main_keys(self) -> list[str]:
         if self._recipe.run_kind is not RunKind.TRAINING or not self._recipe.rounds:

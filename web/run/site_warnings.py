@@ -14,6 +14,7 @@ from ..text.reasons import translate_reason
 from ..text.refusals import names
 from .attention import majority_warning
 from .late_sites import slow_site_warnings
+from .settings import RunSettings
 
 
 def site_warnings(detail: RunDetail) -> Iterator[str]:
@@ -24,8 +25,7 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
     if run.state == "finished" and (warning := majority_warning(run.latest)):
         yield warning
 
-    if run.provenance:
-        yield from run.provenance.warnings
+    yield from RunSettings.of(run).warnings()
     if run.why_model_replaced:
         yield translate_reason(run.why_model_replaced)
 

@@ -139,13 +139,13 @@ def start_run(
         if code or weights_file:
             first = stack.enter_context(prepare_first_model(code, options, run_recipe, weights_file))
 
+        warn_of_memory(run_recipe, first.file)  # if the coordinator will need much memory to aggregate
         # The hash of the task's code goes into the versions' lineage. It is empty without the code.
         digest = client.offer(offered.offer) if offered else code_digest(code)
         with suggesting_other_start(context):
             run_id = client.start_run(
                 run_recipe, first.file, code=digest, is_random=first.is_random, profile=first.profile
             )
-        warn_of_memory(client.run(run_id, rounds=0).run.recipe, first.file)
         if offered and not json_:
             report_offer(offered.offer)
         _report_new_run(client, run_id, data, watch_=watch_, timeout=timeout, json_=json_)
@@ -169,6 +169,7 @@ def _report_new_run(
     """Print a new run's id and the warnings about its sites. With `watch_`, follow it and exit with its exit code."""
     from murmur.commands.run.report import print_notes, print_settings, warn
     from murmur.commands.run.watch import watch
+    from murmur.web.run.settings import RunSettings
 
     if not json_:
         out.print(f"run [bold]{run_id}[/] started")
@@ -177,8 +178,8 @@ def _report_new_run(
     # With `rounds=0`, the run is fetched without its list of rounds.
     at_start = client.run(run_id, rounds=0)
     print_notes(at_start.run.provenance)
-    if not json_:
-        print_settings(at_start.run.recipe, at_start.run.provenance, err)
+    if not json_ and at_start.run.provenance:
+        print_settings(RunSettings.of(at_start.run), err)
     printed_warnings = warn(at_start)
 
     if watch_:
@@ -187,7 +188,7 @@ def _report_new_run(
             # These are the warnings that arose during the run. Its last rounds show whether a site is too slow.
             at_end = client.run(run_id, rounds=WARNING_ROUNDS)
             if not json_ and at_end.run.provenance != at_start.run.provenance:  # a site has reported the task's own
-                print_settings(at_end.run.recipe, at_end.run.provenance, err)
+                print_settings(RunSettings.of(at_end.run), err)
             warn(at_end, already_printed=printed_warnings)
         raise typer.Exit(exit_code)
 

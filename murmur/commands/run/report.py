@@ -49,9 +49,9 @@ def print_notes(provenance: Provenance | None) -> None:
         err.print(plain(note), soft_wrap=True)
 
 
-def print_settings(recipe: Recipe, provenance: Provenance | None, console: Console) -> None:
+def print_settings(settings: RunSettings, console: Console) -> None:
     """Print the main settings of a training, each with where it came from."""
-    if provenance and (summary := RunSettings(recipe, provenance).summary()):
+    if summary := settings.summary():
         console.print(plain(f"Settings: {summary}."), soft_wrap=True)
 
 
@@ -108,7 +108,8 @@ def show(detail: RunDetail, newest: VersionView | None, data: Path | None = None
     progress = f"round {run.round} of {run.rounds}" if has_planned_rounds else describe_progress(run)
     summary = f"{run.recipe.strategy.name}, {describe_updates(run)}, {progress}"
     out.print(f"[bold]{run.id}[/]  {summary}, {plain(describe_run_state(run))}", soft_wrap=True)
-    print_settings(run.recipe, run.provenance, out)
+    if run.provenance:
+        print_settings(RunSettings.of(run), out)
     warn(detail)
     for line in wait_lines(detail.waits):
         out.print(f"waiting for {plain(line)}", soft_wrap=True)

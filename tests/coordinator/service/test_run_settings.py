@@ -1,9 +1,11 @@
 """A real run's settings, from a profile, an earlier run or a site's report."""
 
+import tomllib
 from typing import Any
 
 import pytest
 
+from murmur.commands.recipe import template
 from murmur.coordinator.service import run_settings
 from murmur.protocol.messages import FEATURES
 from murmur.protocol.recipe import parse_recipe
@@ -51,8 +53,15 @@ def steps(run: RunView) -> tuple[str, float]:
 
 def test_a_run_and_its_clone_say_where_each_setting_came_from(world: World):
     run = reported(world, TaskReport(optimizer=ADAMW, has_read_data=True), train={"lr": 0.01})
-    expected = "rounds 10, epochs 1, batch_size 32 (default); optimizer AdamW (the task's own); lr 0.01 (chosen)"
+    expected = "rounds 10, epochs per round 1, batch_size 32 (default); "
+    expected += "optimizer AdamW (the task's own); lr 0.01 (chosen)"
     assert RunSettings.of(run).summary() == RunSettings.of(clone(world, run)).summary() == expected
+
+
+def test_a_new_recipe_chooses_nothing_and_names_its_fallback(world: World):
+    run = start(world, **tomllib.loads(template("t", "t")))
+    assert {key for key, source in run.provenance.sources.items() if source == "user"} == {"name", "task"}
+    assert RunSettings.of(run).text("train.optimizer") == "the task's own, or Adam"
 
 
 def test_the_fallback_is_only_for_a_task_without_an_optimizer(world: World):
@@ -92,5 +101,5 @@ def test_an_older_agent_gets_no_setting_that_it_would_reject(world: World, agent
 
 def test_a_run_from_a_file_says_what_it_cannot_know(world: World):
     recipe = parse_recipe({"name": "t", "task": "t", "fallback": FALLBACK, "model": {"base": "b"}})
-    unused_fallback, unknown_task = service(world).preview(recipe, "0" * 64).provenance.warnings
+    unknown_task, unused_fallback = RunSettings(*service(world).preview(recipe, "0" * 64)).warnings()
     assert "fallback is not used" in unused_fallback and "start the agents first" in unknown_task

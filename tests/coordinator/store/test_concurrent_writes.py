@@ -37,6 +37,7 @@ from murmur.protocol.messages import AnswerKind, Progress
 from murmur.protocol.offers import Offer, OfferAnswer
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.system.delivery import Webhook
 from murmur.protocol.totals_answers import SignedAnswer
 from murmur.protocol.views import PrivacyView
@@ -80,6 +81,7 @@ def prepare(store: Store) -> None:
     store.clients.invite("new", "invited-new", by="ada", lifetime_s=DAY_S)
     for run, recipe in (("ready", PLAIN), ("working", PLAIN), ("keys", MASKED), ("open", PLAIN), ("paused", PLAIN)):
         store.runs.start(run, recipe, sha256="0" * 64, size=1, by="ada")
+    store.runs.start("new", PLAIN, sha256="", size=0, by="ada")
     store.runs.pause("paused", "paused by ada", by="ada")
     store.notifications.add(HOOK, by="ada")
     store.runs.start("ended", PLAIN, sha256="0" * 64, size=1, by="ada")
@@ -182,6 +184,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "rounds.fail": lambda s: s.rounds.fail(WORKING, State.COLLECTING, "too few", retry=True),
     "rounds.publish": lambda s: s.rounds.publish(READY, "0" * 64, ["a"], MADE),
     "runs.start": lambda s: s.runs.start("later", PLAIN, sha256="0" * 64, size=1, by="ada"),
+    "runs.complete_recipe": lambda s: s.runs.complete_recipe("new", PLAIN, Provenance(), by="north"),
     "runs.stop ready": lambda s: s.runs.stop("ready", by="ada"),
     "runs.stop working": lambda s: s.runs.stop("working", by="ada"),
     "runs.describe": lambda s: s.runs.describe("working", "why", ["tag"], by="ada"),

@@ -122,7 +122,7 @@ def test_a_card_states_identity_origin_metrics_and_limits(console: Service) -> N
     assert (facts["license"], facts["version"], facts["contributors"]) == ("unknown", "17", "4")
     assert "4 sites trained on data of their own" in card
     assert "| contributors | 4 in all rounds up to this one; in this one 3 of 4 asked |" in card
-    assert "epochs 2, optimizer SGD, lr 0.05, batch" in card
+    assert "epochs per round 2, optimizer SGD, lr 0.05, batch" in card
     assert "masked: the coordinator could read their sum" in card
     assert "| accuracy | 0.803 | 720 |" in card  # 303 + 294 + 123 examples
     assert "No differential privacy" in card and "Fairness: no figures" in card

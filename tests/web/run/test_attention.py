@@ -119,5 +119,5 @@ def test_the_card_of_a_recipe_lists_every_setting_that_differs_from_its_default(
     federation.add_run("decayed", train={"optimizer_options": {"weight_decay": 0.005}})
     card = text_of(admin.get("/runs/decayed/recipe").text.partition('id="h-recipe"')[2].partition("</section>")[0])
     assert "strategy.mu 0.1" in card and "train.optimizer_options {weight_decay = 0.005}" in card
-    assert "train.lr" not in card and "dp.mode" not in card
+    assert "train.warmup" not in card and "dp.mode" not in card
     assert "1 min without contact" in card
