@@ -221,7 +221,7 @@ def test_only_a_mode_that_matters_is_warned_about(part: Any, warning: str, caplo
 
 
 def test_whoever_starts_a_run_is_warned_too(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr("murmur.engine.task.task.load_task", lambda *_: sites(Case(layers(frozen_norm)))[0])
+    monkeypatch.setattr("murmur.commands.run.first_model.load_task", lambda *_: sites(Case(layers(frozen_norm)))[0])
     with first_model("task", {}, Recipe(name="run", task="task", rounds=1), init=None):
         assert "frozen layer '0'" in caplog.text
 

@@ -102,8 +102,7 @@ def test_all_metrics_of_a_task_are_reported(caplog: pytest.LogCaptureFixture) ->
     named = Recipe(name="a", task="a", metrics=("loss",))
     assert simulate(clients, named, rounds=1).final.keys() == {"loss"}
     assert "measures more" not in caplog.text
-    assert simulate(clients, Recipe(name="a", task="a"), rounds=1).final.keys() == {"loss"}
-    assert "the task measures more than is reported: name these in the recipe's metrics: first" in caplog.text
+    assert simulate(clients, Recipe(name="a", task="a"), rounds=1).final.keys() == {"loss", "first"}
 
 
 @pytest.mark.parametrize(

@@ -188,7 +188,7 @@ def test_a_folder_refuses_other_settings_and_data(tmp_path: Path) -> None:
     [
         ({"seeds": 0}, "give their number"),
         ({"seeds": [1, 1]}, "different whole numbers"),
-        ({"metric": "auc"}, "no metric 'auc'"),
+        ({"metric": "dice"}, "no metric 'dice'"),
         ({"test": (blobs.X, blobs.Y[:3])}, "160 inputs and 3 targets"),
         ({"train": {"optimizer": "Adam"}}, "SGD"),
     ],
