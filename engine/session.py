@@ -25,6 +25,7 @@ from .loss.objective import LossTraits, Objective
 from .loss.state import set_evaluation_mode
 from .parallel.mesh import Mesh
 from .parallel.whole_model import WholeModel
+from .shared.tasks import use_values_in
 from .task.check_result import Report, log_finding
 from .task.job import Job
 from .task.micro_batch_size import MicroBatchSize
@@ -123,6 +124,8 @@ class Session:
 
     def open(self, task: Task, job: Job) -> None:
         """Set the job's task, and build its model unless the session has one for the job's parallel plan."""
+        if use_values_in(job.model, task):  # its data and its model may depend on them
+            self._forget_task()
         self.set_task(task, job.client)
         self._adopt_plan(job.parallel)
         if self._model is None:
@@ -133,9 +136,13 @@ class Session:
         if self._loaded is not None and self._loaded.task is task:
             return
         if self._loaded is not None:
-            self.release_model()
-            self.checked = CheckRecord()
+            self._forget_task()
         self._loaded = LoadedTask(task, self.ranks.device, client=client, enforce=self._enforce)
+
+    def _forget_task(self) -> None:
+        self.release_model()
+        self.checked = CheckRecord()
+        self._loaded = None
 
     def adopt(self, loaded: LoadedTask) -> None:
         """Begin with a task that may already have read its data."""

@@ -30,6 +30,7 @@ from .data.omitted import read_omitted
 from .data.overlap import OVERLAP, OVERLAP_REMEDY, subsets_overlap
 from .data.sampling_weights import read_sampling_weights, sampling_weights_of
 from .data.sources import Sets, Stream, read, spread_rows
+from .shared.tasks import sharer_of
 from .task.kind import TaskKind, is_script, kind_of
 from .task.task import Task, optional, task_imports
 
@@ -132,6 +133,7 @@ def _create_whole(create: Callable[[], Task]) -> Task:
         raise OperatorError(f"Murmur can't divide the data of a Flower app, which loads it itself: {_REMEDY}")
     if not hasattr(task, "__dict__") and not is_script(task):
         raise OperatorError(f"Murmur can't divide the data of a task with __slots__: remove them, or {_REMEDY}")
+    sharer_of(task)  # it replaces `data` first, and so sees the whole data
     return task
 
 

@@ -140,7 +140,7 @@ class SumHistory:
                 self._check_study(assignment.task, clients)
             case RunKind.EVALUATION if evaluation := evaluation_question(assignment.custom):
                 self._check_evaluation(_statistic_key(assignment), evaluation.pooled([*clients]), answers)
-            case RunKind.TRAINING | RunKind.SCANS | RunKind.EVALUATION:
+            case RunKind.TRAINING | RunKind.SCANS | RunKind.SHARED | RunKind.EVALUATION:
                 self._check_differing_clients(assignment, clients)
             case _:
                 assert_never(assignment.run_kind)

@@ -8,6 +8,7 @@ from enum import Enum, StrEnum, auto
 ANALYSIS = "study."  # prefix of the names of a study's algorithms
 EVALUATION = "model.evaluation"  # the algorithm of `murmur model evaluate`
 SCANS = "model.scans"  # the algorithm of `murmur images describe`
+SHARED = "model.shared"  # the algorithm of `murmur.shared`
 
 
 class RunKind(StrEnum):
@@ -17,6 +18,7 @@ class RunKind(StrEnum):
     ANALYSIS = "analysis"
     EVALUATION = "evaluation"
     SCANS = "scans"
+    SHARED = "shared"
 
     @classmethod
     def of(cls, algorithm: str) -> RunKind:
@@ -27,12 +29,20 @@ class RunKind(StrEnum):
             return cls.EVALUATION
         if algorithm == SCANS:
             return cls.SCANS
+        if algorithm == SHARED:
+            return cls.SHARED
         return cls.TRAINING
 
     @property
     def algorithm_pattern(self) -> str:
         """The pattern of this kind's algorithms, for SQL's LIKE. Trainings are the rest, and have none."""
-        return {RunKind.ANALYSIS: f"{ANALYSIS}%", RunKind.EVALUATION: EVALUATION, RunKind.SCANS: SCANS}[self]
+        patterns = {
+            RunKind.ANALYSIS: f"{ANALYSIS}%",
+            RunKind.EVALUATION: EVALUATION,
+            RunKind.SCANS: SCANS,
+            RunKind.SHARED: SHARED,
+        }
+        return patterns[self]
 
     @property
     def rules(self) -> Rules:
@@ -86,6 +96,13 @@ _RULES = {
     RunKind.EVALUATION: Rules(
         rounds_are_limit=True,
         deleted_versions=DeletedVersions.ALL,
+        approved_once=True,
+        begins_in_worker=True,
+        produces_model=False,
+    ),
+    RunKind.SHARED: Rules(
+        rounds_are_limit=True,
+        deleted_versions=DeletedVersions.INTERMEDIATE,
         approved_once=True,
         begins_in_worker=True,
         produces_model=False,

@@ -3,6 +3,7 @@
 GROUP = "murmur.tasks"  # the group of entry points, and the package of the built-in tasks
 BUILT_IN = ("chat", "images", "texts", "volumes")  # modules of murmur.tasks, each with a class of that name
 SHARE_OPTION = "murmur_share"  # an option of any task: with "2/4", it has the second of four shares of its data
+FOLDER_OPTION = "murmur_folder"  # an option of a script: the folder in which it runs
 CACHE_OPTION = "murmur_cache"  # an option of any task, which a site sets: the folder for its prepared data
 OFFERS = "offers:"  # starts the reference of an open task. Its data follows: a path, or "study:" and a name.
 FLOWER = "flower:"  # prefix of references to Flower ClientApps

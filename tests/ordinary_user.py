@@ -14,7 +14,7 @@ from tempfile import mkdtemp
 
 import pytest
 
-from murmur.clients.trainer import processes
+from murmur.engine.machine import fork_server
 
 NOBODY = 65534
 CLONE_NEWNS = 0x20000
@@ -38,7 +38,7 @@ def run_as_nobody(test: Callable[[], object], folder: Path) -> None:
         exit_code = 1
         try:
             _become_nobody(folder)
-            processes._fork_server = None  # that of earlier tests would fork processes of root
+            fork_server._fork_server = None  # that of earlier tests would fork processes of root
             test()
             exit_code = 0
         except BaseException:

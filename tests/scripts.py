@@ -60,6 +60,45 @@ def main():
 if __name__ == "__main__":
     main()
 """
+# It derives a scaler and classes from its file, and saves its final model.
+WHOLE_JOB = """
+import csv, sys
+from pathlib import Path
+
+import torch
+from safetensors.torch import save_file
+from sklearn.preprocessing import StandardScaler
+from torch.utils.data import DataLoader, TensorDataset
+
+import murmur
+
+file = Path(sys.argv[-1] if sys.argv[1:] else "patients.csv")
+ages, labels = zip(*csv.reader(file.open()))
+scaler = murmur.shared(StandardScaler())
+x = torch.tensor(scaler.fit_transform([[float(age)] for age in ages])).float()
+classes = murmur.shared(sorted(set(labels)))
+y = torch.tensor([classes.index(label) for label in labels])
+
+loader = DataLoader(TensorDataset(x, y), 10, shuffle=True)
+model = torch.nn.Linear(1, len(classes))
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+for epoch in murmur.epochs(range(4), model, loader, test=(x, y)):
+    for inputs, targets in loader:
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+save_file(model.state_dict(), file.with_name("final.safetensors"))
+"""
+
+
+def write_patients(folder: Path) -> list[Path]:
+    """Write the files of three sites for `WHOLE_JOB`. Two of them lack a class, and the mean age is 49.5."""
+    files = []
+    for name, youngest in (("a", 20), ("b", 30), ("c", 40)):
+        rows = [f"{age},{('young', 'middle', 'old')[age // 20 - 1]}" for age in range(youngest, youngest + 40)]
+        (folder / name).mkdir(parents=True)
+        files.append(write(folder / name, "\n".join(rows), "patients.csv"))
+    return files
 
 
 def write(folder: Path, source: str = TRAIN, name: str = "train.py") -> Path:

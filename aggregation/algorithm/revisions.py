@@ -25,6 +25,7 @@ REVISIONS = {
     "fedxgb": 1,
     "model.evaluation": 1,
     "model.scans": 1,
+    "model.shared": 1,
     "power_of_choice": 2,
     "scaffold": 2,
     "server_validation": 1,

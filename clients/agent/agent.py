@@ -23,6 +23,7 @@ from types import FrameType
 from typing import NamedTuple, Protocol
 
 from murmur.aggregation.algorithm.installed import digest, installed
+from murmur.engine.machine.fork_server import ForkServer, use_fork_server
 from murmur.engine.task.task_code import task_code
 from murmur.protocol.algorithms import header_entry
 from murmur.protocol.errors import (
@@ -53,9 +54,7 @@ from ..settings import Settings, TaskEntry, load_settings, with_tasks
 from ..site.page_server import SitePage
 from ..site.prepared_data import cache_option
 from ..site.stop_switch import refusal
-from ..trainer.fork_server import ForkServer
 from ..trainer.multi_node import Nodes
-from ..trainer.processes import use_fork_server
 from ..trainer.trainer import Trainer
 from .agent_state import AgentState, JobRunner
 from .catching_up import CatchingUp

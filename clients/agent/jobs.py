@@ -37,7 +37,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
             states = site.local_state
             next_round = int(version) + 1
             local_state = None if states.lost_before(run, next_round) else states.before(run, next_round)
-    elif assignment.run_kind is RunKind.SCANS:
+    elif assignment.run_kind in (RunKind.SCANS, RunKind.SHARED):
         disclosure_limits = {"min_people": policy.min_people}
     elif assignment.run_kind is RunKind.ANALYSIS:
         disclosure_limits = {"shares_totals": site.settings.share_totals == "yes"}

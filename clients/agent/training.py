@@ -37,6 +37,7 @@ class Training:
 
     Attributes:
         ledger_charge: The training's number in the site's privacy ledger, once it has been charged.
+        contents: What its update has, in words, if the job says so.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class Training:
     ) -> None:
         """Prepare the job, which stops waiting when `ended` is set. `on_event` gets its reports, then its outcome."""
         self.ledger_charge: int | None = None
+        self.contents = ""
         self._assignment = assignment
         self._site = site
         self._work = work
@@ -88,6 +90,7 @@ class Training:
                 self.ledger_charge = earlier_charge or self._reserve_privacy(result.examples)
             if withholds_metrics:
                 result = replace(result, metrics={})
+            self.contents = result.contents
             self._on_event(result)
         except Exception as error:
             self._on_event(error)

@@ -80,7 +80,7 @@ def checked_result(result: Result, offer: Offer) -> Result:
     if result.scores and not isinstance(json.loads(result.scores), dict):
         raise ValueError("its scores are not an object")
     figures = _Figures.model_validate(result).model_dump()
-    return Result(update=None, scores=result.scores, code=offer.code, **figures)
+    return Result(update=None, scores=result.scores, contents=str(result.contents), code=offer.code, **figures)
 
 
 def own_error(error: Exception, offer: Offer) -> MurmurError:

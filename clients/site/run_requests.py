@@ -57,6 +57,8 @@ def describe_work(assignment: Assignment) -> str:
         return _("Measure {model} on the test data of this site's task {task}", model=evaluation.name, task=task)
     if assignment.run_kind is RunKind.SCANS:
         return _("Quartiles of the spacing, size and intensity of the scans of the task {task}", task=task)
+    if assignment.run_kind is RunKind.SHARED:
+        return _("Shared values of the task {task}, such as a scaler or a vocabulary", task=task)
     return question_in_words(assignment.custom, _) or _("Train a model with this site's task {task}", task=task)
 
 
@@ -124,6 +126,8 @@ def _describe_disclosure(assignment: Assignment) -> str:
         content = _("Counts and sums over the rows of this site's table, but no rows.")
     elif evaluation:
         content = _("Counts and sums of the model's predictions, but no examples.")
+    elif assignment.run_kind is RunKind.SHARED:
+        content = _("Counts and sums of columns, and the categories and words that are frequent at this site.")
     elif assignment.custom:
         content = _("The results of the algorithm {name} (see Details), but no examples.", name=assignment.custom.name)
     else:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import itertools
 import json
@@ -15,34 +14,15 @@ from multiprocessing import connection
 from pathlib import Path
 from typing import Any
 
-from .fork_server import ForkedProcess, ForkServer
+from murmur.engine.machine.fork_server import ForkedProcess, fork
+
 from .rank_entry import run_rank
 
-_fork_server: ForkServer | None = None  # all trainers of this process share it
-_fork_server_lock = threading.Lock()
 _group_numbers = itertools.count()
 
 
-def start_fork_server() -> ForkServer:
-    """Return this process's fork server. If it has none, start one, which imports torch in the background."""
-    global _fork_server
-    with _fork_server_lock:
-        if _fork_server is None:
-            _fork_server = ForkServer.start()
-            atexit.register(_fork_server.close)
-        return _fork_server
-
-
-def use_fork_server(server: ForkServer) -> None:
-    """Fork this process's ranks from a server that another process has started. Call it before creating a trainer."""
-    global _fork_server
-    _fork_server = server
-    atexit.register(server.close)
-
-
 def _fork(function: Callable[[connection.Connection], None], log_file: Path | None) -> ForkedProcess:
-    """Run a function in a new process, with its output in the log file, if any. A server that has died is replaced."""
-    global _fork_server
+    """Run a function in a new process, with its output in the log file, if any."""
     with contextlib.ExitStack() as stack:
         output: dict[str, int] = {}
         if log_file is not None:
@@ -50,14 +30,7 @@ def _fork(function: Callable[[connection.Connection], None], log_file: Path | No
             stack.callback(os.close, log_descriptor)
             output = {"stdout": log_descriptor, "stderr": log_descriptor}
 
-        server = start_fork_server()
-        try:
-            return server.fork(function, **output)
-        except ConnectionError:
-            with _fork_server_lock:
-                if _fork_server is server:  # another thread may have replaced it
-                    _fork_server = None
-            return start_fork_server().fork(function, **output)
+        return fork(function, **output)
 
 
 class RankProcesses:

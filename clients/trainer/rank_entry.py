@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
+
+from murmur.engine.machine.fork_server import set_environment
 
 
 def run_rank(
@@ -19,10 +20,7 @@ def run_rank(
     link: Connection,
 ) -> None:
     """Set a new rank's environment variables, and run its jobs."""
-    # They are the agent's current ones, not the fork server's.
-    for name in os.environ.keys() - environment.keys():
-        del os.environ[name]
-    os.environ.update(environment)
+    set_environment(environment)
 
     from murmur.engine.processes.rank_process import main
 

@@ -25,6 +25,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self
 
+from murmur.engine.machine.fork_server import start_fork_server
 from murmur.engine.machine.gpus import gpu_count, rank_environment
 from murmur.engine.task.job import Cancelled, Job, JobProgress, RankDevice, Result
 from murmur.engine.task.micro_batch_size import MicroBatchSize
@@ -34,7 +35,7 @@ from murmur.protocol.errors import MurmurError, OperatorError, from_problem
 from ..launcher.launcher import Launcher
 from ..launcher.ranks import LauncherRanks
 from .multi_node import NodeRanks, Nodes
-from .processes import RankProcesses, start_fork_server
+from .processes import RankProcesses
 
 log = logging.getLogger(__name__)
 

@@ -59,7 +59,7 @@ def begin(recipe: Recipe, model: str, clients: tuple[str, ...], blobs: Blobs, al
         recipe = recipe.model_copy(update={"strategy": strategy})
 
         has_model = bool(read_layout(blobs.path(model)).tensors)  # for tasks without a model, the file is empty
-        trains = has_model and recipe.run_kind is not RunKind.EVALUATION
+        trains = has_model and recipe.run_kind not in (RunKind.EVALUATION, RunKind.SHARED)
         server = _load_server(recipe, files, clients, trains_model=trains)
         plan = server.begin(blobs.path(model), version_file, state_file)
 

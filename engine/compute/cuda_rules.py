@@ -39,14 +39,14 @@ def compute_as_on_cpu(device: torch.device) -> None:
     """
     if device.type == "cuda":
         torch.backends.cudnn.allow_tf32 = False
-        _lenient_kernels()
+        lenient_kernels()
 
 
 @contextmanager
 def caller_keeps_rules() -> Generator[None]:
     """Restore the caller's TF32 settings and CUDA's own rules after the block."""
     cudnn: Any = torch.backends.cudnn
-    had_kernels = _lenient_kernels.cache_info().currsize > 0
+    had_kernels = lenient_kernels.cache_info().currsize > 0
     operations = (cudnn.conv, cudnn.rnn) if hasattr(cudnn, "conv") else ()  # torch 2.8 has only allow_tf32
     precisions = [(operation, operation.fp32_precision) for operation in operations]
     try:
@@ -62,7 +62,7 @@ def caller_keeps_rules() -> Generator[None]:
             if operation.fp32_precision != precision:
                 operation.fp32_precision = precision
         if not had_kernels:
-            _lenient_kernels.cache_clear()
+            lenient_kernels.cache_clear()
 
 
 @contextmanager
@@ -79,7 +79,7 @@ def explaining_devices() -> Generator[None]:
 
 
 @cache
-def _lenient_kernels() -> torch.library.Library:
+def lenient_kernels() -> torch.library.Library:
     """Register the kernels below. torch uses them for as long as the cache holds the returned object."""
     library = torch.library.Library("aten", "IMPL")
     with warnings.catch_warnings():

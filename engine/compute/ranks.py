@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -135,6 +136,25 @@ def create_group_of_one(device: torch.device) -> None:
     """Give a single process a process group, for code that needs one."""
     store = dist.HashStore()  # pyright: ignore[reportPrivateImportUsage]: documented
     _init_process_group(store, rank=0, world=1, device=device, one_machine=True)
+
+
+def store_address() -> tuple[str, str, int]:
+    """Return how the ranks' scripts find each other: a prefix for their keys, and a file, or a host with a port."""
+    store: Any = dist.distributed_c10d._get_default_store()  # pyright: ignore[reportPrivateUsage]: it has no public name
+    prefix = store.compare_set("scripts", "", os.urandom(8).hex()).decode()  # all ranks get the first one's
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    return (prefix, store.path, 0) if hasattr(store, "path") else (prefix, store.host, store.port)
+
+
+def create_script_group(address: tuple[str, str, int], ranks: Ranks) -> None:
+    """Give a script's process a new group with the scripts of the other ranks. `address` is from `store_address`."""
+    prefix, location, port = address
+    stores: Any = dist
+    store = stores.TCPStore(location, port) if port else stores.FileStore(location, -1)
+    start = store.add(f"{prefix}/starts/{ranks.rank}", 1)
+    own_keys = stores.PrefixStore(f"{prefix}/{start}", store)
+    _init_process_group(own_keys, ranks.rank, ranks.world, ranks.device, one_machine=not port)
 
 
 def _select_device(number: int) -> torch.device:

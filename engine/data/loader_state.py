@@ -59,18 +59,18 @@ def pack_state(value: Any, prefix: str) -> tuple[Any, dict[str, Tensor]]:
     return pack(value), tensors
 
 
-def unpack_state(value: Any, tensors: Mapping[str, Tensor]) -> Any:
-    """Return the value that was passed to `pack_state`, from its two results. Tensors are copied."""
+def unpack_state(value: Any, tensors: Mapping[str, Tensor], *, copies: bool = True) -> Any:
+    """Return the value that was passed to `pack_state`, from its two results, by default with copies of the tensors."""
     match value:
         case list():
-            return [unpack_state(member, tensors) for member in value]
+            return [unpack_state(member, tensors, copies=copies) for member in value]
         case {"bytes": str(digits)}:
             return bytes.fromhex(digits)
         case {"tensor": str(name)}:
-            return tensors[name].clone()
+            return tensors[name].clone() if copies else tensors[name]
         case {"tuple": list(members)}:
-            return tuple(unpack_state(member, tensors) for member in members)
+            return tuple(unpack_state(member, tensors, copies=copies) for member in members)
         case {"dict": list(items)}:
-            return {key: unpack_state(member, tensors) for key, member in items}
+            return {key: unpack_state(member, tensors, copies=copies) for key, member in items}
         case _:
             return value

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
 from ..data.loaders import LoaderRows, take_apart
 from ..data.sampling_weights import sampling_weights_of
+from ..shared.tasks import sharer_of
 from ..task.kind import is_script
 from ..task.task import load_task
 
@@ -19,6 +20,7 @@ class Sampled:
 
     def __init__(self, reference: str, options: Mapping[str, Any], train: int, test: int) -> None:
         self._task: Any = load_task(reference, options)
+        sharer_of(self._task)  # it would not recognize this wrapper
         self._limits = {"train": train, "test": test, "validation": test}
         self.contract = None  # already checked
         self.final_split = None  # the check measures the time of a usual round

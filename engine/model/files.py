@@ -27,6 +27,7 @@ from ..compute.devices import CPU, current_device, move
 from ..compute.randomness import derive_seed, seeded
 from ..compute.raw_bytes import raw_bytes
 from ..data.examples import TARGETS, is_graph, is_text
+from ..shared.tasks import values_of
 from ..task.kind import TaskKind, kind_of
 from ..task.task import Task, optional, task_imports
 from .tensor_roles import TensorRoles, assign_roles, is_extra, local_of, set_extra_state
@@ -152,9 +153,9 @@ def _layout_of(tensors: Mapping[str, Tensor], buffers: frozenset[str], base: str
     return Layout(tuple(specs), buffers & tensors.keys(), base)
 
 
-def write_model(module: nn.Module, path: Path, parts: TensorRoles | None = None) -> Layout:
+def write_model(module: nn.Module, path: Path, parts: TensorRoles | None = None, shared: str = "") -> Layout:
     """Write the tensors of a model that are sent as a canonical safetensors file, and return its layout."""
-    return _write_file(layout_of(module, parts), named_tensors(module), path)
+    return _write_file(replace(layout_of(module, parts), shared=shared), named_tensors(module), path)
 
 
 def _write_file(layout: Layout, tensors: Mapping[str, Tensor], path: Path) -> Layout:
@@ -212,7 +213,7 @@ def check_model(layout: Layout, path: Path) -> Layout:
     stored = read_layout(path)
     # Extras are tensors that an algorithm adds to a version, such as SCAFFOLD's control variates. A layout's `base` is
     # the SHA-256 of the frozen tensors, which are not in the file.
-    expected = with_extras(layout, stored)
+    expected = replace(with_extras(layout, stored), shared=stored.shared)
     only_base_differs = stored.base != layout.base and replace(stored, base=layout.base) == expected
     if only_base_differs:
         raise OperatorError(
@@ -259,7 +260,7 @@ def initial_model(task: Task, seed: int, path: Path, *, look: Callable[[nn.Modul
         return layout
 
     log.info("the run's seed does not change the first model", extra={"why": "its frozen part is random"})
-    layout = write_model(module, path, roles)
+    layout = write_model(module, path, roles, layout.shared)
     del module  # before another one is built
     if roles_of(build_model(task), local_of(task)).base != layout.base:
         path.unlink()
@@ -290,7 +291,7 @@ def draw_model(task: Task, seed: int, path: Path, *, look: Callable[[nn.Module],
     roles = roles_of(module, local_of(task))
     if not roles.travels:
         raise OperatorError("nothing of the task's model would travel: all of it is frozen, or stays at the site")
-    return write_model(module, path, roles)
+    return write_model(module, path, roles, values_of(task))
 
 
 def build_model(task: Task, device: torch.device | None = None, seed: str = "model") -> nn.Module:

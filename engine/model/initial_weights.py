@@ -39,6 +39,7 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
 
     from murmur.engine.model.files import build_model, named_tensors, roles_of, tied_names, write_model, write_tensors
     from murmur.engine.model.tensor_roles import local_of
+    from murmur.engine.shared.tasks import values_of
 
     try:
         weights = load_file(given)
@@ -66,8 +67,15 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
             raise OperatorError(f"{name!r} is frozen and differs in {given.name}: load it in the task's model()")
         tensors[name].copy_(tensor)
 
-    write_model(module, converted, roles)
+    write_model(module, converted, roles, values_of(task))
     return converted
+
+
+def shared_values_in(file: Path | None) -> str:
+    """Return the values of `murmur.shared` with which these weights were trained, if their file has any."""
+    with suppress(BadUpdate, OSError):  # `as_model_file` explains what is wrong with a file
+        return read_layout(file).shared if file else ""
+    return ""
 
 
 def _batch_norm_buffers(names: Iterable[str]) -> frozenset[str]:

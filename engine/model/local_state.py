@@ -14,6 +14,7 @@ from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import read_layout
 
+from ..shared.tasks import use_values_in
 from ..task.job import Job
 from ..task.task import Task
 from .files import assign, build_model, map_tensors, named_tensors, read_model, roles_of, write_tensors
@@ -79,6 +80,7 @@ def load_model(task: Task, version: Path | str, own: Path | str | None = None) -
         BadUpdate: The version's file is invalid.
         OperatorError: The version belongs to another model.
     """
+    use_values_in(Path(version), task)
     module = build_model(task)
     parts = roles_of(module, local_of(task))
     read_model(module, Path(version), parts)

@@ -18,6 +18,7 @@ from ..inspect.profile import profile_of
 from ..inspect.written_settings import site_report
 from ..model.first_model import create_first_model
 from ..session import Session
+from ..shared.tasks import sharer_of
 from ..task.job import Job, JobProgress, Result
 from ..task.kind import is_script
 from ..task.task import load_task, sibling_files
@@ -68,6 +69,8 @@ class TaskRunner:
 
     def _create(self, job: Job) -> Result:
         """Write the first model of a run. The other ranks only start a script too, whose DDP would wait for them."""
+        if sharer := sharer_of(self._task):
+            sharer.use_values("")  # those of the site's own data must not leave it in the model's file
         weights_are_public = getattr(self._task, "public_weights", False) is True
         random_only = job.random_only and not weights_are_public
         create = partial(create_first_model, self._task, job.seed, random_only=random_only)

@@ -1,1 +1,1 @@
-"""Runs an ordinary training script as a task with a custom loop."""
+"""Training scripts as tasks. Each start of a script has its own process, whose code is in `inside`."""

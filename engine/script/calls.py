@@ -12,11 +12,18 @@ T = TypeVar("T")
 
 
 def epochs(
-    numbers: Iterable[T], model: Any, data: Any, *, keep: Iterable[Any] = (), evaluate: Callable[[], Any] | None = None
+    numbers: Iterable[T],
+    model: Any,
+    data: Any,
+    *,
+    keep: Iterable[Any] = (),
+    evaluate: Callable[[], Any] | None = None,
+    test: Any = None,
 ) -> Iterable[T]:
     """Make a script's loop over epochs the rounds of a federated run. Without Murmur, it returns `numbers`.
 
-    When a round starts, `model` has the weights that all sites share. After the round's epochs, its change is sent.
+    When a round starts, `model` has the weights that all sites share. After the round's training, its change is sent.
+    The loop ends with the final shared model.
 
     Args:
         numbers: What the script loops over, such as `range(10)`.
@@ -26,21 +33,23 @@ def epochs(
             schedulers and loss scalers in the script's variables are found without it.
         evaluate: A function that measures `model` on the site's test data. It returns a dict of metrics, or calls
             `report`. Murmur calls it for each shared model.
+        test: The test data, for metrics, evaluations and ONNX: a loader, a data set or a tuple of tensors. A batch has
+            the model's inputs, and then the target.
     """
     script_host = host.get()
     if script_host is None:
         return numbers
 
     frame = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]: documented
-    loop = Loop(numbers=numbers, model=model, data=data, keep=tuple(keep), evaluate=evaluate, frame=frame)
+    loop = Loop(numbers=numbers, model=model, data=data, keep=tuple(keep), evaluate=evaluate, test=test, frame=frame)
     return _Epochs(loop, script_host)
 
 
 def report(**metrics: Any) -> None:
     """Report a script's metrics: numbers, or pairs of a sum and a count. Without Murmur, it does nothing.
 
-    Within the function `evaluate` of `epochs`, they describe the shared model. A script without that function
-    measures the site's own model after its training, so the names get the prefix "local_".
+    Within the function `evaluate` of `epochs`, they describe the shared model. Elsewhere, a script may measure
+    the site's own model, so the names get the prefix "local_".
     """
     if (script_host := host.get()) is not None:
         script_host.report(metrics)
@@ -61,9 +70,9 @@ def join(trainer: T) -> T:
 
     libraries = {base.__module__.partition(".")[0] for base in type(trainer).__mro__}
     if "transformers" in libraries:
-        from .hugging_face import join_trainer
+        from .inside.hugging_face import join_trainer
     elif libraries & {"lightning", "pytorch_lightning"}:
-        from .lightning import join_trainer
+        from .inside.lightning import join_trainer
     else:
         raise TypeError(f"murmur.join takes a Trainer of Lightning or Hugging Face, not a {type(trainer).__name__}")
     join_trainer(trainer, script_host)

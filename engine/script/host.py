@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Protocol
 
+from ..task.check_result import Report
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Loop:
@@ -23,6 +25,7 @@ class Loop:
     data: Any
     keep: tuple[Any, ...]
     evaluate: Callable[[], Any] | None
+    test: Any = None
     frame: FrameType | None = None
     unit: str = "epoch"
 
@@ -30,15 +33,23 @@ class Loop:
 class Host(Protocol):
     """What runs a script for Murmur."""
 
+    findings: Report
+
     def enter(self, loop: Loop) -> Iterator[Any]:
-        """Yield the numbers of each round, and pause between two rounds."""
+        """Yield the numbers of each round, and pause between two rounds. It ends when the run does."""
         ...
 
+    def end_training(self) -> None:
+        """Say that a trainer has taken an epoch's last step. If that ends a round, wait for the shared model."""
+        ...
+
+    def require_processes(self, wanted: int) -> None: ...
+
     def leave(self) -> None:
-        """Pause for the last time, because a trainer has no further epoch."""
+        """Wait until the rest of the script may run with the shared model, because a trainer has no further epoch."""
         ...
 
     def report(self, metrics: dict[str, Any]) -> None: ...
 
 
-host: ContextVar[Host | None] = ContextVar("host", default=None)  # set only in a script's own thread
+host: ContextVar[Host | None] = ContextVar("host", default=None)  # set only in a script's own process

@@ -10,7 +10,7 @@ from typing import Any
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
 
-LOCAL_PREFIX = "local_"  # for metrics of a site's own model after its training
+LOCAL_PREFIX = "local_"  # for what a loop reports, which may be about the site's own model
 
 
 def metric_name(name: object) -> str:

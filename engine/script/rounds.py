@@ -1,121 +1,232 @@
-"""Trains the rounds of a run with one start of a script."""
+"""Does a site's jobs with its script, which is started again whenever it can't continue.
+
+A round's job first lets the script finish its last epoch with the new shared model, so that its validation and its
+checkpoints have that model. The script then trains, and pauses before it next uses the result.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
-from functools import partial
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import cache
 from typing import Any
 
+import torch
+import torch.distributed as dist
+
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
-from murmur.protocol.recipes.own_settings import require_enough_epochs
 
-from ..compute.ranks import Ranks
-from ..task.check_result import CheckResult, yellow
+from ..task.check_result import yellow
+from ..task.error_text import headline
+from ..task.job import Cancelled, Job
+from ..task.task import report_progress
 from ..training.custom_loop import TrainContext
-from .execution import Execution
-from .loop_state import LoopState
-from .metrics import LOCAL_PREFIX, totals_of
-from .progress import Steps
-from .proximal import proximal_term
-from .training_data import count_batches
-from .weights import copy_from_model, copy_to_model
+from ..training.kept import Kept
+from .link import Command
+from .metrics import LOCAL_PREFIX
+from .process import ScriptProcess, start_script
+from .source import Source
+from .weights import sent_tensors
 
+LONGEST_ROUND = timedelta(days=30)  # a collective's usual limit is 30 minutes
+SILENT_END_S = 600.0  # the code after the loop is stopped if it makes no progress for so long
 STOPPED_EARLY = yellow(
     "training",
-    "the script has left its loop, as early stopping does. One site can't end a run, so Murmur starts the script "
-    "again for the next round",
-    "remove the script's early stopping, and use the recipe's [stop]",
+    "the script has left its loop, as early stopping does, and has ended with the shared model of that round. One site "
+    "can't end a run, so Murmur starts the script again for the other rounds",
+    "to stop all sites together, use the recipe's [stop] instead",
 )
-UNSHARED_PARAMETERS = yellow(
-    "model",
-    "the script trains parameters that are not in its model, so they stay at each site",
-    "give murmur.epochs a list of all modules, or name the others in `keep` if they should stay",
-)
+
+
+@dataclass
+class _State:
+    """The state of a script's loop, for `Kept`."""
+
+    state: Any
+
+    def state_dict(self) -> Any:
+        return self.state
+
+    def load_state_dict(self, state: Any, /) -> None:
+        self.state = state
 
 
 class Rounds:
-    """A running script, and what it has trained so far.
+    """A script's current start, and how far it is in its run.
 
     Attributes:
-        has_loaded_weights: Whether the script's model no longer has its initial weights.
+        command: How it is started next.
+        process: The current start, if any.
     """
 
-    def __init__(self, execution: Execution) -> None:
-        self.execution = execution
-        self.has_loaded_weights = False
-        self._state = LoopState(execution.loop, execution.numbers, execution.model)
-        self._local_metrics = Totals()
+    # Without a `__dict__`, the engine's snapshots of a task leave it alone.
+    __slots__ = ("_ended_after", "_has_left_loop", "_prepared_for", "_reported", "_run", "command", "process", "source")
 
-    def can_train(self, context: TrainContext) -> bool:
-        """Return False if the job needs a new start, because this one has ended, or has trained what doesn't count."""
-        needs_initial_state = self._state.round > 0 and context.kept.round == 0
-        return not self.execution.has_left_loop and not needs_initial_state
+    def __init__(self, command: Command, source: Source) -> None:
+        self.command = command
+        self.source = source
+        self.process: ScriptProcess | None = None
+        self._run = ""
+        self._prepared_for: Job | None = None
+        self._has_left_loop = False
+        self._ended_after = 0  # the round after which the rest of the script has run
+        self._reported = Totals()
 
-    def local_metrics(self, round: int) -> Totals:
-        """Return what the script has reported while it trained this round."""
-        return self._local_metrics if round == self._state.round else Totals()
+    def started(self) -> ScriptProcess:
+        if self.process is None or not self.process.is_paused:
+            self.close()
+            self.process = start_script(self.command, self.source)
+        return self.process
 
-    def warnings(self) -> Iterator[CheckResult]:
-        if self._state.trains_other_parameters():
-            yield UNSHARED_PARAMETERS
-        numbers = self._state.numbers
-        if isinstance(numbers, range) and numbers.start > 1 and numbers.step == 1:
-            problem = f"the script's loop starts at {self.execution.loop.unit} {numbers.start}"
-            yield yellow("training", problem, "if it has resumed from a checkpoint of its own, move that file away")
+    def close(self) -> None:
+        if self.process is not None:
+            self.process.close()
+        self.process = None
+        self._prepared_for = None
 
     def evaluate(self, context: TrainContext) -> Totals:
-        """Measure the shared model with the script's own function. An idle process has no metrics."""
-        execution = self.execution
+        """Measure the shared model. Without a function for that, add what the loop has reported of its last epoch."""
+        loop = self.started().loop
         totals = Totals()
-        if not execution.torchrun.is_idle:
-            self.has_loaded_weights = True
-            copy_to_model(context.model, execution.model)
-            totals = totals_of(execution.measure(), len(context.data))
-        execution.torchrun.wait_for_training()
+        if not loop.is_idle:
+            is_loaded = self._prepare(context)
+            if loop.measures:
+                weights = None if is_loaded else sent_tensors(context.model)
+                totals = self._ask("measure", context, weights=weights)
+            if not loop.has_evaluate:
+                totals |= {LOCAL_PREFIX + name: total for name, total in self._reported.items()}
+        _wait_for_ranks(context)
         return totals
 
-    def train(self, context: TrainContext, *, is_check: bool) -> None:
-        execution = self.execution
-        if not execution.torchrun.is_idle:
-            self._train(context, is_check=is_check)
-        execution.torchrun.wait_for_training()
+    def train(self, context: TrainContext) -> None:
+        if not self.started().loop.is_idle:
+            self._prepare(context)
+            if self._has_left_loop:
+                self._start_again(context)
+            self._train(context)
+        _wait_for_ranks(context)
 
-    def _train(self, context: TrainContext, *, is_check: bool) -> None:
-        execution = self.execution
-        model = execution.model
-        is_distributed = execution.torchrun.is_distributed
-        ranks = Ranks(rank=context.rank, world=context.world if is_distributed else 1, device=context.device)
+    def end(self, context: TrainContext) -> None:
+        """Run the code after the loop with the final model, if this site has trained it."""
+        if not self.started().loop.is_idle and self._prepare(context):
+            self._ended_after = self.started().round
+            self._run_rest(context)
+        _wait_for_ranks(context)
 
-        self.has_loaded_weights = True
-        copy_to_model(context.model, model)
-        self._state.begin_round(context)
+    def _prepare(self, context: TrainContext) -> bool:
+        """Bring the script to the end of the site's last epoch, with the job's model. False if the job needs none."""
+        job = _job_of(context)
+        if self._prepared_for is job:
+            return True
 
-        epochs = len(self._state.numbers)
-        per_round = context.settings.epochs
-        if not is_check:
-            require_enough_epochs(epochs, execution.loop.unit, max(context.rounds, context.round), per_round)
-        end = context.round * per_round
-        numbers = self._state.numbers[end - per_round : end]
+        is_other_run = job.run != self._run  # an agent may take turns between two
+        if is_other_run:
+            self._run = job.run
+            self._ended_after = 0
+            if self.started().has_loaded_weights:
+                self.close()
 
-        steps_per_number = count_batches(execution.loop.data) if execution.loop.unit == "epoch" else 1
-        context.reporter.steps = len(numbers) * (steps_per_number or 1)
-        steps = Steps(execution, context, execution.guard)
-        fedprox = proximal_term(model, context.mu) if context.mu else nullcontext()
-        with steps.following(), fedprox:
-            execution.train(_until_over(numbers, context, ranks), then=partial(copy_from_model, context.model, model))
-        self._state.end_round(ranks)
-        if execution.has_left_loop and end < epochs:
-            context.findings.add(STOPPED_EARLY)
+        kept = Kept(job.own)
+        is_recent = kept.round > 0 and kept.round == job.round - 1
+        if not is_recent:
+            self._reported = Totals()
+        if job.kind != "train" and kept.round in (0, self._ended_after):
+            return False
 
-        reported = execution.reported if execution.loop.evaluate is None else {}
-        totals = totals_of(reported, len(context.data))
-        self._local_metrics = {LOCAL_PREFIX + name: total for name, total in totals.items()}
+        if self.started().round not in (0, kept.round):  # its last training doesn't count
+            self.close()
+        state = kept.states[0] if self.started().round != kept.round else None
+        reported = self._load(context, state, kept.round)
+        if is_recent:
+            self._reported = reported
+        return True
+
+    def _load(self, context: TrainContext, state: Any, round: int) -> Totals:
+        process = self.started()
+        process.has_loaded_weights = True
+        self._has_left_loop, reported = self._ask("load", context, weights=sent_tensors(context.model), state=state)
+        process.round = round
+        self._prepared_for = context.job
+        return reported
+
+    def _start_again(self, context: TrainContext) -> None:
+        """Let a script that has left its loop end, and continue its training in a new start."""
+        context.findings.add(STOPPED_EARLY)
+        process = self.started()
+        state = process.ask("state")
+        self._run_rest(context)
+        self._load(context, state | {"has_ended": True}, process.round)
+
+    def _train(self, context: TrainContext) -> None:
+        process = self.started()
+        reporter = context.reporter
+        process.steps = (0, 0)
+
+        def report_steps() -> None:
+            done, expected = process.steps
+            if done > reporter.step:
+                reporter.steps = expected if done <= expected else 2 * done
+                context.report(done, loss=0.0, examples=0)
+
+        seconds = None if reporter.deadline is None else reporter.deadline - time.monotonic()
+        steps, mean_loss, losses, trained = self._ask("train", context, report_steps, seconds=seconds)
+        process.round = context.round
+        self._prepared_for = None
+        self._ended_after = 0
+
+        for name, tensor in sent_tensors(context.model).items():
+            tensor.copy_(trained[name])
+        context.kept.add(_State(process.ask("state")), is_current=True)
+        reporter.steps = max(1, steps)
+        context.report(steps, mean_loss, examples=losses)
+
+    def _run_rest(self, context: TrainContext) -> None:
+        process = self.started()
+
+        def keep_site_in_round() -> None:
+            if time.monotonic() - process.heard_at > SILENT_END_S:
+                raise OperatorError(f"it has made no progress for {SILENT_END_S:.0f} s")
+            report_progress()
+
+        try:
+            self._ask("end", context, keep_site_in_round)
+        except Cancelled:
+            raise
+        except Exception as error:
+            problem = f"the code after the script's loop has failed: {headline(error)}"
+            context.findings.add(yellow("training", problem, "correct it. The run's model is not affected"))
+        self.close()
+
+    def _ask(
+        self, request: str, context: TrainContext, watch: Callable[[], None] = lambda: None, **arguments: Any
+    ) -> Any:
+        def while_waiting() -> None:
+            if context.reporter.stop is not None and context.reporter.stop():
+                raise Cancelled(f"stopped after {context.reporter.step} steps")
+            watch()
+
+        process = self.started()
+        job = replace(_job_of(context), code=None, train=context.settings, mu=context.mu)
+        try:
+            return process.ask(request, while_waiting, turn=(job.to_json(), context.seed), **arguments)
+        finally:
+            context.findings.add(*process.findings)
 
 
-def _until_over(numbers: Sequence[Any], context: TrainContext, ranks: Ranks) -> Iterator[Any]:
-    """Yield a round's epochs; after the first one, only until the site's time limit."""
-    for place, number in enumerate(numbers):
-        if place and context.reporter.deadline is not None and ranks.sum([context.over])[0]:
-            return
-        yield number
+def _job_of(context: TrainContext) -> Job:
+    assert context.job is not None, "the engine creates the context"
+    return context.job
+
+
+def _wait_for_ranks(context: TrainContext) -> None:
+    """Let idle processes wait for the first one, however long it works."""
+    if context.world > 1:
+        dist.all_reduce(torch.zeros(1), group=_waiting_group())
+
+
+@cache
+def _waiting_group() -> Any:
+    return dist.new_group(backend="gloo", timeout=LONGEST_ROUND)

@@ -3,19 +3,46 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.syntax import parse_source
 
+from ..shared.pipelines import MODULES
+from ..task.check_result import CheckResult
+from ..task.murmur_calls import murmur_calls
 from ..task.task_code import code_files
+from .unshared import unshared_values
 
 ANY_NAME = "**"  # stands for those of `murmur.report(**metrics)`
+# They take seconds to import, and a process may fork after that.
+LARGE_LIBRARIES = (
+    *("datasets", "lightning", "matplotlib", "monai", "pandas", "pytorch_lightning", "scipy", "seaborn", "sklearn"),
+    *("timm", "torchmetrics", "torchvision", "transformers"),
+)
 
 
-def read_script(file: Path) -> tuple[str, ...]:
-    """Return the names that a script, or a file that it imports from its folder, passes to `murmur.report`.
+class Source(NamedTuple):
+    """A script with the files that it imports from its folder.
+
+    Attributes:
+        reported_names: Those that it passes to `murmur.report`.
+        shares_values: Whether it calls `murmur.shared`.
+        words: The names of its variables, attributes and modules.
+        large_imports: Those that may be done before it starts, as pairs of a module and a member.
+    """
+
+    reported_names: tuple[str, ...]
+    shares_values: bool
+    words: frozenset[str]
+    large_imports: tuple[tuple[str, str], ...]
+    warnings: tuple[CheckResult, ...]
+
+
+def read_script(file: Path) -> Source:
+    """Return what a script's files show.
 
     Raises:
         OperatorError: The script is missing, or never joins a run. It would first train alone to its end.
@@ -23,8 +50,9 @@ def read_script(file: Path) -> tuple[str, ...]:
     if not file.is_file():
         raise OperatorError(f"there is no file {file}") from FileNotFoundError()
 
-    trees = [parse_source(path.read_bytes()) for path in code_files(str(file))]
-    calls = [call for tree in trees for call in _murmur_calls(tree)]
+    tree_by_file = {path: parse_source(path.read_bytes()) for path in code_files(str(file))}
+    trees = [*tree_by_file.values()]
+    calls = [call for tree in trees for call in murmur_calls(tree)]
     if trees and not any(name in ("epochs", "join") for name, _ in calls):  # without trees, Python reports the error
         classes = [node.name for node in trees[0].body if isinstance(node, ast.ClassDef) and _is_task_class(node)]
         if classes:
@@ -35,25 +63,39 @@ def read_script(file: Path) -> tuple[str, ...]:
         )
 
     keywords = (keyword for name, call in calls if name == "report" for keyword in call.keywords)
-    return tuple(dict.fromkeys(keyword.arg or ANY_NAME for keyword in keywords))
+    words = frozenset(word for tree in trees for word in _words_in(tree))
+    imports = [*_large_imports(trees, file.parent)]
+    if "sklearn" in words:  # Murmur watches the fits of these
+        imports += [(f"sklearn.{module}", "") for module in MODULES.values()]
+    return Source(
+        reported_names=tuple(dict.fromkeys(keyword.arg or ANY_NAME for keyword in keywords)),
+        shares_values=any(name == "shared" for name, _ in calls),
+        words=words,
+        large_imports=() if words & {"environ", "load_dotenv"} else tuple(imports),  # imports read such variables
+        warnings=tuple(warning for path, tree in tree_by_file.items() for warning in unshared_values(path.name, tree)),
+    )
 
 
-def _murmur_calls(tree: ast.AST) -> Iterator[tuple[str, ast.Call]]:
-    """Yield each call of one of Murmur's functions with its name, however it was imported."""
-    modules = {"murmur"}
-    functions: dict[str, str] = {}
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            modules |= {alias.asname for alias in node.names if alias.name == "murmur" and alias.asname}
-        elif isinstance(node, ast.ImportFrom) and node.module == "murmur":
-            functions |= {alias.asname or alias.name: alias.name for alias in node.names}
+def _large_imports(trees: Iterable[ast.Module], folder: Path) -> Iterator[tuple[str, str]]:
+    libraries = {
+        name for name in LARGE_LIBRARIES if not (folder / f"{name}.py").exists() and not (folder / name).exists()
+    }
+    for statement in (statement for tree in trees for statement in tree.body):
+        match statement:
+            case ast.Import(names=aliases):
+                imports = [(alias.name, "") for alias in aliases]
+            case ast.ImportFrom(module=str(module), names=aliases, level=0):
+                imports = [(module, alias.name) for alias in aliases]
+            case _:
+                continue
+        yield from (pair for pair in imports if pair[0].partition(".")[0] in libraries)
 
+
+def _words_in(tree: ast.AST) -> Iterator[str]:
     for node in ast.walk(tree):
         match node:
-            case ast.Call(func=ast.Attribute(value=ast.Name(id=module), attr=name)) if module in modules:
-                yield name, node
-            case ast.Call(func=ast.Name(id=name)) if name in functions:
-                yield functions[name], node
+            case ast.Name(id=word) | ast.Attribute(attr=word) | ast.alias(name=word) | ast.ImportFrom(module=str(word)):
+                yield from word.split(".")
             case _:
                 pass
 

@@ -1,12 +1,12 @@
 """Copies weights between a script's model and the module that the engine loads and sends.
 
-The engine moves its module to a device, adds hooks and resets modes. The script's model must be left as it is.
+The two are in different processes, so the tensors travel as dicts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 import torch
 from torch import Tensor, nn
@@ -22,7 +22,10 @@ COMPILED = "_orig_mod."  # what torch.compile's wrapper adds to names
 
 
 class Weights(nn.Module):
-    """A module that has a script's tensors under their names, and nothing else."""
+    """A module that has a script's tensors under their names, and nothing else. It leaves the GPU to the script."""
+
+    def to(self, *_: Any, **__: Any) -> Self:
+        return self
 
     def forward(self, *_: object) -> NoReturn:
         raise OperatorError("a script's model only runs in the script: load the weights into your own model")
@@ -44,54 +47,71 @@ def as_module(model: Any) -> nn.Module:
     )
 
 
-def weights_of(model: nn.Module) -> Weights:
-    """Return a copy of a model's tensors. A large frozen base shares the model's memory, and is not sent."""
-    tensors = _tensors_of(model)
-    base_ids = _base_ids(model)
-    copies: dict[int, Tensor] = {}  # tied tensors stay tied
+def weights_from(parts: Sequence[Any]) -> Weights:
+    """Return the module for the result of `ModelTensors.parts`."""
     weights = Weights()
-    for name, tensor in tensors.items():
-        if id(tensor) not in copies:
-            copies[id(tensor)] = _copy_of(tensor, is_base=id(tensor) in base_ids)
-        _register(weights, name, copies[id(tensor)])
+    for names, role, values in parts:
+        tensor = values if role == "buffer" else nn.Parameter(values, requires_grad=role == "trained")
+        for name in names:  # tied tensors stay tied
+            _register(weights, name, tensor)
     return weights
 
 
-@torch.no_grad()
-def copy_to_model(weights: nn.Module, model: nn.Module) -> None:
-    for weight, tensor in _pairs(weights, model):
-        tensor.copy_(weight)
+def sent_tensors(weights: nn.Module) -> dict[str, Tensor]:
+    """Return the tensors of the engine's module, except for a frozen base."""
+    trained = {name: weight.detach() for name, weight in weights.named_parameters() if weight.requires_grad}
+    return trained | dict(weights.named_buffers())
 
 
-@torch.no_grad()
-def copy_from_model(weights: nn.Module, model: nn.Module) -> None:
-    for weight, tensor in _pairs(weights, model):
-        weight.copy_(tensor)
+class ModelTensors:
+    """The tensors of a script's model. A large part that is frozen before the loop is not sent."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        tensors = _tensors_of(model)
+        base_ids = _base_ids(model)
+        self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
+        self._base = {name for name, tensor in tensors.items() if id(tensor) in base_ids}
+
+    def parts(self) -> list[tuple[list[str], str, Tensor]]:
+        """Return each tensor once, after its names and its role."""
+        by_id: dict[int, tuple[list[str], str, Tensor]] = {}
+        for name, tensor in _tensors_of(self._model).items():
+            is_weight = isinstance(tensor, nn.Parameter) and (tensor.is_floating_point() or tensor.is_complex())
+            role = "trained" if is_weight else "buffer"
+            names, *_ = by_id.setdefault(id(tensor), ([], "base" if name in self._base else role, _as_real(tensor)))
+            names.append(name)
+        return [*by_id.values()]
+
+    def current(self) -> dict[str, Tensor]:
+        """Return views of the tensors that are sent. Raises OperatorError if the loop has changed which they are."""
+        tensors = _tensors_of(self._model)
+        for name in (*self._shapes, *tensors):
+            if name not in tensors or tensors[name].shape != self._shapes.get(name):
+                raise OperatorError(
+                    f"the script has added, removed or resized {name!r} in its loop: complete the model before "
+                    "murmur.epochs"
+                )
+            if name in self._base and tensors[name].requires_grad:
+                raise OperatorError(
+                    f"the script has unfrozen {name!r}, but a large frozen part is not sent: freeze it inside the loop "
+                    "instead of before it"
+                )
+        return {name: _as_real(tensor) for name, tensor in tensors.items() if name not in self._base}
+
+    def copy(self) -> dict[str, Tensor]:
+        return {name: tensor.to(CPU, copy=True) for name, tensor in self.current().items()}
+
+    def load(self, values: Mapping[str, Tensor]) -> None:
+        tensors = self.current()
+        for name, value in values.items():
+            tensors[name].copy_(value)
+        torch.clear_autocast_cache()
 
 
-def _pairs(weights: nn.Module, model: nn.Module) -> list[tuple[Tensor, Tensor]]:
-    """Return each tensor of the engine's module, except for a frozen base, with the model's tensor of that name."""
-    engine_tensors = weights.state_dict(keep_vars=True)
-    tensors = _tensors_of(model)
-    for name in engine_tensors | tensors:
-        is_in_both = name in engine_tensors and name in tensors
-        if not is_in_both or engine_tensors[name].shape != tensors[name].shape:
-            raise OperatorError(
-                f"the script has added, removed or resized {name!r} in its loop: complete the model before "
-                "murmur.epochs"
-            )
-
-    pairs: list[tuple[Tensor, Tensor]] = []
-    for name, weight in engine_tensors.items():
-        is_base = isinstance(weight, nn.Parameter) and weight.is_floating_point() and not weight.requires_grad
-        if not is_base:
-            pairs.append((weight, tensors[name]))
-        elif tensors[name].requires_grad:
-            raise OperatorError(
-                f"the script has unfrozen {name!r}, but a large frozen part is not sent: freeze it inside the loop "
-                "instead of before it"
-            )
-    return pairs
+def _as_real(tensor: Tensor) -> Tensor:
+    values = tensor.data  # a write through `detach` would invalidate a graph that the paused script still needs
+    return torch.view_as_real(values) if values.is_complex() else values
 
 
 def _tensors_of(model: nn.Module) -> dict[str, Tensor]:
@@ -112,14 +132,6 @@ def _base_ids(model: nn.Module) -> set[int]:
         if not parameter.requires_grad
     }
     return set(frozen) if sum(frozen.values()) > LARGEST_SENT_BASE else set()
-
-
-def _copy_of(tensor: Tensor, *, is_base: bool) -> Tensor:
-    if is_base:
-        return nn.Parameter(tensor.detach(), requires_grad=False)
-    values = tensor.detach().to(CPU, copy=True, memory_format=torch.contiguous_format)
-    is_weight = isinstance(tensor, nn.Parameter) and (values.is_floating_point() or values.is_complex())
-    return nn.Parameter(values) if is_weight else values
 
 
 def _register(weights: nn.Module, name: str, tensor: Tensor) -> None:

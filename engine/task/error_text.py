@@ -86,7 +86,7 @@ def task_failure_text(error: BaseException) -> str | None:
 
     Its headline comes first. The traceback follows unless the headline already has its only line.
     """
-    frames = _frames_of(error)
+    frames = frames_of(error)
     if _start_of_task(frames) == 0:
         return getattr(error, TASK_FAILURE, None)
     shown_frames = _shown_frames(frames)
@@ -141,11 +141,11 @@ def _task_frame(error: BaseException) -> traceback.FrameSummary | None:
     """Return the innermost frame in the task's own code, if there is one."""
     if isinstance(error, SyntaxError) and error.filename:
         return traceback.FrameSummary(error.filename, error.lineno, "the file", line=error.text or "")
-    frames = reversed(_frames_of(error))
-    return next((frame for frame in frames if _is_task_file(Path(frame.filename))), None)
+    frames = reversed(frames_of(error))
+    return next((frame for frame in frames if is_task_file(Path(frame.filename))), None)
 
 
-def _frames_of(error: BaseException) -> list[traceback.FrameSummary]:
+def frames_of(error: BaseException) -> list[traceback.FrameSummary]:
     """Return an error's frames, followed by those in the loader process in which it was first raised, if any."""
     in_loader = loader_error(error)
     return [*traceback.extract_tb(error.__traceback__), *(in_loader.frames if in_loader else ())]
@@ -173,7 +173,7 @@ def _start_of_task(frames: Sequence[traceback.FrameSummary]) -> int:
     paths = [Path(frame.filename) for frame in frames]
     after_murmur = 1 + max((index for index, path in enumerate(paths) if _is_murmur_file(path)), default=-1)
     for index in range(after_murmur, len(frames)):
-        if _is_task_file(paths[index]):
+        if is_task_file(paths[index]):
             return index
 
     calls_task = any(_is_in(frame, place) for frame in frames[after_murmur:] for place in _TASK_CALLS)
@@ -184,7 +184,7 @@ def _is_in(frame: traceback.FrameSummary, place: str) -> bool:
     return f"/{place}" in Path(frame.filename).as_posix()
 
 
-def _is_task_file(path: Path) -> bool:
+def is_task_file(path: Path) -> bool:
     """Return whether a Python file belongs neither to Murmur, nor to Python, nor to an installed package."""
     python_folder = f"python{sys.version_info[0]}.{sys.version_info[1]}"
     if {"site-packages", "dist-packages", python_folder} & set(path.parts):

@@ -7,11 +7,12 @@ import traceback
 from typing import NamedTuple
 
 _HEADER = re.compile(r"Caught \w+ in DataLoader worker process \d+\.\nOriginal Traceback \(most recent call last\):\n")
+ORIGINAL = "original_error"  # an attribute of an error from a script's process, with its `LoaderError`
 _FRAME = re.compile(r'  File "(.+)", line (\d+), in (\S+)')
 
 
 class LoaderError(NamedTuple):
-    """An error as it was raised in a loader process.
+    """An error as it was raised in the process of a loader or a script.
 
     Attributes:
         frames: Those before the first message, so that none can come from a message that quotes data.
@@ -24,6 +25,9 @@ class LoaderError(NamedTuple):
 
 def loader_error(error: BaseException) -> LoaderError | None:
     """Return the original of an error that torch has raised again for a loader process, or None for any other."""
+    if isinstance(original := getattr(error, ORIGINAL, None), LoaderError):
+        return original
+
     frames_here = traceback.extract_tb(error.__traceback__)
     is_raised_again = bool(frames_here) and frames_here[-1].name == "reraise"
     message = str(error)

@@ -7,6 +7,7 @@ import importlib
 import importlib.util
 import inspect
 import multiprocessing
+import shlex
 import sys
 import traceback
 from collections.abc import Callable, Generator, Mapping
@@ -225,6 +226,11 @@ def find(reference: str) -> Any:
     if reference.startswith(FLOWER):
         return partial(find("murmur.engine.flower.task:FlowerTask"), reference.removeprefix(FLOWER))
 
+    if reference.endswith(".ipynb"):
+        command = shlex.join(["jupyter", "nbconvert", "--to", "script", reference])
+        raise OperatorError(
+            f"{reference} is a notebook: convert it with `{command}`, and remove lines with get_ipython"
+        )
     if not names_code(reference):
         return _load_entry_point(reference)
     source, name = split_reference(reference)

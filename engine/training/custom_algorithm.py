@@ -59,7 +59,7 @@ def custom_algorithm(job: Job, task: Task) -> Algorithm | None:
 
     algorithm = job.code if isinstance(job.code, Algorithm) else load(str(job.code), job.custom)
     algorithm_name = type(algorithm).__name__
-    if kind_of(task) is TaskKind.CUSTOM_LOOP and job.run_kind is not RunKind.EVALUATION:  # which never trains
+    if kind_of(task) is TaskKind.CUSTOM_LOOP and job.run_kind not in (RunKind.EVALUATION, RunKind.SHARED):
         raise OperatorError(f"{algorithm_name} needs Murmur's own training loop, and the task trains by itself")
     if job.parallel.model > 1 or job.parallel.local:
         raise OperatorError(

@@ -30,7 +30,7 @@ from ..model.local_state import LOCAL, write_local_state
 from ..session import Session
 from ..task.check_result import Report as Findings
 from ..task.job import Cancelled, Job, JobProgress, Result
-from ..task.kind import TaskKind, input_kind_of, kind_of
+from ..task.kind import TaskKind, input_kind_of, is_script, kind_of
 from ..task.task import Task, optional
 from .evaluation import evaluate, evaluation_batches
 from .kept import Kept, Stateful
@@ -86,6 +86,7 @@ class TrainContext:
     mu: float = 0.0
     kept: Kept = field(default_factory=Kept)
     findings: Findings = field(default_factory=Findings)
+    job: Job | None = field(default=None, repr=False)
 
     @property
     def lr(self) -> float:
@@ -183,6 +184,8 @@ def run_custom_loop(
         totals = metrics()
     totals |= validate(session, job, Watch(ranks, 0, report, stop), reporter)
     if job.kind != "train":
+        if is_script(task):
+            task.end(_make_context(session, job, "test", reporter))
         return Result(update=None, examples=examples, steps=0, metrics=totals, seconds=monotonic() - started)
 
     _run_task_loop(session, job, reporter)
@@ -301,6 +304,7 @@ def _make_context(session: Session, job: Job, split: str, reporter: Reporter) ->
         mu=job.mu,
         kept=Kept(job.own if split == "train" else None),
         findings=session.findings,
+        job=job,
     )
 
 

@@ -44,40 +44,40 @@ class Kept:
         """Store an object after this round. Unless it `is_current`, first give it the stored state of its place."""
         place = len(self._objects)
         self._objects.append(kept)
-        if not is_current and place < len(self._states):
-            kept.load_state_dict(_filled(self._states[place], kept.state_dict()))
+        if not is_current and place < len(self.states):
+            kept.load_state_dict(fill_state(self.states[place], kept.state_dict()))
 
     def write(self, job: Job) -> None:
         if not self._objects:
             return
-        tensors = state_to_tensors([_storable(kept.state_dict()) for kept in self._objects], _FIELDS)
+        tensors = state_to_tensors([storable(kept.state_dict()) for kept in self._objects], _FIELDS)
         write_local_state(job, KEPT, tensors | {_ROUND: torch.tensor(job.round)})
 
     @cached_property
-    def _states(self) -> list[Any]:
+    def states(self) -> list[Any]:
         return state_from_tensors(self._tensors, _FIELDS) if self._tensors else []
 
 
-def _storable(value: Any) -> Any:
+def storable(value: Any) -> Any:
     """Return a state with only plain values and tensors."""
     match value:
         case None | bool() | int() | float() | str() | bytes():
             return value
         case np.generic() | np.ndarray():
-            return _storable(value.tolist())
+            return storable(value.tolist())
         case Tensor() if value.dtype in DTYPE_NAMES and value.layout == torch.strided:
             return value.detach()
         case list():
-            return [_storable(member) for member in value]
+            return [storable(member) for member in value]
         case tuple():
-            return tuple(_storable(member) for member in value)
+            return tuple(storable(member) for member in value)
         case dict() if all(isinstance(key, str | int) for key in value):
-            return {key: _storable(member) for key, member in value.items()}
+            return {key: storable(member) for key, member in value.items()}
         case _:
             return _LEFT_OUT
 
 
-def _filled(stored: Any, current: Any) -> Any:
+def fill_state(stored: Any, current: Any) -> Any:
     """Return a stored state with the types and devices of the current one, and with its values for those left out."""
     match stored:
         case bytes() if stored == _LEFT_OUT:
@@ -87,12 +87,12 @@ def _filled(stored: Any, current: Any) -> Any:
         case list() if isinstance(current, np.ndarray):
             return np.array(stored, dtype=current.dtype)
         case list() | tuple() if isinstance(current, list | tuple) and len(current) == len(stored):
-            return type(stored)(map(_filled, stored, current))
+            return type(stored)(map(fill_state, stored, current))
         case dict() if isinstance(current, dict):
             filled = copy(current)  # such as a Counter
             filled.clear()
             for key, member in stored.items():
-                filled[key] = _filled(member, current.get(key))
+                filled[key] = fill_state(member, current.get(key))
             return filled
         case _:
             return stored

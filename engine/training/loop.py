@@ -56,6 +56,7 @@ from .gradient_hooks import LocalOutcome
 from .own_randomness import own_randomness
 from .progress_watch import Watch, probe_counter
 from .rank_training import train_model, training_data
+from .shared_round import shared_round
 from .task_settings import complete_job
 from .worker import Worker
 
@@ -150,6 +151,8 @@ class _Attempt:
 def _run_attempt(attempt: _Attempt) -> Result:
     if attempt.job.run_kind is RunKind.EVALUATION:
         input_kind_of(attempt.task).require(Feature.EVALUATION)
+    if attempt.job.run_kind is RunKind.SHARED:
+        return shared_round(attempt.task, attempt.job, attempt.session)
     match kind_of(attempt.task):
         case TaskKind.WORKER:
             return _run_worker(attempt)

@@ -10,14 +10,15 @@ from __future__ import annotations
 import hmac
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Protocol
 
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..compute.randomness import derive_seed, secretly_seeded
+from ..compute.ranks import Ranks
 from ..session import Session
-from ..task.check_result import CheckResult, yellow
+from ..task.check_result import CheckResult, Report, yellow
 from ..task.job import Job
 
 NOISE_IS_SIMULATED = yellow(
@@ -28,8 +29,15 @@ NOISE_IS_SIMULATED = yellow(
 )
 
 
+class Process(Protocol):
+    """A session, or the process of a script."""
+
+    ranks: Ranks
+    findings: Report
+
+
 @contextmanager
-def own_randomness(session: Session, job: Job, purpose: str, *, numpy_noise: bool = False) -> Generator[None]:
+def own_randomness(session: Process, job: Job, purpose: str, *, numpy_noise: bool = False) -> Generator[None]:
     """Give the block secret random numbers if the job has a secret, and warn if its privacy noise is not secret.
 
     Args:

@@ -22,6 +22,7 @@ from ..data.sources import batches_in_order, sizes
 from ..loss.criterion import KnownLoss, criterion_of, recognize_torch_loss
 from ..session import Session
 from ..task.job import Job
+from ..task.kind import is_script
 from ..task.task import Task, member, optional
 from .final_data import final_test
 from .progress_watch import Watch
@@ -42,6 +43,9 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
             probabilities instead of logits.
     """
     task = session.task
+    if is_script(task):
+        return task.predict(session.module)
+
     job, dataset = final_test(session, job) if split == "test" else (job, session.data(split))
     device = session.ranks.device
     if dataset is None or not sum(sizes(dataset)):
@@ -69,12 +73,12 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
             targets = (move(target, device) for _, target in batches)
             for output, target in zip(outputs, targets, strict=True):
                 kind, *values = (
-                    task_predictions(output, target) if task_predictions else _infer_predictions(output, target, loss)
+                    task_predictions(output, target) if task_predictions else infer_predictions(output, target, loss)
                 )
                 # For a language model, `logits` and `truth` below are each example's summed loss and token count.
                 if kind == "tokens":
                     values = _token_losses(*values)
-                logits, truth = map(_to_numpy, values)
+                logits, truth = map(to_numpy, values)
                 parts.append(Predictions.of(kind, logits, truth))
 
                 if task_predictions and _needs_logits(kind, logits, truth):
@@ -102,7 +106,7 @@ def _loss_of(task: Task) -> KnownLoss | None:
     return recognize_torch_loss(criterion_of(task) or member(task, "loss"))
 
 
-def _infer_predictions(output: Any, target: Any, loss: KnownLoss | None) -> tuple[str, Tensor, Tensor]:
+def infer_predictions(output: Any, target: Any, loss: KnownLoss | None) -> tuple[str, Tensor, Tensor]:
     """Return the kind, logits and targets of a batch for a task without `predictions`.
 
     The kind follows from the torch loss that the task uses, or else from the shapes. Probabilities are converted to
@@ -159,7 +163,7 @@ def _token_losses(logits_NTV: Tensor, target_NT: Tensor) -> tuple[Tensor, Tensor
     return torch.stack(losses), (target_NT >= 0).sum(1)
 
 
-def _to_numpy(value: Any) -> Any:
+def to_numpy(value: Any) -> Any:
     if not isinstance(value, Tensor):
         return value
     if value.dtype == torch.bfloat16:  # numpy has no such type

@@ -42,6 +42,14 @@ SecureMode = Annotated[
         "\\[default: from the recipe, and off without one]",
     ),
 ]
+Each = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--each",
+        help="a site's own file or folder, or a quoted pattern; repeatable. It replaces {} in the arguments and "
+        "options. Without {}, a script runs in that folder",
+    ),
+]
 ScriptArguments = Annotated[list[str] | None, typer.Argument(metavar="[-- ARGUMENTS]", help="a script's own arguments")]
 
 SECURE = ("real", "ideal", "off")  # the values of --secure
@@ -149,7 +157,7 @@ def with_script_arguments(options: dict[str, Any], target: str, arguments: list[
     """Return a task's options with the words after `--`, which only a script can have."""
     if not arguments:
         return options
-    if not names_script(target):
+    if not names_script(target) and not target.endswith(".ipynb"):  # loading a notebook says how to convert it
         raise typer.BadParameter(
             f"{target or 'this'} is not a script: give a task its options with -o", param_hint=arguments[0]
         )

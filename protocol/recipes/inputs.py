@@ -128,7 +128,11 @@ _DECLARATIONS = {
     ),
     InputKind.SCRIPT: _Declaration(
         "script",
-        {**_OWN_STEPS, **_OWN_CALLS, Feature.BASELINES: "only it calls its model: use `murmur up --baselines`"},
+        {
+            **_OWN_STEPS,
+            Feature.PREDICTION: _OWN_CALLS[Feature.PREDICTION],
+            Feature.BASELINES: "only it calls its model: use `murmur up --baselines`",
+        },
         _train_settings_except("epochs"),
     ),
     InputKind.FLOWER: _Declaration(

@@ -24,6 +24,8 @@ from murmur import Algorithm, Server, Tensors
 from murmur.aggregation.algorithm.installed import installed, make
 from murmur.aggregation.algorithm.revisions import REVISIONS
 from murmur.aggregation.strategies import fedavgm
+from murmur.engine.shared.summands import Summand
+from murmur.engine.shared.sums import Sums
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.rounds.algorithms import check_server_optimizer
@@ -89,6 +91,7 @@ def checksums(name: str) -> dict[str, float]:
         compute = analysed if name.startswith("study.") else boosted if name == "fedxgb" else trained
         compute = evaluated if name.startswith("model.") else compute
         compute = described if name == "model.scans" else compute
+        compute = shared_sums if name == "model.shared" else compute
         for key, tensor in compute(name, options).items():
             is_json = key in ("result", "trees_json")
             fields = json.loads(tensor.numpy().tobytes()) if is_json else {"": tensor.double().tolist()}
@@ -161,6 +164,22 @@ def evaluated(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:
 
 def described(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:
     return describe(torch.arange(480.0).reshape(3, 20, 8).sin().exp())
+
+
+def shared_sums(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:
+    """All that one site adds for a range, a median and a count of names."""
+    sent: dict[str, Tensor] = {}
+
+    def add(numbers, _):
+        sent[str(len(sent))] = torch.from_numpy(np.append(numbers, Summand("x", 1, numbers).header()))
+        return numbers
+
+    sums = Sums(add, min_people=5)
+    table = np.arange(32.0).reshape(16, 2)
+    sums.extremes(table)
+    sums.quantiles(table, [0.5])
+    sums.counts([{"a": 5, "b": 4}])
+    return sent
 
 
 def boosted(name: str, options: Mapping[str, Any]) -> Mapping[str, Tensor]:

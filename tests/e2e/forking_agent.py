@@ -3,8 +3,7 @@
 import sys
 
 from murmur.cli import main
-from murmur.clients.trainer.fork_server import ForkServer
-from murmur.clients.trainer.processes import use_fork_server
+from murmur.engine.machine.fork_server import ForkServer, use_fork_server
 
 if __name__ == "__main__":
     use_fork_server(ForkServer.inherited(int(sys.argv.pop(1))))

@@ -2,12 +2,15 @@
 
 from pathlib import Path
 
+import onnxruntime
 import pytest
 from safetensors.torch import load_file
 
+from murmur import load_shared
+
 from ..bubblewrap import needs_bubblewrap
 from ..command import murmur
-from ..scripts import TRAIN, largest_difference, plain_fedavg, write
+from ..scripts import TRAIN, WHOLE_JOB, largest_difference, plain_fedavg, write, write_patients
 from .sites import Sites, begun
 
 pytestmark = pytest.mark.slow
@@ -75,3 +78,33 @@ def test_an_offered_script_gets_the_sites_data_as_an_argument(tmp_path: Path):
             accept = ("client", "code", "accept", sha256, "--dir", tmp_path / name)
             sites.until(lambda accept=accept: murmur(*accept).code == 0, "the offer")
         assert largest_difference(final_model(sites), expected) < 1e-3
+
+
+def test_the_whole_job_from_each_sites_file_to_a_model_that_predicts(tmp_path: Path):
+    files = write_patients(tmp_path / "files")
+    script = write(tmp_path, WHOLE_JOB)
+
+    with begun(tmp_path, RECIPE) as sites:
+        for name, file in zip(NAMES, files, strict=True):
+            sites.enroll(name, "--task", f"script={script}", "--option", f"script.data={file}")
+            sites.join(name)
+        sites.until(lambda: all(site["info"].get("code") for site in sites.told("coordinator", "clients")), "agents")
+        started = murmur("run", "start", script, "--data", sites.data, "--", files[0])
+        assert started.code == 0, started.err
+        model = final_model(sites)
+        evaluated = murmur("model", "evaluate", sites.told("run", "list")[0]["id"], "--data", sites.data)
+        assert evaluated.code == 0 and "95" in evaluated.out, evaluated.err
+
+    for file in files:
+        assert largest_difference(load_file(file.with_name("final.safetensors")), model) == 0
+
+    onnx = tmp_path / "model.onnx"
+    exported = murmur(
+        "model", "export", tmp_path / "final", "--onnx", "--out", onnx, "--task", script, "-o", f"data={files[0]}"
+    )
+    assert exported.code == 0, exported.err
+    values = load_shared(tmp_path / "final")
+    assert values["scaler"].mean_ == pytest.approx([49.5])
+    ages = values["scaler"].transform([[22], [50], [78]]).astype("float32")
+    (logits,) = onnxruntime.InferenceSession(onnx).run(None, {"inputs": ages})
+    assert [values["classes"][number] for number in logits.argmax(1)] == ["young", "middle", "old"]

@@ -7,6 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from murmur import Script, simulate
 from murmur.clients.trainer.trainer import Trainer
 from murmur.engine.model.files import write_tensors
 from murmur.engine.task.job import Job
@@ -67,3 +68,25 @@ def test_a_script_for_the_cpu_stays_there_and_only_its_first_process_trains(tmp_
     only_first = source.replace("steps += 1", "steps += 1; assert os.getenv('RANK', '0') == '0'")
     model = two_rounds(write(tmp_path, "import os\n" + only_first), [], torch.cuda.device_count(), tmp_path)
     assert largest_difference(model, expected) < 1e-5
+
+
+STEPS_WITHOUT_WAITS = """
+import torch, murmur
+
+model = torch.nn.Linear(1, 1, bias=False).cuda()
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+for epoch in murmur.epochs(range(1), model, 10):
+    assert torch.backends.cudnn.allow_tf32
+    with counting_waits() as waits:
+        for _ in range(301):
+            optimizer.zero_grad()
+            (-model.weight.sum()).backward()
+            optimizer.step()
+    assert not waits, waits
+"""
+
+
+def test_a_script_keeps_tf32_and_its_steps_do_not_wait_for_the_gpu(tmp_path: Path):
+    file = write(tmp_path, "from tests.gpu.training import counting_waits" + STEPS_WITHOUT_WAITS)
+    assert simulate([Script(file)]).rounds[0].train_loss == -150

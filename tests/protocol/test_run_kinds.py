@@ -12,6 +12,7 @@ RULES = {
     RunKind.TRAINING: (False, DeletedVersions.NONE, False, False, True),
     RunKind.ANALYSIS: (True, DeletedVersions.INTERMEDIATE, True, True, False),
     RunKind.EVALUATION: (True, DeletedVersions.ALL, True, True, False),
+    RunKind.SHARED: (True, DeletedVersions.INTERMEDIATE, True, True, False),
     RunKind.SCANS: (False, DeletedVersions.NONE, False, False, False),
 }
 
@@ -29,6 +30,7 @@ def test_each_kind_has_its_rules(kind: RunKind):
         ("study", RunKind.TRAINING),
         ("study.regression", RunKind.ANALYSIS),
         ("model.evaluation", RunKind.EVALUATION),
+        ("model.shared", RunKind.SHARED),
         ("model.scans", RunKind.SCANS),
     ],
 )

@@ -84,6 +84,9 @@ def _describe(console: Console, run: RunView, answer: Result | None, *, with_plo
             return _describe_evaluation(console, run)
         case RunKind.SCANS:
             return LatestResult(run=run, title=_("Description of the scans of the task {task}", task=run.recipe.task))
+        case RunKind.SHARED:
+            title = _("Shared values of the task {task}, such as a scaler or a vocabulary", task=run.recipe.task)
+            return LatestResult(run=run, title=title)
         case RunKind.TRAINING:  # of a task that has a study's name
             return LatestResult(run=run, title=run.name)
 

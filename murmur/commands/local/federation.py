@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from murmur.client import Client, find_access
-from murmur.clients.trainer.fork_server import ForkServer
+from murmur.engine.machine.fork_server import ForkServer, use_fork_server
 from murmur.protocol.errors import MurmurError, OperatorError
 from murmur.protocol.system.children import Children
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from murmur.protocol.views import ClientView
 
 AGENT = "murmur.clients.agent.agent"
+_WARNING = re.compile(r"(\d{4}-\d\d-\d\d [\d:]{8}),\d+ WARNING (.+)")  # a line of a log
 START_S = 120.0  # the longest wait for a process to start
 LINK_LIFETIME_S = 86_400.0  # the processes run until they are stopped
 
@@ -56,6 +58,7 @@ def local_federation(folder: Path, *, port: int = 0, threads: int = 1) -> Genera
         options = ("--data", str(folder / "coordinator"), "--port", str(port), "--insecure-http", "--json")
         coordinator = children.start("coordinator", "murmur", "coordinator", "serve", *options)
         with closing(ForkServer.fork_from_this_process()) as fork_server:
+            use_fork_server(fork_server)
             _wait_for_coordinator(coordinator, folder / "logs" / "coordinator.log")
             with Client(find_access(folder / "coordinator")) as client:
                 yield LocalFederation(folder, children, fork_server, client)
@@ -86,6 +89,12 @@ class LocalFederation:
         task_folders = [Path.cwd()]  # a task that is named as module:Name may be there
         self._children.start(name, AGENT, *options, extra_path=task_folders, pass_fds=[descriptor])
         self._agents.add(name)
+
+    def warnings_of(self, name: str) -> list[str]:
+        """Return the warnings in a site's log since this federation has started, each once."""
+        since = self._started_at.astimezone().strftime("%Y-%m-%d %H:%M:%S")
+        entries = _WARNING.findall((self.logs / f"{name}.log").read_text(errors="replace"))
+        return [*dict.fromkeys(message for time, message in entries if time >= since)]
 
     def wait_for_sites(self, *, with_studies: bool = False) -> None:
         """Wait until the agents are online. With `with_studies`, also until they have checked their tables."""

@@ -6,14 +6,16 @@ The folder keeps them: the next `up` continues there. Plain HTTP on loopback is 
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterator
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from murmur.commands.options import (
+    Each,
     Init,
     Option,
     Plain,
@@ -30,7 +32,9 @@ from murmur.commands.options import (
 )
 from murmur.commands.output import FAILED, USAGE, exit_on_error, fail, out, plain, print_warning, shell_command
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.task_references import names_script
+from murmur.protocol.shared_values import NOT_IN_BUDGET
+from murmur.protocol.site_files import EACH_OPTION, find_paths, options_by_site
+from murmur.protocol.task_references import SHARE_OPTION, names_script
 
 if TYPE_CHECKING:
     from murmur.clients.settings import TaskEntry
@@ -68,15 +72,22 @@ def up(
     strategy: StrategyName = "",
     plain_: Plain = False,
     init: Init = None,
+    each: Each = None,
 ) -> None:
     """Try your script or task with real agents and the dashboard, on this machine.
 
-    With --sites, it divides the data among that many sites, and trains.
+    With --sites, it divides the data among that many sites, and trains. With --each, every site has its own files.
     """
     from murmur.commands.client.enroll import task_entry
     from murmur.protocol.recipes.inputs import Feature, InputKind
 
     changes = parse_changes(set_, rounds=rounds, strategy=strategy, plain=plain_)
+    paths = find_paths(each) if each else []
+    if paths and sites not in (None, len(paths)):
+        fail(f"--each names {len(paths)} sites: leave out --sites", USAGE)
+    if paths and baselines and names_script(task):
+        fail("--baselines can't pool a script's files: run the script alone on all of them instead", USAGE)
+    sites = sites or len(paths)
     if not sites and (recipe_file or changes or init or exit_ or baselines):
         fail("--recipe, --set, --rounds, --strategy, --plain, --init, --baselines and --exit need --sites", USAGE)
     if sites and sites > MAX_SITES:
@@ -90,16 +101,36 @@ def up(
     if entry and sites:
         InputKind.of(task).require(Feature.UP)
         recipe = _load_recipe(recipe_file, changes, sites)
-        _train(folder, port, entry, sites, recipe, processes, init=init, stay=not exit_, compares=baselines)
+        _train(
+            folder,
+            port,
+            entry,
+            _site_entries(entry, sites, paths),
+            recipe,
+            processes,
+            init=init,
+            stay=not exit_,
+            compares=baselines,
+        )
     else:
         _serve(folder, port, entry, processes)
+
+
+def _site_entries(entry: TaskEntry, sites: int, paths: list[str]) -> dict[str, TaskEntry]:
+    """Return each site's task, with its own path, or else with a share of the data."""
+    if paths:
+        by_site = options_by_site(entry.options | {EACH_OPTION: paths}, is_script=names_script(entry.reference))
+    else:
+        numbers = range(1, sites + 1)
+        by_site = {f"site-{number}": entry.options | {SHARE_OPTION: f"{number}/{sites}"} for number in numbers}
+    return {name: entry.model_copy(update={"options": options}) for name, options in by_site.items()}
 
 
 def _train(
     folder: Path,
     port: int,
     entry: TaskEntry,
-    sites: int,
+    shares: dict[str, TaskEntry],
     recipe: Recipe,
     processes: int | None,
     *,
@@ -111,17 +142,11 @@ def _train(
     from murmur.commands.local.federation import local_federation, open_in_browser
     from murmur.commands.run.watch import watch
     from murmur.protocol.system.threads import processors
-    from murmur.protocol.task_references import SHARE_OPTION
 
-    names = [f"site-{number}" for number in range(1, sites + 1)]
-    if (earlier_sites := _enrolled_sites(folder)) and earlier_sites.keys() != set(names):
+    if (earlier_sites := _enrolled_sites(folder)) and earlier_sites.keys() != shares.keys():
         raise OperatorError(f"{folder} has other sites ({', '.join(earlier_sites)}): choose another folder with --dir")
 
-    shares: dict[str, TaskEntry] = {}
-    for number, name in enumerate(names, 1):
-        shares[name] = entry.model_copy(update={"options": entry.options | {SHARE_OPTION: f"{number}/{sites}"}})
-
-    with local_federation(folder.resolve(), port=port, threads=max(1, processors() // sites)) as federation:
+    with local_federation(folder.resolve(), port=port, threads=max(1, processors() // len(shares))) as federation:
         _stop_open_runs(federation)
         for name, share in shares.items():
             _install(federation, name, folder.resolve() / name, recipe.task, share, processes)
@@ -131,7 +156,7 @@ def _train(
             from murmur.commands.local.up_baselines import prepare_baselines
 
             baselines = prepare_baselines(shares, entry, recipe)
-        run_id = _start_run(federation, entry, recipe, names, folder.resolve(), init)
+        run_id = _start_run(federation, entry, recipe, shares, folder.resolve(), init)
         link = federation.link(f"/runs/{run_id}")
         out.print(f"Watch it live (the link signs in once):\n[bold]{plain(link)}[/]", soft_wrap=True)
         if stay:
@@ -142,6 +167,8 @@ def _train(
         model_file = folder / "model.safetensors"
         federation.client.pull(federation.client.versions(run_id)[0].sha256, model_file)
         out.print(f"The model is in [bold]{plain(model_file)}[/].", soft_wrap=True)
+        if names_script(entry.reference):
+            _print_script_warnings(federation, [*shares])
         if baselines:
             values = baselines.show(federation.client.run(run_id).run, model_file, folder.resolve())
             federation.add_baselines(run_id, values)
@@ -152,35 +179,62 @@ def _train(
 
 
 def _start_run(
-    federation: LocalFederation, entry: TaskEntry, recipe: Recipe, names: list[str], folder: Path, init: Path | None
+    federation: LocalFederation,
+    entry: TaskEntry,
+    recipe: Recipe,
+    shares: dict[str, TaskEntry],
+    folder: Path,
+    init: Path | None,
 ) -> str:
     """Check the task here, where errors are easiest to read. Then start the agents and a run, and return its id."""
     from murmur.commands.run.first_model import prepare_first_model
     from murmur.commands.run.report import print_notes
+    from murmur.commands.run.shared_values import announce_values, ask_sites
     from murmur.commands.training_note import print_training
     from murmur.engine.task.task import load_task
     from murmur.engine.task.task_code import code_digest
     from murmur.engine.task_share import check_shares
     from murmur.protocol.recipes.choices import Choices
     from murmur.protocol.recipes.resolve import resolve
-    from murmur.protocol.task_references import SHARE_OPTION
     from murmur.web.text.language import many
 
-    check_shares(partial(load_task, entry.reference, entry.options, recipe.task_options), run=federation.call)
-    options = entry.options | {SHARE_OPTION: f"1/{len(names)}"}
-    with prepare_first_model(entry.reference, options, recipe, init) as first:
+    names = [*shares]
+    options = shares[names[0]].options
+    is_divided = SHARE_OPTION in options
+    is_script = names_script(entry.reference)
+    if is_divided:  # a script has its own process anyway
+        create = partial(load_task, entry.reference, entry.options, recipe.task_options)
+        check_shares(create, run=operator.call if is_script else federation.call)
+
+    @cache
+    def start_agents() -> None:
+        for name in names:
+            federation.start_agent(name, folder / name)
+
+    def share(own_values: str) -> str:
+        if is_divided:
+            return announce_values(own_values, "" if recipe.dp.mode == "off" else NOT_IN_BUDGET)
+        start_agents()
+        federation.wait_for_sites()
+        return ask_sites(federation.client, recipe, own_values, sample=f"the data of {names[0]}")
+
+    with prepare_first_model(entry.reference, options, recipe, init, share=share) as first:
         assert first.profile is not None
         resolved, provenance = resolve(Choices.of(recipe), first.profile, sites=len(names))
-        optimizer, examples = _review_task(load_task(entry.reference, options, recipe.task_options), resolved)
+        optimizer, examples = "", first.script_examples
+        if not examples:
+            optimizer, examples = _review_task(load_task(entry.reference, options, recipe.task_options), resolved)
         print_notes(provenance)
         for warning in provenance.warnings:
             print_warning(warning)
 
-        for name in names:
-            federation.start_agent(name, folder / name)
+        start_agents()
         masking = "masked" if recipe.secure.on else "not masked"
-        divided = "the training data" if names_script(entry.reference) else "the data at random"
-        out.print(f"Divided {divided} among {len(names)} sites; {names[0]} has {examples:,} training examples.")
+        divided = "the training data" if is_script else "the data at random"
+        data = (
+            f"Divided {divided} among {len(names)} sites" if is_divided else f"{len(names)} sites have their own data"
+        )
+        out.print(f"{data}; {names[0]} has {examples:,} training examples.")
         out.print(f"Training {many(resolved.rounds, 'round')}. Updates are {masking}.")
         print_training(optimizer, resolved, provenance)
 
@@ -189,13 +243,23 @@ def _start_run(
         return federation.client.start_run(recipe, first.file, code=code, profile=first.profile)
 
 
+def _print_script_warnings(federation: LocalFederation, names: list[str]) -> None:
+    """Print what the sites have only logged, such as an error after a script's loop."""
+    sites_by_warning: dict[str, list[str]] = {}
+    for name in names:
+        for warning in federation.warnings_of(name):
+            sites_by_warning.setdefault(warning, []).append(name)
+    for warning, sites in sites_by_warning.items():
+        print_warning(f"{', '.join(sites)}: {warning}")
+    out.print(f"What the script has printed is in {plain(federation.logs)}.", soft_wrap=True)
+
+
 def _review_task(task: Task, recipe: Recipe) -> tuple[str, int]:
     """Print the warnings that agents only log. Return the task's optimizer in words, and its training examples."""
     from murmur.engine.checks.member_check import unused_members
     from murmur.engine.data.review import review_data
     from murmur.engine.data.sources import read
     from murmur.engine.task.check_result import Report
-    from murmur.engine.task.kind import is_script
     from murmur.engine.task.task import task_imports
     from murmur.engine.training.task_settings import review_settings
 
@@ -204,9 +268,6 @@ def _review_task(task: Task, recipe: Recipe) -> tuple[str, int]:
         review = review_data(task, train, read(task, "test"))
         findings = Report(findings=[*review.warnings, *unused_members(task)])
         optimizer = review_settings(recipe, task, findings, review.loader)
-    if is_script(task):
-        findings.add(*task.warnings())
-        task.close()
     for warning in findings.findings:
         print_warning(str(warning))
 

@@ -53,7 +53,7 @@ class ScriptBaselines:
         with closing(script):
             self._metrics = [name for name in script.metric_names() if not name.startswith(LOCAL_PREFIX)]
         if not self._metrics:
-            raise OperatorError("--baselines compares the script's metrics: give murmur.epochs a function `evaluate`")
+            raise OperatorError("--baselines compares the script's metrics: give murmur.epochs `test` or `evaluate`")
 
     def show(self, run: RunView, model: Path, folder: Path) -> BaselineValues:
         """Do the same as `SiteBaselines.show`."""
@@ -76,8 +76,12 @@ class ScriptBaselines:
 
     def _train(self, entry: TaskEntry, run: RunView) -> Mapping[str, float]:
         rounds = min(run.round, run.recipe.rounds)
-        script = {"alone": load_task(entry.reference, entry.options)}
-        return simulate(script, rounds=rounds, train={"epochs": run.recipe.train.epochs}, progress=False).final
+        script = load_task(entry.reference, entry.options)
+        assert is_script(script), "the caller has looked at its reference"
+        script.rehearse()  # the files that the sites have saved must keep the run's model
+        return simulate(
+            {"alone": script}, rounds=rounds, train={"epochs": run.recipe.train.epochs}, progress=False
+        ).final
 
 
 class SiteBaselines:

@@ -1,51 +1,26 @@
-"""The export of a version to ONNX, checked against the original model."""
+"""The export of a version to ONNX, with the model and the example inputs of its task or script."""
 
 from __future__ import annotations
 
-import importlib.util
-import logging
-import tempfile
-import warnings
-from collections.abc import Generator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils import _pytree as pytree
 
-from murmur.engine.compute.devices import CPU, move
+from murmur.engine.compute.devices import CPU
 from murmur.engine.data.batches import load
 from murmur.engine.data.collating import collate_for
 from murmur.engine.data.sources import sizes
 from murmur.engine.loaded_task import LoadedTask
 from murmur.engine.model.local_state import load_model
+from murmur.engine.model.onnx import EXAMPLE_ROWS, OnnxFile, export_module, require_packages
+from murmur.engine.task.kind import is_script
 from murmur.engine.task.task import Task, optional, task_imports
 from murmur.protocol.errors import OperatorError
-
-REQUIRED_PACKAGES = ("onnx", "onnxscript", "onnxruntime")
-EXAMPLE_ROWS = 4  # rows of data for tracing the model; other batch sizes are compared, too
-TOLERANCE = 1e-4  # relative to the largest output: float32 results of two libraries differ slightly
-PROTOBUF_BYTES = 1 << 30  # above, weights are stored in separate files, because protobuf's limit is 2 GiB
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class OnnxFile:
-    """An exported ONNX file. `--json` prints its fields.
-
-    Attributes:
-        file: Its path.
-        bytes: Its size, including separate weight files.
-        difference: The largest difference between its outputs and the model's, relative to the largest output.
-        rows: The number of rows on which they were compared.
-    """
-
-    file: Path
-    bytes: int
-    difference: float
-    rows: int
+from murmur.protocol.tensors import read_layout
 
 
 def write_onnx(task: Task, version: Path, to: Path, *, facts: dict[str, str] | None = None) -> OnnxFile:
@@ -62,71 +37,19 @@ def write_onnx(task: Task, version: Path, to: Path, *, facts: dict[str, str] | N
         OperatorError: A package is missing, the task has no data, the model can't be exported, or the file gives
             different results. Nothing has been written then.
     """
-    missing = [name for name in REQUIRED_PACKAGES if importlib.util.find_spec(name) is None]
-    if missing:
-        raise OperatorError(f"{', '.join(missing)} is not installed: pip install {' '.join(missing)}")
-
+    require_packages()
     model = load_model(task, version)
-    with task_imports(task), _silence_exporter():  # lets the task import the modules next to its file
+    facts = dict(facts or {})
+    if shared := read_layout(version).shared:
+        facts["murmur.shared"] = shared
+
+    if is_script(task):
+        with closing(task):
+            return OnnxFile(file=to, **task.export_onnx(model, to, facts))
+    with task_imports(task):  # lets the task import the modules next to its file
         for_onnx = optional(task, "for_onnx")
-        if for_onnx:
-            model, inputs = for_onnx(model)
-        else:
-            inputs = _example_inputs(task)
-
-        # The file is compared with the model on the CPU, where onnxruntime runs it.
-        model.cpu()
-        inputs = move(inputs, CPU)
-        input_tensors = pytree.tree_leaves(inputs)
-
-        program = _export_program(model, inputs, len(input_tensors))
-        for name, value in (facts or {}).items():
-            program.model.metadata_props[name] = value
-        is_large = sum(tensor.nbytes for tensor in model.state_dict().values()) > PROTOBUF_BYTES
-
-        # Write into a temporary folder next to the target, and move the files only if the comparison passes.
-        with tempfile.TemporaryDirectory(dir=to.parent, prefix=f".{to.name}.") as folder:
-            file = Path(folder) / to.name
-            program.save(file, external_data=is_large)
-            difference = _compare_outputs(model, inputs, file)
-
-            parts = sorted(Path(folder).iterdir(), reverse=True)  # separate weight files first
-            total_bytes = sum(part.stat().st_size for part in parts)
-            for part in parts:
-                part.replace(to.with_name(part.name))
-    return OnnxFile(file=to, bytes=total_bytes, difference=difference, rows=len(input_tensors[0]))
-
-
-def _export_program(model: nn.Module, inputs: Any, tensor_count: int) -> torch.onnx.ONNXProgram:
-    """Trace the model in evaluation mode on example inputs, with the first dimension of each as a variable batch size.
-
-    Args:
-        model: The module to export.
-        inputs: Its one argument: a tensor, or a container of tensors.
-        tensor_count: The number of tensors in `inputs`. If each key of a dict has one, the keys name the file's inputs.
-
-    Raises:
-        OperatorError: torch can't export the model.
-    """
-    is_flat_dict = isinstance(inputs, dict) and len(inputs) == tensor_count
-    input_names = [*inputs] if is_flat_dict else None
-    arguments = (inputs, {}) if isinstance(inputs, dict) else (inputs,)  # a last dict would be taken for keywords
-    dynamic_batch = pytree.tree_map(lambda tensor: {0: torch.export.Dim.AUTO} if tensor.ndim else None, inputs)
-
-    try:
-        program = torch.onnx.export(
-            model.eval(),
-            arguments,
-            dynamo=True,
-            dynamic_shapes=(dynamic_batch,),
-            input_names=input_names,
-            verbose=False,
-        )
-    except Exception as error:  # torch's message explains what can't be exported
-        first_line = str(error).strip().partition("\n")[0]
-        raise OperatorError(f"the model cannot be exported as ONNX: {type(error).__name__}: {first_line}") from error
-    assert program is not None  # None only for the old exporter
-    return program
+        model, inputs = for_onnx(model) if for_onnx else (model, _example_inputs(task))
+        return export_module(model, inputs, to, facts)
 
 
 def _example_inputs(task: Task) -> Any:
@@ -144,65 +67,3 @@ def _example_inputs(task: Task) -> Any:
     if not all(isinstance(leaf, Tensor) for leaf in pytree.tree_leaves(inputs)):
         raise OperatorError("all inputs of the model must be tensors for ONNX")
     return inputs
-
-
-def _compare_outputs(model: nn.Module, inputs: Any, file: Path) -> float:
-    """Run the model and its ONNX file on all example inputs and on the first alone, to test two batch sizes.
-
-    Returns:
-        The largest difference between their outputs, relative to the largest output.
-
-    Raises:
-        OperatorError: A batch fails, or the difference is above `TOLERANCE`.
-    """
-    import onnxruntime
-
-    session = onnxruntime.InferenceSession(str(file), providers=["CPUExecutionProvider"])
-    input_names = [node.name for node in session.get_inputs()]
-    row_count = len(pytree.tree_leaves(inputs)[0])
-
-    largest = 0.0
-    for size in (row_count, 1):
-        batch = pytree.tree_map(lambda tensor, rows=size: tensor[:rows] if tensor.ndim else tensor, inputs)
-        feeds = {name: tensor.numpy() for name, tensor in zip(input_names, pytree.tree_leaves(batch), strict=True)}
-        try:
-            with torch.no_grad():
-                model_outputs = [leaf for leaf in pytree.tree_leaves(model(batch)) if isinstance(leaf, Tensor)]
-            onnx_outputs = [torch.from_numpy(array) for array in session.run(None, feeds)]
-        except Exception as error:  # errors of the model or of onnxruntime, which have no common class
-            raise OperatorError(f"a batch of {size} fails: the model must accept any batch size") from error
-
-        pairs = zip(model_outputs, onnx_outputs, strict=True)
-        differences = [_relative_difference(expected, actual) for expected, actual in pairs]
-        largest = max(largest, *differences)
-
-    if not largest <= TOLERANCE:
-        raise OperatorError(f"the exported file differs from the model by {largest:.2g} of its outputs: not written")
-    return largest
-
-
-def _relative_difference(expected: Tensor, actual: Tensor) -> float:
-    """Return the largest difference between the model's output and the file's, divided by the model's largest value."""
-    if expected.shape != actual.shape:
-        raise OperatorError(
-            f"the exported file gives {tuple(actual.shape)} where the model gives {tuple(expected.shape)}"
-        )
-    largest_output = expected.abs().amax().clamp(min=1e-12)
-    largest_difference = (actual.double() - expected.double()).abs().amax()
-    return (largest_difference / largest_output).item()
-
-
-@contextmanager
-def _silence_exporter() -> Generator[None]:
-    """Suppress all warnings, and the exporter's log messages below errors, within the block."""
-    loggers = [logging.getLogger(name) for name in ("torch.onnx", "onnxscript", "onnx_ir")]
-    levels = [logger.level for logger in loggers]
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        for logger in loggers:
-            logger.setLevel(logging.ERROR)
-        try:
-            yield
-        finally:
-            for logger, level in zip(loggers, levels, strict=True):
-                logger.setLevel(level)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Sized
 from contextlib import closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from murmur.client import Client
-from murmur.commands.output import USAGE, err, fail
-from murmur.engine.model.initial_weights import as_model_file
+from murmur.commands.output import USAGE, err, fail, print_warning
+from murmur.commands.run.shared_values import announce_values
+from murmur.engine.model.initial_weights import as_model_file, shared_values_in
 from murmur.engine.task.kind import is_script
 from murmur.engine.task.task import Task, load_task, optional
 from murmur.protocol.recipe import Recipe
@@ -26,11 +28,13 @@ class FirstModel(NamedTuple):
         file: The model's file, which may be temporary; None if a site creates the model.
         profile: The task's own settings; None if it was not loaded.
         is_random: Whether the model is known to have only random weights.
+        script_examples: The number of a script's training examples on this machine.
     """
 
     file: Path | None
     profile: TaskProfile | None = None
     is_random: bool = False
+    script_examples: int = 0
 
 
 @contextmanager
@@ -49,6 +53,7 @@ def prepare_first_model(
     init: Path | None,
     *,
     with_profile: bool = True,
+    share: Callable[[str], str] | None = None,
 ) -> Generator[FirstModel]:
     """Yield a run's initial model as a file, and the task's own settings.
 
@@ -60,6 +65,7 @@ def prepare_first_model(
         recipe: The user's recipe.
         init: A file with the first weights; None for a new model of the task, with the recipe's seed.
         with_profile: Whether the caller needs the task's settings, for which its data is read.
+        share: Gets the values of `murmur.shared` from the data on this machine, and returns those for the run.
     """
     if not task and not init:
         fail("name the first model: --task file.py:Class, or --init model.safetensors", USAGE)
@@ -72,9 +78,13 @@ def prepare_first_model(
     from murmur.engine.model.files import initial_model
     from murmur.engine.model.first_model import is_random
     from murmur.engine.model.layer_modes import log_mode_warnings
+    from murmur.engine.shared.tasks import sharer_of
 
     with tempfile.TemporaryDirectory() as folder, _loaded(task, options, recipe) as loaded_task:
         path = Path(folder) / "model.safetensors"
+        if sharer := sharer_of(loaded_task):
+            share = share or partial(announce_values, why_no_sums="only `murmur run start` asks the sites")
+            sharer.use_values(shared_values_in(init) or share(sharer.shared_values()))
         if app_run := optional(loaded_task, "app_run"):  # its ServerApp then starts once, for the model and the profile
             app_run(Choices.of(recipe).decided.get("rounds"), recipe.seed)
         if init is None:
@@ -86,9 +96,13 @@ def prepare_first_model(
 
         # After the model, which must not depend on data that the task has read.
         profile = _profile(loaded_task, task, options, recipe) if with_profile else None
+        examples = 0
         if is_script(loaded_task):
+            for warning in loaded_task.warnings() if with_profile else ():
+                print_warning(str(warning))
+            examples = len(cast(Sized, loaded_task.data("train")))
             loaded_task.close()  # the caller may follow the run for hours
-        yield FirstModel(path, profile, has_random_weights)
+        yield FirstModel(path, profile, has_random_weights, examples)
 
 
 def load_profile(task: str, options: dict[str, Any], recipe: Recipe) -> TaskProfile:

@@ -85,6 +85,7 @@ def start_run(
     from murmur.commands.run.offer import offered_copy, report_offer
     from murmur.commands.run.other_start import suggesting_other_start
     from murmur.commands.run.report import warn_of_memory
+    from murmur.commands.run.shared_values import ask_sites
     from murmur.engine.task.task_code import code_digest
     from murmur.protocol.recipe import load_recipe
     from murmur.protocol.recipes.choices import as_changes, nested, parse_choices
@@ -135,9 +136,14 @@ def start_run(
             code = offered.reference
             run_recipe = run_recipe.model_copy(update={"task_sha256": offered.offer.sha256})
 
+        def share(own_values: str) -> str:
+            if offered:  # the sites accept the code before they compute anything with it
+                client.offer(offered.offer)
+            return ask_sites(client, run_recipe, own_values)
+
         first = FirstModel(file=None)  # a site creates the model
         if code or weights_file:
-            first = stack.enter_context(prepare_first_model(code, options, run_recipe, weights_file))
+            first = stack.enter_context(prepare_first_model(code, options, run_recipe, weights_file, share=share))
 
         warn_of_memory(run_recipe, first.file)  # if the coordinator will need much memory to aggregate
         # The hash of the task's code goes into the versions' lineage. It is empty without the code.

@@ -15,6 +15,7 @@ import typer
 
 from murmur.commands.model.evaluate import print_section
 from murmur.commands.options import (
+    Each,
     Init,
     Json,
     Option,
@@ -34,8 +35,9 @@ from murmur.commands.options import (
 from murmur.commands.output import err, exit_on_error, out, plain, print_json, print_table
 from murmur.commands.simulation.progress_lines import ProgressLines
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.site_files import EACH_OPTION, find_paths
 from murmur.protocol.system.commands import command_line
-from murmur.protocol.task_references import BUILT_IN
+from murmur.protocol.task_references import BUILT_IN, names_script
 
 if TYPE_CHECKING:
     from murmur.coordinator.store.simulations import SimulationState
@@ -105,8 +107,14 @@ def simulate(
     recipe_file: RecipeFile = None,
     strategy: StrategyName = "",
     plain_: Plain = False,
+    each: Each = None,
 ) -> None:
     """Simulate many clients on this machine, with the tasks and algorithms of a real run."""
+    if names_script(target):
+        from murmur.engine.machine.fork_server import start_fork_server
+
+        start_fork_server()  # it imports torch while this process does
+
     from murmur.protocol.recipe import parse_recipe
     from murmur.simulation import CentralTest
     from murmur.simulation import simulate as run_simulation
@@ -127,6 +135,8 @@ def simulate(
     serve_command = partial(command_for_store, "coordinator", "serve", data=data)
 
     options = with_script_arguments(parse_values(option), target, script_arguments)
+    if each:
+        options[EACH_OPTION] = find_paths(each)
     if not store:
         data = None
     elif data is None:

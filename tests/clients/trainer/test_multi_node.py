@@ -59,7 +59,7 @@ def make(tmp_path):
 def ranks(folder):
     """Start two ranks on two nodes, forked from a server that has imported torch; kills all at the end."""
     context = get_context("forkserver")
-    context.set_forkserver_preload(["murmur.clients.trainer.preload", "murmur.engine.processes.multi_node"])
+    context.set_forkserver_preload(["murmur.engine.processes.preload", "murmur.engine.processes.multi_node"])
     started = []
 
     def start(path=folder / "ranks.sock"):

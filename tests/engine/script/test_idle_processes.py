@@ -14,6 +14,8 @@ from tests.scripts import TRAIN, write
 pytestmark = pytest.mark.slow
 
 WITH_REPORT = TRAIN.replace(", evaluate=test", "").replace("scheduler.step()", "murmur.report(**test())")
+# torchmetrics would wait for the idle process if it saw a group.
+WITH_REPORT = WITH_REPORT.replace("steps += 1", "steps += 1; assert not torch.distributed.is_initialized()")
 
 
 @pytest.mark.parametrize("source", [TRAIN, WITH_REPORT], ids=["evaluate", "report"])

@@ -15,8 +15,7 @@ import torch
 import murmur
 from murmur import Script, simulate
 from murmur.engine.model.first_model import create_first_model
-from murmur.engine.script import task as script_task
-from murmur.engine.script import weights
+from murmur.engine.script import process, weights
 from murmur.engine.session import Session
 from murmur.engine.task.job import Cancelled, Job
 from murmur.engine.training.loop import run_job
@@ -199,12 +198,13 @@ def test_several_modules_are_sent_and_one_that_is_left_out_is_named(tmp_path: Pa
     assert "parameters that are not in its model" in caplog.text
 
 
-def test_only_a_large_frozen_part_stays_at_the_sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_only_a_large_frozen_part_stays_at_the_sites(tmp_path: Path):
     frozen = LINE.replace("optimizer = ", "model.base = torch.nn.Linear(3, 3).requires_grad_(False)\noptimizer = ")
     unfreezing = frozen + "    model.requires_grad_()\n"
     assert "base.weight" in alone(tmp_path, unfreezing).state_dict()
 
-    monkeypatch.setattr(weights, "LARGEST_SENT_BASE", 10)
+    frozen = f"import {weights.__name__} as weights; weights.LARGEST_SENT_BASE = 10{frozen}"
+    unfreezing = frozen + "    model.requires_grad_()\n"
     assert alone(tmp_path, frozen).state_dict() == {"weight": 4}
     with pytest.raises(OperatorError, match="freeze it inside the loop"):
         alone(tmp_path, unfreezing)
@@ -247,8 +247,10 @@ def test_a_script_keeps_its_folder_and_its_default_dtype_to_itself(tmp_path: Pat
 
 
 def test_a_folder_that_is_named_after_the_time_gets_another_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    clock = SimpleNamespace(time=lambda: 0, sleep=lambda _: os.environ.update(NOW=os.environ["NOW"] + "0"))
-    monkeypatch.setattr(script_task, "time", clock)
+    clock = SimpleNamespace(
+        monotonic=lambda: 0, time=lambda: 0, sleep=lambda _: os.environ.update(NOW=os.environ["NOW"] + "0")
+    )
+    monkeypatch.setattr(process, "time", clock)
     monkeypatch.setenv("NOW", "1")
     monkeypatch.chdir(tmp_path)
 
@@ -261,16 +263,13 @@ def test_a_folder_that_is_named_after_the_time_gets_another_name(tmp_path: Path,
     assert train("os.makedirs('fixed', exist_ok=True)") == {"weight": 4}
 
 
-def test_a_script_ends_although_its_folder_was_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    (tmp_path / "work").mkdir()
-    monkeypatch.chdir(tmp_path / "work")
-    script = Script(write(tmp_path, f"import os\ntry:\n{indent(LINE, ' ')}finally:\n os.mkdir('ended')"))
+def test_a_closed_script_deletes_its_temporary_folders_and_saves_nothing(tmp_path: Path):
+    start = f"import os, tempfile\nfolder = tempfile.TemporaryDirectory(dir='{tmp_path}')\n"
+    script = Script(write(tmp_path, f"{start}try:\n{indent(LINE, ' ')}finally:\n os.mkdir('{tmp_path}/saved')"))
     script.model()
-
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "work").rmdir()
+    assert len([*tmp_path.iterdir()]) == 2
     script.close()
-    assert (tmp_path / "ended").is_dir()
+    assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
 def test_an_ignored_setting_and_a_late_start_are_named(tmp_path: Path, caplog):
@@ -301,12 +300,12 @@ def test_only_the_scripts_own_exit_is_blamed_on_it(tmp_path: Path):
     with pytest.raises(OperatorError, match="has exited: no more data"):
         alone(tmp_path, LINE + "    raise SystemExit('no more data')\n")
 
-    interrupt = "signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)"
+    interrupt = f"os.kill({os.getpid()}, signal.SIGUSR1)"
     keep_stepping = "for _ in range(500): time.sleep(0.01); optimizer.step()"
     previous_handler = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(143))  # as a simulation's for SIGTERM
     try:
         with pytest.raises(SystemExit):
-            alone(tmp_path, f"import signal, threading, time\n{LINE}    {interrupt}\n    {keep_stepping}\n")
+            alone(tmp_path, f"import os, signal, time\n{LINE}    {interrupt}\n    {keep_stepping}\n")
     finally:
         signal.signal(signal.SIGUSR1, previous_handler)
 

@@ -2,12 +2,15 @@
 
 import runpy
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
 
 import murmur
 from murmur import Script, simulate
+from murmur.engine.model.local_state import load_model
 from tests.scripts import EXAMPLES, largest_difference, without_shuffling, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # other libraries' own warnings
@@ -59,3 +62,17 @@ def test_lightning_is_started_again_after_early_stopping(tmp_path: Path, caplog)
     history = simulate({"a": Script(write(tmp_path, source), epochs=2)})
     assert history.versions[2]["accuracy"] > history.versions[1]["accuracy"] > 0.5
     assert caplog.text.count("has left its loop") == 1
+
+
+@pytest.mark.parametrize("name", TRAINERS)
+def test_a_trainer_ends_with_the_shared_model_and_predicts_its_validation_data(name: str, tmp_path: Path):
+    source = (EXAMPLES / name).read_text()
+    source = source.replace("logger", "callbacks=lightning.pytorch.callbacks.EMAWeightAveraging(decay=0.9), logger")
+    file = write(tmp_path, f"{source}\nimport safetensors.torch\nsafetensors.torch.save_model(model, 'final')")
+    for rounds in (1, 2):  # the run ends before the trainer, or with it
+        history = simulate(file, clients=2, rounds=rounds, options={"epochs": 2})
+        assert largest_difference(load_file("final"), history.state_dict()) == 0
+
+    with closing(Script(file)) as script:
+        predictions = script.predict(load_model(script, history.model))
+    assert predictions.chosen[predictions.actual == 1].mean() == pytest.approx(history.final["accuracy"])

@@ -1,0 +1,1 @@
+"""The code that runs in a script's own process. It starts in `main`."""

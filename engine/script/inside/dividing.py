@@ -1,0 +1,266 @@
+"""Gives a script one site's share of its training data, for `murmur up --sites` and `murmur simulate`.
+
+A script names its training data only when its loop starts. By then, it may have made a schedule from the length of its
+loader. So its first shuffled loader gets the share as soon as it exists. If other loaders or tensors turn out to be for
+training, the script is started again with that knowledge. Other data, such as a test set, stays whole.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakValueDictionary
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    TensorDataset,
+)
+
+from ...data.sources import is_map_style
+from ...task.check_result import yellow
+from ...task.replacing import replacing
+from ...task_share import Share
+from ..host import Loop
+from .early_tensors import TensorVariables, Variable, variables_of
+from .own_loaders import divide_batches, is_own_loader
+from .share_samplers import ShareBatchSampler, ShareSampler
+from .training_data import dataset_of, is_tokens, parts_of
+
+NOT_DIVIDED = yellow(
+    "data",
+    "Murmur can't divide this script's training data, so every site trains on all of it",
+    "give murmur.epochs a DataLoader or a data set with an index, or all tensors as a tuple, such as (inputs, targets)",
+)
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Plan:
+    """Where a script has its training data.
+
+    Attributes:
+        loaders: Their numbers in the order of creation, and whether their data set itself can be shortened.
+        tensors: The variables with its tensors, if it has no loader.
+        is_text: Whether its one tensor has tokens, whose order matters.
+    """
+
+    loaders: Mapping[int, bool] = field(default_factory=dict[int, bool])
+    tensors: TensorVariables | None = None
+    is_text: bool = False
+
+    def as_tuple(self) -> tuple[Any, ...]:
+        return dict(self.loaders), self.tensors, self.is_text
+
+    @staticmethod
+    def from_tuple(fields: tuple[Any, ...]) -> Plan:
+        loaders, tensors, is_text = fields
+        if tensors is not None:
+            file, variables = tensors
+            tensors = TensorVariables(file, tuple(Variable(*variable) for variable in variables))
+        return Plan(loaders=loaders, tensors=tensors, is_text=is_text)
+
+
+class Dividing:
+    """Divides the training data of one start of a script."""
+
+    def __init__(self, share: Share, plan: Plan | None) -> None:
+        """Start to look for the planned loaders and tensors. Without a plan, guess one."""
+        self.plan = plan or Plan()
+        self._must_guess = plan is None
+        self._share = share
+        self._loaders = WeakValueDictionary[int, DataLoader[Any]]()
+        self._created_loaders = 0
+        self._shortened: list[Any] = []
+
+        self._watching = ExitStack()
+        self._watching.enter_context(replacing(DataLoader, "__init__", self._create_loader))
+        if self.plan.tensors is not None:
+            self.plan.tensors.watch(on_complete=self._shorten_together)
+            self._watching.callback(sys.settrace, None)
+
+    def end(self) -> None:
+        """Stop looking, because the script has reached its loop."""
+        self._watching.close()
+
+    def plan_for(self, loop: Loop) -> Plan:
+        """Return the plan with which the script should have been started, now that it has named its data."""
+        parts = parts_of(loop.data)
+        if all(isinstance(part, Tensor) for part in parts) and _is_complete(loop):
+            was_found = self.plan.tensors is not None and all(map(self._is_shortened, parts))
+            tensors = self.plan.tensors if was_found else TensorVariables.of(parts, loop.frame)
+            return Plan(tensors=tensors, is_text=is_tokens(loop.data))
+
+        loaders: dict[int, bool] = {}
+        for part in parts:
+            loaders |= self._plan_loaders(part)
+        return Plan(loaders=loaders)
+
+    def divide_rest(self, loop: Loop) -> bool:
+        """Divide the parts that the plan has not covered. Return False if the data stays whole."""
+        if is_own_loader(loop.data):
+            return divide_batches(loop.data, self._share)
+        planned = [loader.dataset for number, loader in self._loaders.items() if number in self.plan.loaders]
+        datasets = map(dataset_of, parts_of(loop.data))
+        rest = [dataset for dataset in datasets if not any(dataset is other for other in planned)]
+        if rest and not (_is_complete(loop) and all(map(_can_shorten, rest))):
+            return False
+        self._shorten_together(rest)
+        return True
+
+    def _plan_loaders(self, part: Any) -> dict[int, bool]:
+        dataset = dataset_of(part)
+        if not is_map_style(dataset):
+            return {}
+        loaders = {number: loader for number, loader in self._loaders.items() if loader.dataset is dataset}
+        if _can_shorten(dataset) and all(map(_follows_length, loaders.values())):
+            return dict.fromkeys(loaders, True)
+
+        if isinstance(part, DataLoader):  # another sampler may draw the test rows of the same data set
+            sampler = _innermost_sampler(part)
+            loaders = {number: loader for number, loader in loaders.items() if _innermost_sampler(loader) is sampler}
+        return dict.fromkeys(loaders, False)
+
+    def _create_loader(self, initialize: Any, loader: DataLoader[Any], *arguments: Any, **options: Any) -> None:
+        initialize(loader, *arguments, **options)
+        number = self._created_loaders
+        self._created_loaders += 1
+        self._loaders[number] = loader
+        dataset: Any = loader.dataset
+        if self._must_guess and _is_shuffled(loader) and _can_shorten(dataset):
+            self._must_guess = False
+            self.plan = Plan(loaders={number: True})
+        if number not in self.plan.loaders or not is_map_style(dataset):
+            return
+
+        if self.plan.loaders[number] and _can_shorten(dataset):
+            self._shorten(dataset)
+            _recount(_innermost_sampler(loader))
+        else:
+            _restrict_sampler(loader, frozenset(self._share.rows(len(dataset)).tolist()))
+
+    def _shorten_together(self, datasets: list[Any]) -> None:
+        if self.plan.is_text and not self._is_shortened(datasets[0]):
+            (tokens,) = datasets
+            time_axis = tokens.shape.index(max(tokens.shape))
+            tokens.data = tokens.tensor_split(self._share.sites, time_axis)[self._share.place].contiguous()
+            self._shortened.append(tokens)
+        for dataset in datasets:
+            self._shorten(dataset)
+
+    def _shorten(self, dataset: Any) -> None:
+        if not self._is_shortened(dataset):
+            self._shortened.append(dataset)
+            _select_rows(dataset, self._share.rows(len(dataset)).tolist())
+
+    def _is_shortened(self, dataset: Any) -> bool:
+        return any(dataset is other for other in self._shortened)
+
+
+def _is_complete(loop: Loop) -> bool:
+    """Return False for a single tensor or list that may belong to others, such as labels, which would not match."""
+    data = loop.data
+    if is_tokens(data) and data.ndim == 2 and loop.frame is not None:  # or the rows of a table
+        arrays = (value for value in variables_of(loop.frame).values() if issubclass(type(value), Tensor | np.ndarray))
+        return not any(array is not data and array.shape[:1] == data.shape[:1] for array in arrays)
+    return isinstance(data, tuple | Mapping) or _is_dataset(data) or is_tokens(data)
+
+
+def _is_dataset(value: Any) -> bool:
+    return isinstance(value, Dataset) or _is_of_hugging_face(value)
+
+
+def _is_of_hugging_face(dataset: Any) -> bool:
+    return any(base.__module__ == "datasets.arrow_dataset" for base in type(dataset).__mro__)
+
+
+def _can_shorten(dataset: Any) -> bool:
+    return is_map_style(dataset) and (isinstance(dataset, Tensor | list) or _is_dataset(dataset))
+
+
+def _select_rows(dataset: Any, rows: list[int]) -> None:
+    """Leave only these rows in a data set. It changes in place, because the script's variables refer to it."""
+    if isinstance(dataset, Tensor):
+        dataset.data = dataset.data[rows]
+    elif isinstance(dataset, list):
+        dataset[:] = [dataset[row] for row in rows]
+    elif type(dataset) is TensorDataset:
+        dataset.tensors = tuple(tensor[rows] for tensor in dataset.tensors)
+    elif type(dataset) is Subset:
+        dataset.indices = [dataset.indices[row] for row in rows]
+    elif _is_of_hugging_face(dataset):
+        selected = dataset.select(rows, keep_in_memory=True)  # it deletes its attributes when it is freed
+        vars(dataset).update(vars(selected))
+    else:
+        dataset.__class__ = _class_for_rows(dataset, rows)
+    assert len(dataset) == len(rows), "or every site would train on all rows"
+
+
+def _class_for_rows(dataset: Any, rows: Sequence[int]) -> type:
+    """Return a subclass for a data set, with which it keeps its attributes and has only these rows."""
+    original_class = type(dataset)
+    whole = object.__new__(original_class)
+    whole.__dict__ = vars(dataset)  # the same dict, because the script may still change a transform
+    row_at = np.array(rows)
+
+    members: dict[str, Any] = {
+        "__len__": lambda _: len(row_at),
+        "__getitem__": lambda _, index: whole[row_at[index].tolist()],
+        "__reduce_ex__": lambda *_: (Subset, (whole, rows)),  # for workers that are not forked
+    }
+    if getattr(whole, "__getitems__", None):
+        members["__getitems__"] = lambda _, indices: whole.__getitems__(row_at[indices].tolist())
+    return type(original_class.__name__, (original_class,), members)
+
+
+def _innermost_sampler(loader: DataLoader[Any]) -> Any:
+    """Return the sampler within the wrappers of torch, Accelerate and Murmur, which batch and divide its draws."""
+    sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    while True:
+        if type(sampler) is BatchSampler:
+            sampler = sampler.sampler
+        elif type(sampler).__name__ == "BatchSamplerShard":
+            sampler = sampler.batch_sampler
+        elif isinstance(sampler, ShareSampler):
+            sampler = sampler.whole
+        else:
+            return sampler
+
+
+def _follows_length(loader: DataLoader[Any]) -> bool:
+    """Return whether a loader's sampler knows no more of the data set than its length."""
+    sampler = _innermost_sampler(loader)
+    dataset: Any = loader.dataset
+    if isinstance(sampler, SequentialSampler | RandomSampler):  # Accelerate has a subclass
+        return sampler.data_source is dataset
+    return type(sampler) is DistributedSampler and sampler.dataset is dataset
+
+
+def _is_shuffled(loader: DataLoader[Any]) -> bool:
+    return _follows_length(loader) and not isinstance(_innermost_sampler(loader), SequentialSampler)
+
+
+def _recount(sampler: Any) -> None:
+    if type(sampler) is DistributedSampler:  # it has stored the length
+        settings = (sampler.num_replicas, sampler.rank, sampler.shuffle, sampler.seed, sampler.drop_last)
+        sampler.__init__(sampler.dataset, *settings)
+
+
+def _restrict_sampler(loader: DataLoader[Any], rows: frozenset[int]) -> None:
+    fields = vars(loader)  # a loader refuses assignments to its samplers
+    batch_sampler = loader.batch_sampler
+    if batch_sampler is None:
+        fields["sampler"] = ShareSampler(loader.sampler, rows)
+    elif type(batch_sampler) is BatchSampler:
+        fields["sampler"] = batch_sampler.sampler = ShareSampler(batch_sampler.sampler, rows)
+    else:
+        fields["batch_sampler"] = ShareBatchSampler(batch_sampler, rows)

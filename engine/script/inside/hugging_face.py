@@ -1,0 +1,127 @@
+"""Lets Hugging Face's Trainer pause between its epochs. It trains once, so its optimizer and its schedule continue."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from copy import copy
+from importlib import import_module
+from numbers import Real
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from ...data.sources import is_map_style
+from ..host import Host, Loop
+
+METRIC_PREFIX = "eval_"
+TIMINGS = ("_runtime", "_per_second", "_time")  # endings of results that are not metrics of the model
+
+
+def join_trainer(trainer: Any, host: Host) -> None:
+    callback_class = type("MurmurRounds", (_Rounds, import_module("transformers").TrainerCallback), {})
+    trainer.add_callback(callback_class(trainer, host))
+
+
+class _Rounds:
+    """The callback that pauses a trainer before each epoch, or before each step if `max_steps` ends its training."""
+
+    def __init__(self, trainer: Any, host: Host) -> None:
+        self._trainer = trainer
+        self._host = host
+        self._numbers: Iterator[int] | None = None
+        self._counts_steps = trainer.args.max_steps > 0
+        self._run_has_ended = False
+
+    def on_epoch_begin(self, args: Any, *_: object, train_dataloader: Any, **__: object) -> None:
+        if self._numbers is None:
+            args.load_best_model_at_end = False  # it would replace the last round's result by an older model
+            self._numbers = self._host.enter(self._describe(train_dataloader))
+        if not self._counts_steps:
+            _fix_epoch(train_dataloader, self._next_number(self._numbers))
+
+    def on_step_begin(self, *_: object, **__: object) -> None:
+        if self._numbers is not None and self._counts_steps:
+            self._trainer.state.global_step = self._next_number(self._numbers)
+
+    def on_step_end(self, _args: Any, state: Any, control: Any, **__: object) -> None:
+        if self._run_has_ended:  # a trainer only stops after a step, which `leave` undoes
+            control.should_training_stop = True
+            self._host.leave()
+        elif self._counts_steps or float(state.epoch).is_integer() or state.global_step >= state.max_steps:
+            self._host.end_training()
+
+    def on_train_end(self, *_: object, **__: object) -> None:
+        self._host.leave()
+
+    def _next_number(self, numbers: Iterator[int]) -> int:
+        number = next(numbers, None)
+        self._run_has_ended = number is None
+        return self._trainer.state.global_step if number is None else number
+
+    def _test_loader(self) -> Any:
+        """Return a loader of all validation data. The trainer's own has only the part of this process."""
+        dataset = self._trainer.eval_dataset
+        if isinstance(dataset, Mapping) or not is_map_style(dataset):
+            return None
+        loader = self._trainer.get_eval_dataloader()
+        return DataLoader(loader.dataset, self._trainer.args.eval_batch_size, collate_fn=loader.collate_fn)
+
+    def _describe(self, loader: Any) -> Loop:
+        trainer = self._trainer
+        state = trainer.state
+        if self._counts_steps:
+            numbers = range(state.global_step, state.max_steps)
+        else:
+            numbers = range(int(state.epoch or 0), state.num_train_epochs)
+
+        # Accelerate may wrap the loader. A stream has no length, and every site reads as much of it.
+        loader = getattr(loader, "base_dataloader", loader)
+        data = loader if is_map_style(loader.dataset) else state.max_steps * trainer.args.train_batch_size
+        return Loop(
+            numbers=numbers,
+            model=trainer.model,
+            data=data,
+            keep=(trainer.optimizer, trainer.lr_scheduler, trainer.accelerator.scaler, _Steps(state)),
+            evaluate=self._evaluate if trainer.eval_dataset is not None else None,
+            test=self._test_loader(),
+            unit="step" if self._counts_steps else "epoch",
+        )
+
+    def _evaluate(self) -> dict[str, Any]:
+        """Run the trainer's evaluation without its callbacks, such as early stopping."""
+        trainer = self._trainer
+        handler = trainer.callback_handler
+        callbacks = handler.callbacks
+        control = trainer.control
+        handler.callbacks = []
+        trainer.control = copy(control)
+        try:
+            results = trainer.evaluate()
+        finally:
+            handler.callbacks = callbacks
+            trainer.control = control
+
+        return {
+            name.removeprefix(METRIC_PREFIX): value
+            for name, value in results.items()
+            if name.startswith(METRIC_PREFIX) and not name.endswith(TIMINGS) and isinstance(value, Real)
+        }
+
+
+class _Steps:
+    """A trainer's `global_step`, which ends its training."""
+
+    def __init__(self, state: Any) -> None:
+        self._state = state
+
+    def state_dict(self) -> dict[str, int]:
+        return {"global_step": self._state.global_step}
+
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        self._state.global_step = state["global_step"]
+
+
+def _fix_epoch(loader: Any, epoch: int) -> None:
+    """Let a loader shuffle as in this epoch. The trainer tells it its own count next, which a restart has reset."""
+    if set_epoch := getattr(type(loader), "set_epoch", None):
+        vars(loader)["set_epoch"] = lambda _: set_epoch(loader, epoch)

@@ -1,0 +1,174 @@
+"""Lets Lightning's Trainer pause between its epochs. It fits once, so its optimizer and its schedule continue."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+from itertools import count
+from typing import Any
+
+from ...task.check_result import yellow
+from ..host import Host, Loop
+from .training_data import parts_of
+
+NO_AVERAGING = yellow(
+    "model",
+    "Lightning's weight averaging would give each site its own model, so Murmur switches it off",
+    "remove that callback",
+)
+
+
+def join_trainer(trainer: Any, host: Host) -> None:
+    host.require_processes(trainer.num_devices * trainer.num_nodes)
+    callback_class = type("MurmurRounds", (_Rounds, _package_of(trainer).Callback), {})
+    trainer.callbacks.insert(0, callback_class(host))  # the others see the shared model when an epoch starts
+
+    run_loop = trainer.fit_loop.run
+
+    def run_until_run_ends() -> None:
+        try:
+            run_loop()
+        except _RunHasEnded:
+            trainer.fit_loop.on_run_end()
+        host.leave()  # another callback may have changed the model at the end
+
+    trainer.fit_loop.run = run_until_run_ends
+
+
+class _RunHasEnded(Exception):
+    """Leaves a trainer's loop before its last epoch. `should_stop` would first train another batch."""
+
+
+class _Rounds:
+    """The callback that pauses a trainer before each epoch, or before each step if `max_steps` ends its training."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._numbers: Iterator[int] | None = None
+        self._counts_steps = False
+
+    def setup(self, trainer: Any, *_: object, **__: object) -> None:
+        averaging = getattr(_package_of(trainer).callbacks, "WeightAveraging", ())
+        if any(isinstance(callback, averaging) for callback in trainer.callbacks):
+            self._host.findings.add(NO_AVERAGING)
+            trainer.callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, averaging)]
+
+    def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
+        if self._numbers is None:
+            self._numbers = self._host.enter(self._describe(trainer, module))
+        if not self._counts_steps:
+            _go_to_epoch(trainer, _next_number(self._numbers))
+
+    def on_train_batch_start(self, trainer: Any, _module: Any, _batch: Any, index: int) -> None:
+        if self._numbers is not None and self._counts_steps and index % trainer.accumulate_grad_batches == 0:
+            step = _next_number(self._numbers)
+            _step_counter(trainer).completed = step
+
+    def on_train_batch_end(self, trainer: Any, _module: Any, _outputs: Any, _batch: Any, index: int) -> None:
+        ends_step = self._counts_steps and (index + 1) % trainer.accumulate_grad_batches == 0
+        if ends_step or trainer.is_last_batch or index + 1 == trainer.num_training_batches:
+            self._host.end_training()
+
+    def on_train_end(self, *_: object) -> None:
+        self._host.leave()
+
+    def _describe(self, trainer: Any, module: Any) -> Loop:
+        max_epochs = -1 if trainer.max_epochs is None else trainer.max_epochs
+        has_epochs = max_epochs >= 0
+        self._counts_steps = trainer.max_steps > 0 and not has_epochs and module.automatic_optimization
+        if self._counts_steps:
+            numbers = range(trainer.global_step, trainer.max_steps)
+        else:
+            numbers = range(trainer.current_epoch, max_epochs) if has_epochs else count(trainer.current_epoch)
+
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        return Loop(
+            numbers=numbers,
+            model=module,
+            data=trainer.train_dataloader,
+            keep=(*trainer.optimizers, *schedulers, trainer.precision_plugin, _Steps(trainer)),
+            evaluate=(lambda: _validate(trainer)) if trainer.enable_validation else None,
+            test=_validation_loader(trainer) if trainer.enable_validation else None,
+            unit="step" if self._counts_steps else "epoch",
+        )
+
+
+def _next_number(numbers: Iterator[int]) -> int:
+    number = next(numbers, None)
+    if number is None:
+        raise _RunHasEnded
+    return number
+
+
+def _validation_loader(trainer: Any) -> Any:
+    """Return the first one, or None. Without a sanity check, the trainer may not have created them yet."""
+    trainer.validating = True
+    trainer.fit_loop.epoch_loop.val_loop.setup_data()
+    trainer.training = True
+    return parts_of(trainer.val_dataloaders)[0]
+
+
+def _validate(trainer: Any) -> dict[str, Any]:
+    """Run a paused trainer's validation, and return what it logs. Checkpoints and early stopping don't see it."""
+    kinds = _package_of(trainer).callbacks
+    hidden = (kinds.Checkpoint, kinds.EarlyStopping, kinds.ProgressBar)
+    connector = trainer._logger_connector
+    callbacks = trainer.callbacks
+    metrics = dict(trainer.callback_metrics)
+    is_first_batch = connector._first_loop_iter  # the trainer may have paused within an epoch
+
+    trainer.callbacks = [callback for callback in callbacks if not isinstance(callback, hidden)]
+    trainer.validating = True
+    try:
+        connector.reset_metrics()
+        trainer.fit_loop.epoch_loop.val_loop.run()
+        logged: dict[str, Any] = trainer.callback_metrics  # with on_step, it has each value twice
+        repeated = {f"{name}_epoch" for name in logged}
+        return {name: value for name, value in logged.items() if name not in repeated}
+    finally:
+        trainer.training = True
+        trainer.callbacks = callbacks
+        connector.reset_metrics()
+        connector._callback_metrics.update(metrics)
+        connector._first_loop_iter = is_first_batch
+
+
+def _package_of(trainer: Any) -> Any:
+    """Return which of Lightning's two packages a trainer is from. Each only accepts its own callbacks."""
+    is_standalone = any(base.__module__.startswith("pytorch_lightning.") for base in type(trainer).__mro__)
+    return import_module("pytorch_lightning" if is_standalone else "lightning.pytorch")
+
+
+class _Steps:
+    """A trainer's `global_step`, on which a module's warm-up may depend."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._counter = _step_counter(trainer)
+
+    def state_dict(self) -> dict[str, int]:
+        return {"completed": self._counter.completed}
+
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        self._counter.completed = state["completed"]
+
+
+def _step_counter(trainer: Any) -> Any:
+    epoch_loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        return epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
+    return epoch_loop.manual_optimization.optim_step_progress.total
+
+
+def _go_to_epoch(trainer: Any, epoch: int) -> None:
+    """Let a trainer that is starting an epoch take it for this one, as after a restart or a missed round."""
+    if epoch == trainer.current_epoch:
+        return
+
+    progress = trainer.fit_loop.epoch_progress
+    for tracker in (progress.total, progress.current):
+        tracker.ready = epoch + 1
+        tracker.started = tracker.processed = tracker.completed = epoch
+    for loader in trainer.fit_loop._combined_loader.flattened:
+        for sampler in (getattr(loader, "sampler", None), getattr(loader, "batch_sampler", None)):
+            if callable(set_epoch := getattr(sampler, "set_epoch", None)):
+                set_epoch(epoch)

@@ -1,0 +1,102 @@
+"""Everything besides the weights with which a new start of a script continues the same training."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from murmur.protocol.errors import OperatorError
+
+from ...compute.ranks import Ranks
+from ...data.stream_reader import is_stateful
+from ...parallel.gather import gather
+from ..host import Loop
+from .variables import Variables
+
+
+class LoopState:
+    """The state of a script's optimizers, schedulers and counters.
+
+    Attributes:
+        numbers: The epochs of the whole run. A script that resumes from a file of its own would skip some.
+    """
+
+    def __init__(self, loop: Loop, numbers: Sequence[Any], model: nn.Module, rank: int) -> None:
+        self._named = [kept for kept in loop.keep if kept is not None]
+        if stateless := [kept for kept in self._named if not is_stateful(kept)]:
+            raise OperatorError(
+                f"murmur.epochs can't keep a {type(stateless[0]).__name__}: give it state_dict() and "
+                "load_state_dict(state), or remove it from `keep`"
+            )
+        self._model = model
+        self._variables = Variables(loop.frame)
+        self._variables_by_rank: list[Any] = []
+        self._rank = rank
+        self.numbers = numbers
+
+    def trains_other_parameters(self) -> bool:
+        """Return whether an optimizer has parameters that are neither in the model nor kept."""
+        objects = self._objects().values()
+        modules = [self._model, *(kept for kept in objects if isinstance(kept, nn.Module))]
+        known = {parameter for module in modules for parameter in module.parameters()}
+        groups = [group for kept in objects if isinstance(kept, Optimizer) for group in kept.param_groups]
+        return any(weight.requires_grad and weight not in known for group in groups for weight in group["params"])
+
+    def collect(self, ranks: Ranks) -> None:
+        """Collect the variables of all processes that train. Each has its own, such as a generator."""
+        self._variables_by_rank = [state for (state,) in gather([self._variables.state_dict()], ranks)]
+
+    def state_dict(self) -> dict[str, Any]:
+        objects = self._objects()
+        numbers = self.numbers
+        return {
+            "range": (numbers.start, numbers.stop, numbers.step) if isinstance(numbers, range) else None,
+            "objects": {name: kept.state_dict() for name, kept in objects.items()},
+            "layouts": {name: self._layout(kept) for name, kept in objects.items()},
+            "variables": self._variables_by_rank,
+            "results": self._variables.results(self._model),
+            "trained": [parameter.requires_grad for parameter in self._model.parameters()],
+        }
+
+    def load_numbers(self, state: Mapping[str, Any]) -> None:
+        if state["range"] is not None:
+            self.numbers = range(*state["range"])
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        for name, kept in self._objects().items():
+            if name in state["objects"]:
+                self._adopt_layout(kept, state["layouts"][name])
+                kept.load_state_dict(state["objects"][name])
+        variables_by_rank = state["variables"]  # the site may have had fewer processes
+        self._variables.load_state_dict(variables_by_rank[self._rank % len(variables_by_rank)])
+        self._variables.load_results(state.get("results", {}), self._model)
+        for parameter, is_trained in zip(self._model.parameters(), state["trained"], strict=True):
+            parameter.requires_grad_(is_trained)
+
+    def _layout(self, kept: Any) -> dict[str, Any]:
+        """Return an object's class, and for an optimizer, the places of each group's parameters in the model."""
+        place_of = {parameter: place for place, parameter in enumerate(self._model.parameters())}
+        groups = kept.param_groups if isinstance(kept, Optimizer) else []
+        places = [[place_of.get(parameter) for parameter in group["params"]] for group in groups]
+        return {"class": type(kept).__name__, "places": places}
+
+    def _adopt_layout(self, kept: Any, layout: Mapping[str, Any]) -> None:
+        """Give an optimizer the groups that it had, because fine-tuning adds parameters in the loop."""
+        if layout == self._layout(kept):
+            return
+        if layout["class"] != type(kept).__name__ or any(None in places for places in layout["places"]):
+            raise OperatorError(
+                f"the script has replaced its {type(kept).__name__} in its loop, so it can't continue after a restart: "
+                "create all optimizers and schedulers before the loop, each in its own variable"
+            )
+        parameters = [*self._model.parameters()]
+        kept.param_groups = [{"params": [parameters[place] for place in places]} for places in layout["places"]]
+
+    def _objects(self) -> dict[str, Any]:
+        objects = {str(place): kept for place, kept in enumerate(self._named)}
+        named_ids = {*map(id, self._named)}
+        in_variables = self._variables.training_objects()
+        return objects | {name: kept for name, kept in in_variables.items() if id(kept) not in named_ids}

@@ -1,0 +1,266 @@
+"""Answers the engine's requests. A method that needs the script to run yields, and continues when it pauses."""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from time import monotonic
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.metrics import Totals
+from murmur.protocol.recipes.own_settings import require_enough_epochs
+
+from ...compute.randomness import seeded
+from ...data.names import name_lists
+from ...model.onnx import export_module
+from ...task.check_result import CheckResult, yellow
+from ...task.job import Job
+from ...training.kept import fill_state, storable
+from ...training.own_randomness import own_randomness
+from ..link import AtLoop
+from ..metrics import metric_name, totals_of
+from .dividing import NOT_DIVIDED
+from .execution import Execution, Position
+from .held_out import HeldOutData
+from .loop_state import LoopState
+from .proximal import proximal_term
+from .training_data import count_batches, count_examples, example_at, first_dataset
+
+T = TypeVar("T")
+Running = Generator[None, None, T]
+Turn = tuple[dict[str, Any], int]  # a job as JSON, and its seed for this process
+Tensors = dict[str, Tensor]
+
+UNSHARED_PARAMETERS = yellow(
+    "model",
+    "the script trains parameters that are not in its model, so they stay at each site",
+    "give murmur.epochs a list of all modules, or name the others in `keep` if they should stay",
+)
+
+
+class Requests:
+    """What the engine can ask of a script that has reached its loop."""
+
+    _state: LoopState
+    _test: HeldOutData
+
+    def __init__(self, script: Execution, words: frozenset[str]) -> None:
+        self._script = script
+        self._words = words
+        self._examples = 0
+        self._last_place = 0  # of the last epoch that it has begun, among the loop's numbers
+        self._has_ended = False  # whether an earlier start has run the code after the loop
+
+    def serve(self) -> Iterator[None]:
+        script = self._script
+        script.answer(("loop", self._describe()))
+        while True:
+            request, arguments = script.receive()
+            result = getattr(self, request)(**arguments)
+            script.answer((yield from result) if inspect.isgenerator(result) else result)
+
+    def parts(self) -> list[Any]:
+        return self._script.tensors.parts()
+
+    def example(self, row: int) -> Any:
+        return example_at(self._script.loop.data, row)
+
+    def metric_names(self) -> list[str]:
+        with self._fixed_seed(), self._evaluating():
+            return [*map(metric_name, self._metrics())]
+
+    def try_epoch(self) -> Running[list[str]]:
+        """Run the first epoch, and return the names that it reports."""
+        self._script.due = deque(self._script.numbers[:1])
+        yield
+        return [*self._script.reported]
+
+    def load(self, turn: Turn, weights: Tensors, state: Any) -> Running[tuple[bool, Totals]]:
+        """Finish the last epoch with a new version. Return whether the script has left its loop, and its reports.
+
+        `state` is that after the site's last training, if another start has done it.
+        """
+        script = self._script
+        script.shared_weights = weights
+        if state is not None:
+            yield from self._restore(state)
+        script.load_shared_weights()
+
+        if script.position is Position.AFTER_TRAINING:
+            with self._random_numbers(turn, "rest"):
+                yield
+            if script.uses.has_restored_own_weights():  # as after validating a moving average
+                script.load_shared_weights()
+        reported = script.reported if script.loop.evaluate is None else {}
+        return script.position is Position.AFTER_LOOP, totals_of(reported, self._examples)
+
+    def measure(self, turn: Turn, weights: Tensors | None) -> Totals:
+        with self._random_numbers(turn, "test"), self._evaluating(weights or self._script.shared_weights):
+            return totals_of(self._metrics(), self._examples)
+
+    def train(self, turn: Turn, seconds: float | None) -> Running[tuple[int, float, int, Tensors]]:
+        """Run a round's epochs. Return its steps, the mean and the number of its losses, and the weights."""
+        script = self._script
+        job = Job.from_json(turn[0])
+        per_round = job.train.epochs
+        if not script.command.max_examples:
+            require_enough_epochs(len(self._state.numbers), script.loop.unit, max(job.rounds, job.round), per_round)
+        first = (job.round - 1) * per_round
+        numbers = self._state.numbers[first : first + per_round]
+
+        script.due = deque(numbers)
+        script.reported = {}
+        # Steps after a pause count for the next round, so the last round must be sure that none follow.
+        script.pauses_after_training = script.uses.knows_epoch or job.round != job.rounds
+        if seconds is not None:
+            deadline = monotonic() + seconds
+            script.is_out_of_time = lambda: bool(script.torchrun.training_ranks.sum([monotonic() >= deadline])[0])
+        script.progress.begin_round(expected_steps=len(numbers) * (self._batches() or 1))
+
+        fedprox = proximal_term(script.model, job.mu) if job.mu else nullcontext()
+        with self._random_numbers(turn, "train"), fedprox, self._test.comparing_inputs():
+            if numbers:
+                yield
+        self._last_place = first + len(numbers) - len(script.due) - 1
+        script.due.clear()
+        return script.progress.steps, *script.progress.mean_loss(), script.tensors.current()
+
+    def state(self) -> dict[str, Any]:
+        """Return what a new start needs in order to continue from here."""
+        script = self._script
+        self._state.collect(script.torchrun.training_ranks)
+        return storable(self._state.state_dict()) | {
+            "paused_in": self._last_place if script.position is Position.AFTER_TRAINING else None,
+            "passes": script.uses.passes_so_far or script.uses.passes_per_epoch,
+            "has_ended": self._has_ended,
+        }
+
+    def end(self, turn: Turn) -> Running[None]:
+        """Run the code after the loop."""
+        script = self._script
+        if self._has_ended or script.command.is_rehearsal:
+            return
+        script.load_shared_weights()
+        script.is_ending = True
+        with self._random_numbers(turn, "end"):
+            yield
+
+    def predict(self, weights: Tensors) -> tuple[str, Tensor, Tensor]:
+        with self._fixed_seed(), self._evaluating(weights):
+            predictions = self._test.predict()
+        return predictions.kind, torch.from_numpy(predictions.predicted), torch.from_numpy(predictions.actual)
+
+    def export(self, weights: Tensors, to: str, facts: dict[str, str]) -> dict[str, Any]:
+        self._script.tensors.load(weights)
+        exported = export_module(*self._test.for_onnx(), Path(to), facts)
+        return {"bytes": exported.bytes, "difference": exported.difference, "rows": exported.rows}
+
+    def _describe(self) -> AtLoop:
+        script = self._script
+        loop = script.loop
+        dividing = script.dividing
+        plan = dividing.plan_for(loop) if dividing else None
+        fits_plan = dividing is None or plan == dividing.plan
+        if dividing and fits_plan and not dividing.divide_rest(loop):
+            script.findings.add(NOT_DIVIDED)
+
+        self._examples = count_examples(loop.data)
+        self._state = LoopState(loop, script.numbers, script.model, script.ranks.rank)
+        self._test = HeldOutData(script, self._words)
+        has_several_processes = script.torchrun.training_ranks.world > 1
+        script.uses.watch(script.model, self._batches(), is_trainer=loop.frame is None, is_ddp=has_several_processes)
+        script.findings.add(*script.values.warnings(), *self._warnings())
+
+        dataset = first_dataset(loop.data)
+        return AtLoop(
+            length=len(script.numbers),
+            unit=loop.unit,
+            examples=self._examples,
+            test_examples=self._test.count(),
+            classes=max(name_lists(dataset, "classes"), key=len, default=()),
+            columns=max(name_lists(dataset, "columns"), key=len, default=()),
+            measures=loop.evaluate is not None or loop.test is not None,
+            has_evaluate=loop.evaluate is not None,
+            is_idle=script.torchrun.is_idle,
+            plan=plan.as_tuple() if plan else script.command.plan,
+            fits_plan=fits_plan,
+            values=str(script.values),
+        )
+
+    def _warnings(self) -> Iterator[CheckResult]:
+        if self._state.trains_other_parameters():
+            yield UNSHARED_PARAMETERS
+        numbers = self._script.numbers
+        if isinstance(numbers, range) and numbers.start > 1 and numbers.step == 1:
+            problem = f"the script's loop starts at {self._script.loop.unit} {numbers.start}"
+            yield yellow("training", problem, "if it has resumed from a checkpoint of its own, move that file away")
+
+    def _restore(self, state: Mapping[str, Any]) -> Running[None]:
+        """Continue another start. If that paused within an epoch, the only way there is to run the epoch again."""
+        script = self._script
+        self._has_ended = state.get("has_ended", False)
+        script.uses.passes_per_epoch = state.get("passes", script.uses.passes_per_epoch)
+        self._state.load_numbers(state)
+
+        if (place := state.get("paused_in")) is not None:
+            script.load_shared_weights()
+            script.uses.replaces_files = False
+            script.due = deque([self._state.numbers[place]])
+            script.pauses_after_training = True
+            yield
+            script.reported = {}
+        script.uses.replaces_files = not (self._has_ended or script.command.is_rehearsal)
+        self._state.load_state_dict(fill_state(state, self._state.state_dict()))
+
+    def _metrics(self) -> Mapping[Any, Any]:
+        """Return the metrics of the script's `evaluate`, or else those of its test data."""
+        script = self._script
+        if script.loop.evaluate is None:
+            return self._test.metrics()
+
+        script.reported = {}
+        result = script.loop.evaluate()
+        if isinstance(result, Mapping):
+            return {**script.reported, **result}
+        if not script.reported and not script.torchrun.is_distributed:  # of several, the first may report alone
+            raise OperatorError(
+                f"the script's evaluate has returned a {type(result).__name__}, which has no name: write "
+                'evaluate=lambda: {"accuracy": test(model)}, or call murmur.report(accuracy=...) in it'
+            )
+        return script.reported
+
+    @contextmanager
+    def _evaluating(self, weights: Tensors | None = None) -> Generator[None]:
+        """Give the block the model in evaluation mode with these weights, and restore it afterwards."""
+        script = self._script
+        modes = [(layer, layer.training) for layer in script.model.modules()]
+        own_weights = script.tensors.copy()
+        script.tensors.load(weights or {})
+        script.model.eval()
+        with torch.no_grad():
+            yield
+        script.tensors.load(own_weights)
+        for layer, mode in modes:
+            layer.training = mode
+
+    @contextmanager
+    def _random_numbers(self, turn: Turn, purpose: str) -> Generator[None]:
+        job, seed = turn
+        # The same noise on more or fewer examples could be subtracted.
+        secret_numbers = own_randomness(self._script, Job.from_json(job), f"{purpose} with {self._examples} examples")
+        with seeded(seed, self._script.ranks.device), secret_numbers:
+            yield
+
+    def _fixed_seed(self) -> AbstractContextManager[None]:
+        return seeded(0, self._script.ranks.device)
+
+    def _batches(self) -> int:
+        loop = self._script.loop
+        return count_batches(loop.data) if loop.unit == "epoch" else 1

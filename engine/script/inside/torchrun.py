@@ -1,0 +1,128 @@
+"""Lets a site's training processes replace those that torchrun or `spawn` would start for a script."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+import torch.multiprocessing
+from torch.nn.parallel import DistributedDataParallel
+
+from murmur.protocol.errors import OperatorError
+
+from ...compute.cuda_rules import lenient_kernels
+from ...compute.devices import current_device
+from ...compute.ranks import Ranks, create_group_of_one, create_script_group, store_address
+from ...task.replacing import replacing
+
+VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+
+
+def group_size() -> int:
+    return dist.get_world_size() if dist.is_initialized() else 1
+
+
+class Place(NamedTuple):
+    """The training process for which a script runs, among the site's, and where their scripts find each other."""
+
+    ranks: Ranks
+    local_world: int = 1
+    store: tuple[str, str, int] | None = None
+
+    @staticmethod
+    def current() -> Place:
+        device = current_device()
+        world = group_size()
+        rank = dist.get_rank() if world > 1 else 0
+        local_world = int(os.environ.get("LOCAL_WORLD_SIZE", world)) if world > 1 else 1
+        local = device.index if device.type == "cuda" else rank % local_world  # scripts take it for their GPU's number
+        ranks = Ranks(rank=rank, world=world, device=device, local=local)
+        return Place(ranks, local_world, store_address() if world > 1 else None)
+
+
+class Torchrun:
+    """The GPU, the environment variables and the process group of a script.
+
+    Attributes:
+        is_distributed: Whether the script has created a group. If not, only the first process trains.
+    """
+
+    def __init__(self, place: Place, stack: ExitStack, *, always_sets_variables: bool) -> None:
+        """`always_sets_variables` sets them in a single process too, where they make many scripts need a GPU."""
+        self._place = place
+        self._ranks = place.ranks
+        self._is_joining = False
+        self.is_distributed = False
+
+        if self._ranks.device.type == "cuda":
+            torch.cuda.set_device(self._ranks.device)
+            lenient_kernels()
+        if always_sets_variables or self._ranks.world > 1:
+            self._set_variables()
+
+        stack.enter_context(replacing(dist, "init_process_group", self._init_group))
+        stack.enter_context(replacing(dist, "destroy_process_group", lambda *_, **__: None))
+        stack.enter_context(replacing(DistributedDataParallel, "__init__", self._wrap_model))
+        stack.enter_context(replacing(torch.multiprocessing, "spawn", self._spawn))
+        stack.enter_context(replacing(torch.cuda, "device_count", self._count_gpus))
+
+    @property
+    def is_idle(self) -> bool:
+        return self._ranks.rank > 0 and not self.is_distributed
+
+    @property
+    def training_ranks(self) -> Ranks:
+        return self._ranks if self.is_distributed else Ranks(rank=0, world=1, device=self._ranks.device)
+
+    def require_processes(self, wanted: int) -> None:
+        """Raise OperatorError if a script wants to start processes, and the site has another number."""
+        if wanted > 1 and wanted != self._ranks.world:
+            raise OperatorError(
+                f"the script trains with {wanted} processes, and this site has {self._ranks.world}: set processes = "
+                f"{wanted} in client.toml, or use `murmur up --processes {wanted}`. A simulated site has one"
+            )
+
+    def _set_variables(self) -> None:
+        os.environ["RANK"] = str(self._ranks.rank)
+        os.environ["LOCAL_RANK"] = str(self._ranks.local)
+        os.environ["WORLD_SIZE"] = str(self._ranks.world)
+        os.environ["LOCAL_WORLD_SIZE"] = str(self._place.local_world)
+        os.environ.setdefault("MASTER_ADDR", "localhost")  # libraries require both, and nothing connects to them
+        os.environ.setdefault("MASTER_PORT", "29500")
+
+    def _init_group(self, initialize: Callable[..., None], *arguments: Any, **options: Any) -> None:
+        if self._is_joining:  # Murmur's own call
+            initialize(*arguments, **options)
+        else:
+            self._join_group()
+
+    def _join_group(self) -> None:
+        if self.is_distributed:
+            return
+        self._set_variables()
+        self._is_joining = True
+        if self._place.store is None:
+            create_group_of_one(self._ranks.device)
+        else:
+            create_script_group(self._place.store, self._ranks)
+        self._is_joining = False
+        self.is_distributed = True
+
+    def _wrap_model(self, initialize: Callable[..., None], *arguments: Any, **options: Any) -> None:
+        self._join_group()
+        initialize(*arguments, **options)
+
+    def _spawn(self, _: object, fn: Callable[..., Any], args: tuple[Any, ...] = (), nprocs: int = 1, **__: Any) -> None:
+        self.require_processes(nprocs)
+        world = self._ranks.world
+        if nprocs != world:
+            raise OperatorError(f"the script starts one process, and this site has {world}: set processes = 1")
+        fn(self._ranks.local, *args)
+
+    def _count_gpus(self, count: Callable[[], int]) -> int:
+        """Count only the GPUs that have a process. Libraries would start processes of their own for the others."""
+        return min(count(), max(self._place.local_world, self._ranks.local + 1))

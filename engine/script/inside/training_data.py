@@ -1,0 +1,74 @@
+"""What the argument `data` of `epochs` says about a script's training data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+from torch.utils.data import DataLoader, SubsetRandomSampler
+
+from murmur.protocol.errors import OperatorError
+
+from ...data.digests import digests
+from ...data.sources import is_map_style
+from .own_loaders import count_rows, is_own_loader, unwrapped
+from .share_samplers import ShareSampler
+
+
+def parts_of(data: Any) -> list[Any]:
+    """Return the loaders, data sets or tensors that a script trains on together."""
+    if isinstance(data, Mapping):
+        return parts_of(data["train"]) if "train" in data else [*data.values()]
+    has_loaders = isinstance(data, list) and bool(data) and isinstance(data[0], DataLoader)
+    return [*map(unwrapped, data if isinstance(data, tuple) or has_loaders else [data])]
+
+
+def dataset_of(part: Any) -> Any:
+    return part.dataset if isinstance(part, DataLoader) else part
+
+
+def first_dataset(data: Any) -> Any:
+    return dataset_of(parts_of(data)[0])
+
+
+def is_tokens(data: Any) -> bool:
+    """Return whether it is a text's tokens: one sequence, or several in rows or columns."""
+    return isinstance(data, Tensor) and data.ndim in (1, 2) and not data.is_floating_point()
+
+
+def count_examples(data: Any) -> int:
+    """Return the number of training examples, which is the site's weight. Of several parts, the first counts."""
+    if is_tokens(data):
+        return data.numel()
+    first = parts_of(data)[0]
+    if isinstance(first, int):
+        return first
+    if is_own_loader(first):
+        return count_rows(first)
+    if isinstance(first, DataLoader) and isinstance(first.sampler, SubsetRandomSampler | ShareSampler):
+        return len(first.sampler)
+
+    try:
+        return len(dataset_of(first))
+    except TypeError:
+        raise OperatorError(
+            f"the script's training data is a {type(dataset_of(first)).__name__} without a length: give "
+            "murmur.epochs the number of examples instead"
+        ) from None
+
+
+def count_batches(data: Any) -> int:
+    """Return the batches of an epoch, or 0 if they are unknown."""
+    first = parts_of(data)[0]
+    has_length = is_own_loader(first) or (isinstance(first, DataLoader) and is_map_style(first.dataset))
+    return len(first) if has_length else 0
+
+
+def example_at(data: Any, row: int) -> Any:
+    """Return a training example for comparing two starts: a single number, or else a hash of each of its values."""
+    dataset = first_dataset(data)
+    if is_tokens(dataset):
+        return dataset.flatten()[row].item()
+    is_readable = is_map_style(dataset) and not hasattr(dataset, "iloc")  # a table's index selects columns
+    return digests(dataset, [row])[0] if is_readable else row

@@ -1,0 +1,135 @@
+"""The messages between the engine and a script's process: plain values, tensors and errors, without pickle."""
+
+from __future__ import annotations
+
+import builtins
+import json
+from dataclasses import dataclass
+from multiprocessing.connection import Connection
+from pathlib import Path
+from traceback import FrameSummary
+from typing import Any, NamedTuple
+
+import torch
+
+from murmur.aggregation.algorithm.files import DTYPE_NAMES, TORCH_DTYPES
+from murmur.protocol.errors import MurmurError, from_problem
+
+from ..compute.devices import CPU
+from ..compute.raw_bytes import raw_bytes
+from ..data.loader_state import pack_state, unpack_state
+from ..task.error_text import frames_of, public_text
+from ..task.loader_errors import ORIGINAL, LoaderError, loader_error
+from ..task_share import Share
+
+MAX_NUMBERS = 1_000_000  # that are read from a loop's iterator, which may be endless
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Command:
+    """How a script is started.
+
+    Attributes:
+        folder: Where it runs; None for the current folder.
+        share: The part of its training data that it gets; None for all.
+        plan: Where it has the data that is divided, as an earlier start has found; None to guess.
+        as_torchrun: Whether it needs torchrun's environment variables, also in a single process.
+        shows_output: Whether what it prints is passed on.
+        max_examples: Ends each pass over a loader after these; 0 for no limit.
+        is_rehearsal: Whether its model is not the run's, so that it must replace no checkpoint, and never ends.
+        values: Those of `murmur.shared`; None if they come from its own data.
+        min_people: The site's smallest group, if further values are computed with the other sites; otherwise 0.
+    """
+
+    file: Path
+    arguments: tuple[str, ...]
+    folder: Path | None = None
+    share: Share | None = None
+    plan: tuple[Any, ...] | None = None
+    as_torchrun: bool = False
+    shows_output: bool = False
+    max_examples: int = 0
+    is_rehearsal: bool = False
+    values: str | None = None
+    min_people: int = 0
+
+
+class AtLoop(NamedTuple):
+    """What a script says when it has reached its loop.
+
+    Attributes:
+        length: The number of its epochs or steps.
+        measures: Whether it has a function or test data for measuring a shared model.
+        is_idle: Whether it has no DDP, and this is not the site's first process.
+        plan: Where it has its training data.
+        fits_plan: Whether this start has divided that data in time.
+    """
+
+    length: int
+    unit: str
+    examples: int
+    test_examples: int
+    classes: tuple[str, ...]
+    columns: tuple[str, ...]
+    measures: bool
+    has_evaluate: bool
+    is_idle: bool
+    plan: tuple[Any, ...] | None
+    fits_plan: bool
+    values: str
+
+
+def send(link: Connection, kind: str, content: Any = None) -> None:
+    fields, tensors = pack_state(content, "")
+    specs = [(name, DTYPE_NAMES[tensor.dtype], tensor.shape) for name, tensor in tensors.items()]
+    link.send_bytes(json.dumps([kind, fields, specs]).encode())
+    with open(link.fileno(), "wb", closefd=False) as stream:
+        for tensor in tensors.values():
+            stream.write(raw_bytes(tensor.detach().cpu()).numpy().data)
+
+
+def receive(link: Connection) -> tuple[str, Any]:
+    """Return the kind and the content of the next message. Raises EOFError or OSError if the other side has ended."""
+    kind, fields, specs = json.loads(link.recv_bytes())
+    tensors = {name: torch.empty(shape, dtype=TORCH_DTYPES[dtype], device=CPU) for name, dtype, shape in specs}
+    with open(link.fileno(), "rb", buffering=0, closefd=False) as stream:
+        for tensor in tensors.values():
+            unread = raw_bytes(tensor).numpy().data
+            while unread:
+                count = stream.readinto(unread)
+                if not count:
+                    raise EOFError
+                unread = unread[count:]
+    return kind, unpack_state(fields, tensors, copies=False)
+
+
+def describe_error(error: BaseException) -> dict[str, Any]:
+    if isinstance(error, MurmurError):
+        return {"problem": error.problem() | {"public": public_text(error)}}
+    in_loader = loader_error(error)
+    return {
+        "classes": [base.__name__ for base in type(error).__mro__],
+        "message": str(error),
+        "text": in_loader.text if in_loader else f"{type(error).__name__}: {error}".removesuffix(": "),
+        "frames": [(frame.filename, frame.lineno, frame.name) for frame in frames_of(error)],
+        "file": str(error.filename or "") if isinstance(error, OSError) else "",
+        "notes": [*getattr(error, "__notes__", ())],
+    }
+
+
+def rebuild_error(description: dict[str, Any]) -> Exception:
+    """Return an error with the name, the message, the frames and the built-in base class of a described one."""
+    if "problem" in description:
+        return from_problem(description["problem"])
+
+    classes = (getattr(builtins, name, None) for name in description["classes"] if not name.endswith("Group"))
+    base = next((found for found in classes if isinstance(found, type) and issubclass(found, Exception)), Exception)
+    members = {"__str__": lambda _: description["message"], "__module__": "builtins"}
+    error_class: Any = type(description["classes"][0], (base,), members)
+    error = error_class.__new__(error_class)  # constructors have different arguments
+    error.filename = description["file"] or None
+    error.__notes__ = description["notes"]
+    setattr(
+        error, ORIGINAL, LoaderError([FrameSummary(*frame) for frame in description["frames"]], description["text"])
+    )
+    return error

@@ -1,0 +1,203 @@
+"""One start of a script, as the engine sees it: a process that answers requests while the script is paused."""
+
+from __future__ import annotations
+
+import os
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from multiprocessing.connection import wait
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from murmur.protocol.errors import MurmurError, OperatorError
+
+from ..machine.fork_server import ForkedProcess
+from ..shared.name_table import Integers
+from ..shared.summands import Summand
+from ..task.check_result import CheckResult
+from ..task.error_text import headline
+from ..task.task import report_progress
+from .inside.dividing import Plan
+from .inside.main import main
+from .inside.torchrun import VARIABLES, Place
+from .link import AtLoop, Command, rebuild_error, receive, send
+from .preloading import fork_with, script_environment
+from .source import Source
+
+POLL_S = 0.2  # how soon a cancellation is noticed
+EXIT_S = 10.0  # for a paused script's exit handlers, which delete its temporary folders
+MAX_STARTS = 4  # one may lack torchrun's variables, and two may have a wrong guess or the plan of an older script
+MAX_TAKEN_FOLDERS = 100  # in each second, one of the sites on a machine gets a new name
+
+_working_commands: dict[tuple[Path, tuple[str, ...]], Command] = {}  # so that other clients start a script only once
+
+
+class ScriptProcess:
+    """A script that waits at its loop, or before that for a sum.
+
+    Attributes:
+        state: Where it waits.
+        totals: The sums that it has got.
+        findings: Its warnings so far.
+        steps: The optimizer steps of its current training, and how many it expects.
+        heard_at: When it last made progress.
+        round: The last round whose training it has done or restored, or 0.
+        has_loaded_weights: Whether its model no longer has the initial weights.
+    """
+
+    def __init__(self, command: Command, source: Source) -> None:
+        """Start the script, and wait until it pauses. Raises OperatorError if it fails or ends before."""
+        self.command = command
+        self.totals: list[Integers] = []
+        self.findings: list[CheckResult] = []
+        self.steps = (0, 0)
+        self.heard_at = time.monotonic()
+        self.round = 0
+        self.has_loaded_weights = False
+
+        run = partial(main, command, source.words, Place.current(), script_environment(), torch.get_num_threads())
+        with open(os.devnull, "wb") as nowhere:
+            output = {} if command.shows_output else {"stdout": nowhere.fileno(), "stderr": nowhere.fileno()}
+            self._process = fork_with(source.large_imports, run, **output)
+        self._owner = os.getpid()
+        self.close = weakref.finalize(self, _end, self._process, self._owner)
+        self.state = self._continue_set_up("start")
+
+    @property
+    def is_paused(self) -> bool:
+        """False after the script has ended, and in a fork, which must start its own."""
+        return self.close.alive and self._owner == os.getpid() and self._process.wait(0) is None
+
+    @property
+    def loop(self) -> AtLoop:
+        assert isinstance(self.state, AtLoop), "a script that has its shared values waits for no sum"
+        return self.state
+
+    def can_continue(self, given: str, totals: Sequence[Integers], min_people: int) -> bool:
+        """Return whether it computes shared values on these terms, and its sums so far are the first of these."""
+        has_terms = (self.command.values, self.command.min_people) == (given, min_people)
+        has_same_sums = len(self.totals) <= len(totals) and all(map(np.array_equal, self.totals, totals))
+        return self.is_paused and has_terms and has_same_sums
+
+    def give_total(self, total: Integers) -> None:
+        self.totals.append(total)
+        self.state = self._continue_set_up("total", total=torch.tensor(total))
+
+    def ask(self, request: str, while_waiting: Callable[[], None] = lambda: None, **arguments: Any) -> Any:
+        """Return the result of a method of `inside.requests.Requests`. After an error, the script has ended."""
+        self.heard_at = time.monotonic()
+        try:
+            with suppress(OSError):  # its last message says why it has ended
+                send(self._process.link, request, arguments)
+            return self._wait_for_answer(while_waiting)
+        except BaseException:
+            self._process.kill()
+            self.close()
+            raise
+
+    def _wait_for_answer(self, while_waiting: Callable[[], None]) -> Any:
+        while True:
+            while_waiting()
+            kind, content = self._next_message()
+            if kind == "answer":
+                return content
+            if kind == "error":
+                raise rebuild_error(content)
+            if kind == "finding":
+                self.findings.append(CheckResult.from_json(content))
+            elif kind == "progress":
+                self.steps = content
+                self.heard_at = time.monotonic()
+                report_progress()
+
+    def _next_message(self) -> tuple[str, Any]:
+        link = self._process.link
+        if not wait([link, self._process.sentinel], POLL_S):  # a loader's workers keep the link open after a crash
+            return "", None
+        if link.poll():
+            with suppress(EOFError, OSError):
+                return receive(link)
+        raise OperatorError(
+            f"the script's process has died with the status {self._process.wait(EXIT_S)}. If that is -9, the machine "
+            "has probably run out of memory"
+        ).without_data()
+
+    def _continue_set_up(self, request: str, **arguments: Any) -> AtLoop | Summand:
+        try:
+            waits_at, fields = self.ask(request, **arguments)
+        except MurmurError:
+            raise
+        except Exception as error:
+            raise OperatorError(f"{self.command.file.name} has failed before its loop: {headline(error)}") from error
+
+        if waits_at == "loop":
+            return AtLoop(*fields)
+        subject, line, numbers, contents = fields
+        return Summand(subject, line, numbers.numpy(), contents)
+
+
+def start_script(command: Command, source: Source) -> ScriptProcess:
+    """Start a script, and again if that shows that it needs torchrun's variables, or which loaders to divide."""
+    key = (command.file, command.arguments)
+    known = _working_commands.get(key, command)
+    command = replace(command, as_torchrun=known.as_torchrun, plan=known.plan)
+
+    for _ in range(MAX_STARTS):
+        try:
+            process = _start_in_new_folder(command, source)
+        except OperatorError as error:
+            if not command.as_torchrun and _lacks_torchrun_variable(error.__cause__):
+                command = replace(command, as_torchrun=True)
+            elif command.share and command.plan is None:  # the guess may have shortened other data
+                command = replace(command, plan=Plan().as_tuple())
+            else:
+                raise
+            continue
+
+        if isinstance(process.state, Summand):
+            return process
+        command = replace(command, plan=process.loop.plan)
+        if process.loop.fits_plan:
+            _working_commands[key] = command
+            return process
+        process.close()
+
+    raise OperatorError("the script has other training data each time, so Murmur can't divide it: seed its split")
+
+
+def _start_in_new_folder(command: Command, source: Source) -> ScriptProcess:
+    """Start a script. If it names a folder after the time, and another start has just created that, wait and retry."""
+    taken = set[str]()
+    while True:
+        try:
+            return ScriptProcess(command, source)
+        except OperatorError as error:
+            cause = error.__cause__
+            if not isinstance(cause, FileExistsError):
+                raise
+            if cause.filename in taken or len(taken) == MAX_TAKEN_FOLDERS:
+                raise OperatorError(
+                    f"Murmur starts a script several times, so it must create its folders with exist_ok=True: "
+                    f"{headline(cause)}"
+                ) from None
+            taken.add(cause.filename)
+        time.sleep(1 - time.time() % 1)  # until the next second
+
+
+def _lacks_torchrun_variable(error: BaseException | None) -> bool:
+    return isinstance(error, KeyError) and str(error).strip("'") in VARIABLES
+
+
+def _end(process: ForkedProcess, owner: int) -> None:
+    if owner == os.getpid():
+        with suppress(OSError):
+            send(process.link, "exit")
+        process.wait(EXIT_S)
+        process.close()

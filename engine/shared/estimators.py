@@ -1,0 +1,249 @@
+"""Fits scikit-learn's scalers, imputers, encoders and vectorizers to all sites' data.
+
+A fit is stored as a few invented rows that give the same result: for a StandardScaler, mean - sd and mean + sd. Fitting
+these again needs nothing private of scikit-learn, so sites may have different versions of it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from importlib import import_module
+from itertools import chain
+from numbers import Integral
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from murmur.protocol.errors import OperatorError
+
+from .sums import RARE_NAMES, Floats, Sums, count_names
+
+Fit = dict[str, Any]  # what `apply_fit` reads
+
+
+def _numbers(data: Any) -> Floats:
+    return np.asarray(data.toarray() if hasattr(data, "toarray") else data, np.float64)
+
+
+def _counts_by_column(data: Any) -> list[Counter[Any]]:
+    if hasattr(data, "iloc"):  # each column has its own type
+        return [count_names(data.iloc[:, place]) for place in range(data.shape[1])]
+    return [count_names(column) for column in np.asarray(data, object).T]
+
+
+def _table_of(*rows: Floats) -> list[list[float]]:
+    return np.stack(rows, 1).tolist()
+
+
+def _standard(_: Any, data: Any, sums: Sums) -> Fit:
+    _, mean, sd = sums.moments(_numbers(data))
+    return {"table": _table_of(mean - sd, mean + sd)}
+
+
+def _range(_: Any, data: Any, sums: Sums) -> Fit:
+    return {"table": _table_of(*sums.extremes(_numbers(data)))}
+
+
+def _robust(scaler: Any, data: Any, sums: Sums) -> Fit:
+    from scipy.special import ndtri
+
+    low_share, high_share = (percent / 100 for percent in scaler.quantile_range)
+    low, median, high = sums.quantiles(_numbers(data), [low_share, 0.5, high_share])
+    scale = np.where(high > low, high - low, 1.0)
+    if scaler.unit_variance:  # rounded, because all sites must get the same bits
+        scale /= round(float(ndtri(high_share) - ndtri(low_share)), 10)
+    return {"table": _table_of(median), "attributes": {"scale_": scale if scaler.with_scaling else None}}
+
+
+def _imputer(imputer: Any, data: Any, sums: Sums) -> Fit:
+    marker = imputer.missing_values
+    indicator = import_module("sklearn.impute").MissingIndicator(missing_values=marker, features="all")
+    is_missing = np.asarray(indicator.fit_transform(data))
+    cells = np.asarray(data)
+    has_texts, *has_values = sums.anywhere([imputer.statistics_.dtype == object, *~is_missing.all(0)])
+
+    fills = _fills(imputer, cells, is_missing, has_texts, sums)
+    table = [[fill if is_known else marker] for fill, is_known in zip(fills, has_values, strict=True)]
+    if imputer.add_indicator:
+        for column, has_gaps in zip(table, sums.anywhere(is_missing.any(0)), strict=True):
+            column.append(marker if has_gaps else column[0])
+    return {"table": table, "dtype": "object" if has_texts else "float64"}
+
+
+def _fills(imputer: Any, cells: Any, is_missing: Any, has_texts: bool, sums: Sums) -> list[Any]:
+    """Return the value with which an imputer fills each column."""
+    if imputer.strategy == "constant":  # it ignores the values
+        return ["any" if has_texts else math.pi] * cells.shape[1]
+    if imputer.strategy == "most_frequent":
+        own = [count_names(column[~gaps]) for column, gaps in zip(cells.T, is_missing.T, strict=True)]
+        counters = sums.counts(own)
+        lacks_value = [bool(counts) and not counter for counts, counter in zip(own, counters, strict=True)]
+        if any(lacks_value):
+            raise OperatorError(
+                'a column has no value that is frequent at any site: impute it with strategy="median" or "constant"'
+            ).without_data()
+        return [next(iter(counter), imputer.missing_values) for counter in counters]
+
+    numbers = np.where(is_missing, np.nan, cells).astype(np.float64)
+    if imputer.strategy == "mean":
+        return sums.moments(numbers).mean_C.tolist()
+    if imputer.strategy == "median":
+        return sums.quantiles(numbers, [0.5])[0].tolist()
+    raise OperatorError("murmur.shared can't pool an imputer's own function: use strategy=\"median\"").without_data()
+
+
+def _frequent_names(counts_by_column: list[Counter[Any]], sums: Sums) -> list[list[Any]]:
+    names_by_column = sums.names(counts_by_column)
+    if not all(names_by_column):
+        raise OperatorError(
+            "a column has no name that is frequent at any site, and rare names stay there: leave the column out"
+        ).without_data()
+    return names_by_column
+
+
+def _labels(_: Any, labels: Any, sums: Sums) -> Fit:
+    return {"labels": _frequent_names([count_names(np.asarray(labels))], sums)[0]}
+
+
+def _label_sets(binarizer: Any, label_sets: Any, sums: Sums) -> Fit:
+    if binarizer.classes is not None:
+        return {"label_set": [*binarizer.classes]}
+    return {"label_set": _frequent_names([count_names(chain.from_iterable(map(set, label_sets)))], sums)[0]}
+
+
+def _categories(encoder: Any, data: Any, sums: Sums) -> Fit:
+    if encoder.min_frequency or encoder.max_categories:
+        raise OperatorError(
+            "murmur.shared leaves out rare categories itself: remove min_frequency and max_categories"
+        ).without_data()
+    if isinstance(encoder.categories, str):
+        categories = _frequent_names(_counts_by_column(data), sums)
+    else:
+        categories = [[*names] for names in encoder.categories]
+
+    rows = max(map(len, categories))
+    table = [names + names[:1] * (rows - len(names)) for names in categories]
+    is_strict_one_hot = type(encoder).__name__ == "OneHotEncoder" and encoder.handle_unknown == "error"
+    return {"table": table, "ignores_unknown": is_strict_one_hot and RARE_NAMES in sums.notes}
+
+
+def _vocabulary(vectorizer: Any, texts: Any, sums: Sums) -> Fit:
+    analyze = vectorizer.build_analyzer()
+    own_uses = Counter[str]()
+    own_texts = Counter[str]()
+    for tokens in map(analyze, texts):
+        own_uses.update(set(tokens) if vectorizer.binary else tokens)
+        own_texts.update(set(tokens))
+
+    (text_count,) = sums.add_counts([len(texts)])
+    (texts_with,) = sums.counts([own_texts])
+    if vectorizer.vocabulary is not None:
+        terms = sorted(vectorizer.vocabulary_, key=vectorizer.vocabulary_.get)
+    else:
+        limits: tuple[Any, Any] = (vectorizer.min_df, vectorizer.max_df)
+        fewest, most = (float(limit if isinstance(limit, Integral) else limit * text_count) for limit in limits)
+        terms = sorted(term for term, count in texts_with.items() if fewest <= count <= most)
+        if vectorizer.max_features is not None:
+            uses = Counter(dict(zip(terms, sums.add_counts(own_uses[term] for term in terms), strict=True)))
+            terms = sorted(term for term, _ in uses.most_common(vectorizer.max_features))
+    return {"terms": terms, "texts": text_count, "texts_with": [texts_with[term] for term in terms]}
+
+
+def _stateless(_: Any, data: Any, __: Sums) -> Fit:
+    return {"table": [[1.0]] * np.shape(data)[1]} if np.ndim(data) == 2 else {}
+
+
+def _own_attributes(estimator: Any, *_: object) -> Fit:
+    return {"attributes": {name: value for name, value in vars(estimator).items() if _is_fitted_attribute(name)}}
+
+
+class Kind(NamedTuple):
+    """A class of scikit-learn: its module there, and the function that fits it."""
+
+    module: str
+    pool: Callable[[Any, Any, Sums], Fit]
+
+    @property
+    def has_sums(self) -> bool:
+        return self.pool is not _own_attributes
+
+    @property
+    def learns(self) -> bool:
+        return self.pool is not _stateless
+
+
+KINDS = {
+    "StandardScaler": Kind("preprocessing", _standard),
+    "MinMaxScaler": Kind("preprocessing", _range),
+    "MaxAbsScaler": Kind("preprocessing", _range),
+    "RobustScaler": Kind("preprocessing", _robust),
+    "SimpleImputer": Kind("impute", _imputer),
+    "LabelEncoder": Kind("preprocessing", _labels),
+    "LabelBinarizer": Kind("preprocessing", _labels),
+    "MultiLabelBinarizer": Kind("preprocessing", _label_sets),
+    "OneHotEncoder": Kind("preprocessing", _categories),
+    "OrdinalEncoder": Kind("preprocessing", _categories),
+    "CountVectorizer": Kind("feature_extraction.text", _vocabulary),
+    "TfidfVectorizer": Kind("feature_extraction.text", _vocabulary),
+    "Binarizer": Kind("preprocessing", _stateless),
+    "FunctionTransformer": Kind("preprocessing", _stateless),
+    "Normalizer": Kind("preprocessing", _stateless),
+    "PolynomialFeatures": Kind("preprocessing", _stateless),
+    "PCA": Kind("decomposition", _own_attributes),
+    "TruncatedSVD": Kind("decomposition", _own_attributes),
+    "QuantileTransformer": Kind("preprocessing", _own_attributes),
+    "SelectKBest": Kind("feature_selection", _own_attributes),
+    "VarianceThreshold": Kind("feature_selection", _own_attributes),
+}
+
+
+def apply_fit(estimator: Any, fit: Fit, columns: list[Any] | None) -> None:
+    """Give an estimator a stored fit. `columns` are those of its data, if that was a table of pandas."""
+    if fit.get("ignores_unknown"):  # a rare category gets zeros
+        estimator.handle_unknown = "ignore"
+
+    if "table" in fit:
+        estimator.fit(as_table(fit["table"], columns, fit.get("dtype")))
+    elif "labels" in fit:
+        estimator.fit(_as_column(fit["labels"]))
+    elif "label_set" in fit:
+        estimator.fit([fit["label_set"]])
+    elif "terms" in fit:
+        _set_vocabulary(estimator, fit)
+
+    for name, value in fit.get("attributes", {}).items():
+        if _is_fitted_attribute(name):
+            setattr(estimator, name, value)
+
+
+def as_table(values_by_column: list[list[Any]], columns: list[Any] | None, dtype: str | None = None) -> Any:
+    arrays = [_as_column(values, dtype) for values in values_by_column]
+    if columns is None:
+        return np.stack(arrays, 1)
+    pandas = import_module("pandas")
+    table = pandas.concat([pandas.Series(array, dtype=array.dtype) for array in arrays], axis=1)
+    return table.set_axis(columns, axis=1)
+
+
+def _as_column(values: list[Any], dtype: str | None = None) -> Any:
+    has_texts = any(isinstance(value, str) for value in values)
+    return np.array(values, object if has_texts else dtype)
+
+
+def _set_vocabulary(vectorizer: Any, fit: Fit) -> None:
+    settings = {name: getattr(vectorizer, name) for name in ("vocabulary", "analyzer", "input")}
+    vectorizer.set_params(vocabulary=fit["terms"], analyzer=list, input="content")
+    vectorizer.fit([fit["terms"]])
+    vectorizer.set_params(**settings)
+
+    if getattr(vectorizer, "use_idf", False):
+        smoothing = int(vectorizer.smooth_idf)
+        texts_with = np.maximum(1, np.array(fit["texts_with"]) + smoothing)
+        idf = 1 + np.log((fit["texts"] + smoothing) / texts_with)
+        vectorizer.idf_ = idf.astype(vectorizer.idf_.dtype)
+
+
+def _is_fitted_attribute(name: str) -> bool:
+    return name.endswith("_") and not name.startswith("_")

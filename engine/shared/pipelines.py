@@ -1,0 +1,196 @@
+"""Pools and restores an estimator of scikit-learn, which may be a Pipeline or a ColumnTransformer of others."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from typing import Any, NoReturn
+
+import numpy as np
+
+from murmur.protocol.errors import OperatorError
+
+from .encoding import encode
+from .estimators import KINDS, Kind, apply_fit, as_table
+from .sums import Sums
+
+Stored = dict[str, Any]  # an estimator's class, settings and fit, as values for `encode`
+MODULES = {"Pipeline": "pipeline", "ColumnTransformer": "compose"} | {name: kind.module for name, kind in KINDS.items()}
+
+
+def class_named(name: str) -> Any:
+    return getattr(import_module(f"sklearn.{MODULES[name]}"), name)
+
+
+def simple_estimators(estimator: Any) -> Iterator[Any]:
+    """Yield an estimator, or those that it consists of."""
+    if type(estimator) is class_named("Pipeline"):
+        parts = [step for _, step in estimator.steps]
+    elif type(estimator) is class_named("ColumnTransformer"):
+        parts = [estimator.remainder, *(part for _, part, _ in estimator.transformers)]
+    else:
+        yield estimator
+        return
+    for part in filter(_is_estimator, parts):
+        yield from simple_estimators(part)
+
+
+def kind_of(estimator: Any) -> Kind:
+    name = type(estimator).__name__
+    if name not in KINDS or type(estimator) is not class_named(name):
+        raise OperatorError(
+            f"murmur.shared can't store a {name}: use one of {', '.join(KINDS)}, or share its numbers as arrays"
+        ).without_data()
+    return KINDS[name]
+
+
+def columns_of(data: Any) -> list[Any] | None:
+    """Return the names in a table or a column of pandas."""
+    if hasattr(data, "columns"):
+        return [*data.columns]
+    return [data.name] if hasattr(data, "iloc") else None
+
+
+def pool(estimator: Any, data: Any, target: Any, sums: Sums) -> Stored:
+    """Return the fit to all sites' data of an estimator that has been fitted to this site's."""
+    name = type(estimator).__name__
+    stored = {"class": name, "columns": columns_of(data), "output": _output_of(estimator)}
+    if name == "Pipeline":
+        return stored | {"steps": [*_pool_steps(estimator, data, target, sums)]}
+    if name == "ColumnTransformer":
+        return stored | _pool_columns(estimator, data, target, sums)
+    return stored | _settings_of(estimator) | {"fit": kind_of(estimator).pool(estimator, data, sums)}
+
+
+def restore(stored: Stored | str | None, own: Any = None) -> Any:
+    """Give the site's own estimator a stored fit, and return it. Without one, return a new estimator."""
+    if not isinstance(stored, dict):  # "drop" or "passthrough"
+        return stored
+    if own is not None and type(own).__name__ != stored["class"]:
+        raise OperatorError(f"the model has a shared {stored['class']}, where this code has a {type(own).__name__}")
+
+    with warnings.catch_warnings(action="ignore"):  # they would be about the invented rows
+        if stored["class"] == "Pipeline":
+            estimator = _restore_steps(stored, own)
+        elif stored["class"] == "ColumnTransformer":
+            estimator = _restore_columns(stored, own)
+        else:
+            estimator = _create(stored) if own is None else own
+            apply_fit(estimator, stored["fit"], stored["columns"])
+        if stored["output"]:
+            estimator.set_output(transform=stored["output"])
+    return estimator
+
+
+def _pool_steps(pipeline: Any, data: Any, target: Any, sums: Sums) -> Iterator[tuple[str, Any]]:
+    """Fit each step to what the pooled steps before it make of the data."""
+    for name, step in pipeline.steps:
+        if not _is_estimator(step):
+            yield name, step
+            continue
+        stored = pool(step.fit(data, target), data, target, sums)
+        data = restore(stored, step).transform(data)
+        yield name, stored
+
+
+def _restore_steps(stored: Stored, own: Any) -> Any:
+    own_steps = {} if own is None else own.named_steps
+    steps = [(name, restore(step, own_steps.get(name))) for name, step in stored["steps"]]
+    return class_named("Pipeline")(steps) if own is None else own
+
+
+def _pool_columns(transformer: Any, data: Any, target: Any, sums: Sums) -> Stored:
+    select = partial(import_module("sklearn.utils")._safe_indexing, axis=1)  # public in spite of its name
+    width = transformer.n_features_in_
+    positions = as_table([[place] for place in range(width)], columns_of(data))
+
+    parts: list[Stored] = []
+    has_sparse_part = False
+    cells = filled_cells = 0
+    for name, part, selection in transformer.transformers_:
+        places = np.asarray(select(positions, selection))[0].tolist()  # one number for a single column of texts
+        if not _is_estimator(part) or places == []:
+            continue
+        part_data = select(data, selection)
+        stored = pool(part, part_data, target, sums)
+        output = restore(stored, part).transform(part_data)
+        parts.append({"name": name, "places": places, "outputs": output.shape[1], "estimator": stored})
+
+        has_sparse_part |= hasattr(output, "nnz")
+        cells += output.shape[0] * output.shape[1]
+        filled_cells += output.size
+
+    is_sparse = False
+    if has_sparse_part:
+        cells, filled_cells = sums.add_counts([cells, filled_cells])
+        is_sparse = filled_cells < transformer.sparse_threshold * cells
+    settings = {name: getattr(transformer, name) for name in ("transformer_weights", "verbose_feature_names_out")}
+    return {"parts": parts, "width": width, "is_sparse": is_sparse, "settings": settings}
+
+
+def _restore_columns(stored: Stored, own: Any) -> Any:
+    """Fit a ColumnTransformer whose parts only have the right number of outputs, and then insert the real parts."""
+    columns = stored["columns"]
+    has_names = columns is not None and all(isinstance(column, str) for column in columns)
+    own_parts = {} if own is None else own.named_transformers_
+    parts: list[Any] = []
+    placeholders: list[Any] = []
+    for part in stored["parts"]:
+        selection = np.array(columns)[part["places"]].tolist() if has_names else part["places"]
+        zeros = class_named("FunctionTransformer")(partial(_zeros, part["outputs"]))
+        parts.append((part["name"], restore(part["estimator"], own_parts.get(part["name"])), selection))
+        placeholders.append((part["name"], zeros, selection))
+
+    has_remainder = parts[-1][0] == "remainder"
+    remainder = placeholders.pop()[1] if has_remainder else "drop"
+    transformer = class_named("ColumnTransformer")(placeholders, remainder=remainder, **stored["settings"])
+    transformer.fit(as_table([[0.0]] * stored["width"], columns))
+    transformer.transformers_[: len(parts)] = parts
+    transformer.sparse_output_ = stored["is_sparse"]
+    transformer.remainder = parts.pop()[1] if has_remainder else "drop"
+    transformer.transformers = parts
+    transformer._remainder = ("remainder", transformer.remainder, transformer._remainder[2])  # or a pickle needs Murmur
+    if own is None:
+        return transformer
+    vars(own).update(vars(transformer) | own.get_params(deep=False))
+    return own
+
+
+def _zeros(outputs: int, rows: Any) -> Any:
+    return np.zeros((len(rows), outputs))
+
+
+def _settings_of(estimator: Any) -> Stored:
+    """Return the arguments that are not defaults, and the names of those that can't be stored, such as functions."""
+    parameters = inspect.signature(type(estimator)).parameters
+    arguments = estimator.get_params(deep=False)
+    changed = {name: value for name, value in arguments.items() if repr(value) != repr(parameters[name].default)}
+    settings: dict[str, Any] = {}
+    for name, value in changed.items():
+        with suppress(TypeError):
+            encode(value)
+            settings[name] = value
+    return {"settings": settings, "functions": sorted(changed.keys() - settings.keys())}
+
+
+def _create(stored: Stored) -> Any:
+    functions = {name: partial(_refuse_call, stored["class"], name) for name in stored["functions"]}
+    unchecked = {"check_inverse": False} if "inverse_func" in functions else {}
+    return class_named(stored["class"])(**stored["settings"] | functions | unchecked)
+
+
+def _refuse_call(class_name: str, argument: str, *_: object) -> NoReturn:
+    raise OperatorError(f"a model's file has no code: give the {class_name} its function with set_params({argument}=…)")
+
+
+def _output_of(estimator: Any) -> str | None:
+    """Return the choice of `set_output`, for which scikit-learn has no getter."""
+    return getattr(estimator, "_sklearn_output_config", {}).get("transform")
+
+
+def _is_estimator(part: Any) -> bool:
+    return part is not None and not isinstance(part, str)

@@ -1,0 +1,259 @@
+"""Statistics of all sites' data, from sums of whole numbers. The rules for small groups are here.
+
+All sites call the same methods in the same order, and get the same results.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from fractions import Fraction
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from murmur.protocol.errors import OperatorError
+
+from .encoding import decode, encode
+from .name_table import Integers, NameTable
+
+# N = rows, C = columns, Q = quantiles
+
+Floats = NDArray[np.float64]
+Add = Callable[[Integers, str], Integers]  # waits for all sites' sum of numbers, which the text describes
+
+BITS = 40  # of each number that a site adds
+DIGITS = 8  # numbers that hold one real value
+FRACTION_BITS = 128
+NAME_BYTES = (16, 32, 64, 256, 1024)  # the widths of a table of names
+LISTED_NAMES = 50  # in the site's record
+BRANCHES = 16  # each sum of a search makes its interval this many times shorter
+SEARCHED_SDS = 256  # the first interval has between half and all of this many standard deviations
+
+RARE_NAMES = "names that are rare at every site are left out, if there are any"
+FEW_VALUES = "a site has too few values, which are left out"
+INNER_RANGE = "the range leaves out each site's most extreme rows"
+
+
+class Moments(NamedTuple):
+    """The number of each column's values, with their mean and standard deviation; both are 0 without values."""
+
+    count_C: Integers
+    mean_C: Floats
+    sd_C: Floats
+
+
+class Sums:
+    """One site's part in the statistics for one value.
+
+    Attributes:
+        notes: How the results differ from those of the pooled data.
+    """
+
+    def __init__(self, add: Add, min_people: int) -> None:
+        self._add = add
+        self._min_people = min_people
+        self.notes = set[str]()
+
+    def anywhere(self, flags: Iterable[bool]) -> list[bool]:
+        """Return for each flag whether any site has set it."""
+        return (self._add(np.array([*flags], np.int64), "which columns have texts, values or gaps") > 0).tolist()
+
+    def is_group(self, rows: int) -> bool:
+        """Return whether this site may report on so many rows."""
+        return rows >= self._min_people
+
+    def totals(self, values: Iterable[float | Fraction]) -> list[Fraction]:
+        """Return the sums of real numbers, with all digits of a float64."""
+        digits = np.array([_digits_of(value) for value in values], np.int64)
+        summed: list[list[int]] = self._add(digits.ravel(), "counts and sums").reshape(-1, DIGITS).tolist()
+        scaled = (sum(digit << BITS * place for place, digit in enumerate(number)) for number in summed)
+        return [Fraction(number, 1 << FRACTION_BITS) for number in scaled]
+
+    def moments(self, table_NC: Floats) -> Moments:
+        """Return those of a table in which NaN is a missing value."""
+        own: list[float | Fraction] = []
+        withholds = False
+        for column in _known_values(table_NC):
+            count = len(column) if self.is_group(len(column)) else 0
+            withholds |= count != len(column)
+            mean = Fraction(column.mean()) if count else 0
+            variance = Fraction(column.var()) if count else 0
+            own += [count, count * mean, count * (variance + mean**2)]
+
+        withholding_sites, *totals = self.totals([withholds, *own])
+        counts = totals[::3]
+        self.require_rows(any(counts), withholding_sites > 0)
+
+        means = [total / (count or 1) for total, count in zip(totals[1::3], counts, strict=True)]
+        squares = [total / (count or 1) for total, count in zip(totals[2::3], counts, strict=True)]
+        sds = [math.sqrt(max(0, square - mean**2)) for square, mean in zip(squares, means, strict=True)]
+        return Moments(np.array([*map(int, counts)]), np.array([*map(float, means)]), np.array(sds))
+
+    def require_rows(self, has_rows: bool, some_are_withheld: bool) -> None:
+        if not has_rows:
+            raise OperatorError(
+                "no site has enough rows for murmur.shared: write the value into the code"
+            ).without_data()
+        if some_are_withheld:
+            self.notes.add(FEW_VALUES)
+
+    def extremes(self, table_NC: Floats) -> tuple[Floats, Floats]:
+        """Return the lowest and the highest value that a group of rows at one site reaches, rounded outwards.
+
+        With groups of 5, the maximum is the largest of the sites' fifth largest values.
+        """
+        self.notes.add(INNER_RANGE)
+        both_signs = np.hstack([-table_NC, table_NC])
+        moments = self.moments(both_signs)
+        (highest,) = self._search(both_signs, moments, moments.count_C[None], sums=3)
+        negated_low_C, high_C = np.split(highest, 2)
+        return 0.0 - negated_low_C, high_C
+
+    def quantiles(self, table_NC: Floats, shares: Sequence[float]) -> Floats:
+        """Return (Q, C) quantiles, rounded up by at most 1/256 of a standard deviation."""
+        moments = self.moments(table_NC)
+        rank_QC = 1 + np.outer(shares, moments.count_C - 1)
+        neighbors = self._search(table_NC, moments, np.vstack([np.floor(rank_QC), np.ceil(rank_QC)]), sums=4)
+        lower_QC, upper_QC = np.split(neighbors, 2)
+        return lower_QC + rank_QC % 1 * (upper_QC - lower_QC)
+
+    def names(self, counts_by_column: Sequence[Mapping[Any, int]]) -> list[list[Any]]:
+        """Return for each column the sorted names that are frequent at any site. Other names don't leave a site."""
+        own = [
+            _as_bytes(column, name)
+            for column, counts in enumerate(counts_by_column)
+            for name, count in counts.items()
+            if self.is_group(count)
+        ]
+        longest = max(map(len, own), default=0)
+        if longest > NAME_BYTES[-1]:
+            raise OperatorError("murmur.shared takes names of up to 1,000 bytes: shorten them").without_data()
+
+        has_floats = [any(isinstance(name, float) for name in counts) for counts in counts_by_column]
+        withholds = len(own) < sum(map(len, counts_by_column))
+        too_long = [longest > width for width in NAME_BYTES]
+        sizes = np.array([1, len(own), withholds, *too_long, *has_floats], np.int64)
+        sites, entries, withholding_sites, *flags = self._add(
+            sizes, "the number and the size of its frequent names"
+        ).tolist()
+        if withholding_sites:
+            self.notes.add(RARE_NAMES)
+
+        # Sites have mostly the same names, so a table for all entries would be far too large.
+        table = NameTable(capacity=2 * entries // sites + 1, name_bytes=NAME_BYTES[flags.index(0)])
+        contents = (
+            f"the names {', '.join(str(json.loads(entry)[1]) for entry in own[:LISTED_NAMES])} ({len(own)} in all)"
+        )
+        while (found := table.read(self._add(table.write(own), contents))) is None:
+            table = table._replace(capacity=2 * table.capacity)
+
+        names_by_column: list[list[Any]] = [[] for _ in counts_by_column]
+        sites_with_floats = flags[len(NAME_BYTES) :]
+        for column, name in (decode(json.loads(entry)) for entry in found):
+            is_float = type(name) is int and sites_with_floats[column]
+            names_by_column[column].append(float(name) if is_float else plain_name(name))
+        return [sort_names(names) for names in names_by_column]
+
+    def counts(self, counts_by_column: Sequence[Mapping[Any, int]]) -> list[Counter[Any]]:
+        """Return the total count of each of `names`, the most frequent first."""
+        names_by_column = self.names(counts_by_column)
+        columns = zip(counts_by_column, names_by_column, strict=True)
+        totals = iter(self.add_counts(counts.get(name, 0) for counts, names in columns for name in names))
+        counters = [Counter({name: next(totals) for name in names}) for names in names_by_column]
+        return [Counter(dict(counter.most_common())) for counter in counters]
+
+    def add_counts(self, counts: Iterable[int]) -> list[int]:
+        return self._add(np.array([*counts], np.int64), "counts").tolist()
+
+    def _search(self, table_NC: Floats, moments: Moments, rank_QC: Floats | Integers, sums: int) -> Floats:
+        """Return the lowest points of a grid at or below which each column has so many values.
+
+        The grid's steps are powers of two, so it has the whole numbers unless a column's spread is large.
+        """
+        _, mean_C, sd_C = moments
+        columns = [self._without_extremes(column) for column in _known_values(table_NC)]
+
+        _, exponent_C = np.frexp(sd_C * SEARCHED_SDS / BRANCHES)
+        step_C = np.ldexp(0.5, exponent_C)
+        low_QC = np.tile((np.round(mean_C / step_C) - BRANCHES // 2) * step_C, (len(rank_QC), 1))
+        for _ in range(sums):
+            points = low_QC[..., None] + step_C[:, None] * np.arange(1, BRANCHES)
+            own = np.stack([column.searchsorted(points[:, at], "right") for at, column in enumerate(columns)], 1)
+            below = self._add(own.ravel(), "how many values are below thresholds").reshape(own.shape)
+            low_QC = low_QC + step_C * (below < rank_QC[..., None]).sum(2)
+            step_C = step_C / BRANCHES
+
+        is_constant_C = sd_C <= 1e-12 * np.abs(mean_C)
+        return np.where(is_constant_C, mean_C, low_QC + step_C * BRANCHES)
+
+    def _without_extremes(self, column: Floats) -> Floats:
+        """Sort a column, and move its outermost values inwards, so that no threshold cuts off a small group."""
+        if not self.is_group(len(column)):
+            return column[:0]
+        if not self.is_group(len(column) // 2):
+            return np.full_like(column, column.mean())
+        ordered = np.sort(column)
+        return ordered.clip(ordered[self._min_people - 1], ordered[-self._min_people])
+
+
+class OwnSums(Sums):
+    """The exact statistics of the data on this machine, such as the author's sample."""
+
+    def __init__(self) -> None:
+        super().__init__(add=lambda numbers, _: numbers, min_people=1)
+
+    def extremes(self, table_NC: Floats) -> tuple[Floats, Floats]:
+        low_C, high_C = self.quantiles(table_NC, [0, 1])
+        return low_C, high_C
+
+    def quantiles(self, table_NC: Floats, shares: Sequence[float]) -> Floats:
+        return np.stack([np.quantile(column if len(column) else 0.0, shares) for column in _known_values(table_NC)], 1)
+
+    def names(self, counts_by_column: Sequence[Mapping[Any, int]]) -> list[list[Any]]:
+        return [sort_names(counts) for counts in counts_by_column]
+
+
+def count_names(names: Any) -> Counter[Any]:
+    """Count the values of an array, a tensor, a column or any other collection."""
+    if hasattr(names, "tolist"):
+        names = np.array(names.tolist(), object).ravel()
+    return Counter(map(plain_name, names))
+
+
+def plain_name(name: Any) -> Any:
+    """Return a name as a value of Python. Every NaN becomes the same object, which a dict can find."""
+    if isinstance(name, np.generic):
+        name = name.item()
+    return math.nan if isinstance(name, float) and math.isnan(name) else name
+
+
+def sort_names(names: Iterable[Any]) -> list[Any]:
+    """Sort names as scikit-learn does, with None and NaN last."""
+    try:
+        return sorted(names, key=lambda name: (name is math.nan, name is None, name))
+    except TypeError:
+        raise OperatorError(
+            "murmur.shared got both numbers and texts for one column: convert it with .astype(str) at all sites"
+        ).without_data() from None
+
+
+def _as_bytes(column: int, name: Any) -> bytes:
+    if isinstance(name, float) and name.is_integer():  # one empty cell makes pandas read a site's codes as floats
+        name = int(name)
+    return json.dumps([column, encode(name)], ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def _known_values(table_NC: Floats) -> Iterable[Floats]:
+    return (column[~np.isnan(column)] for column in table_NC.T)
+
+
+def _digits_of(value: float | Fraction) -> list[int]:
+    if not abs(value) < 2 ** (BITS * DIGITS - FRACTION_BITS):
+        raise OperatorError("murmur.shared got NaN or a huge number: remove such values first").without_data()
+    scaled = round(abs(Fraction(value)) * (1 << FRACTION_BITS))
+    sign = -1 if value < 0 else 1
+    return [sign * ((scaled >> BITS * place) % (1 << BITS)) for place in range(DIGITS)]

@@ -1,0 +1,202 @@
+"""Answers the calls of `murmur.shared` in one start of a script, or in one call of a task's `data`."""
+
+from __future__ import annotations
+
+import warnings
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from importlib.util import find_spec
+from types import FrameType
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.shared_values import SharedValue, format_values, parse_values
+
+from ..task.check_result import CheckResult, yellow
+from . import pipelines
+from .call_site import CallSite
+from .encoding import decode, encode, is_instance
+from .fits import Fits
+from .name_table import Integers
+from .plain_values import as_array, pool_counter, pool_names, pool_numbers
+from .summands import Summand
+from .sums import OwnSums, Sums
+
+
+class Sites(NamedTuple):
+    """The way to the other sites: a function that waits for a sum, and this site's smallest group."""
+
+    add: Callable[[Summand], Integers]
+    min_people: int
+
+
+class Values:
+    """The shared values of running code.
+
+    Attributes:
+        calls: How often each name has been asked for.
+        lacking: The values that lack a name of this site's data.
+    """
+
+    def __init__(self, given: str | None, sites: Sites | None = None) -> None:
+        """Use the `given` values, and compute others with the `sites`. With None, all come from the code's own data."""
+        self._values = parse_values(given or "")
+        self._uses_own_data = given is None
+        self._sites = sites
+        self._fits = Fits()
+        self._is_complete = False
+        self.calls = Counter[str]()
+        self.lacking: list[str] = []
+
+    def __str__(self) -> str:
+        return format_values(self._values)
+
+    def watching_fits(self) -> AbstractContextManager[None]:
+        return self._fits.watching() if find_spec("sklearn") else nullcontext()
+
+    def complete(self) -> None:
+        """Compute no further value. Code that runs again, such as Lightning's `setup`, gets the same ones again."""
+        self._is_complete = True
+        self._fits.release_data()
+        self.calls.clear()
+
+    def warnings(self) -> Iterator[CheckResult]:
+        for place, name in self._fits.unshared.items():
+            remedy = f"create it as murmur.shared({name}(…))"
+            if name not in pipelines.MODULES:
+                remedy = "use one that murmur.shared supports, see docs/shared-values.md"
+            yield yellow("data", f"{place}: each site fits its own {name}, so the sites mean different things", remedy)
+        yield from self.lacking_names()
+
+    def lacking_names(self) -> Iterator[CheckResult]:
+        for name in dict.fromkeys(self.lacking):
+            problem = f"this site has names that the shared {name} lacks, because they are rare, or not in the sample"
+            yield yellow("data", problem, "drop those rows, or write the full list into the code")
+
+    def share(self, value: Any, frame: FrameType, name: str, mean_of: int | None, sum_of: int | None) -> Any:
+        """Do the work of `murmur.shared`, which this frame has called."""
+        call = CallSite(frame)
+        name = name or call.variable
+        if is_instance(value, "sklearn.base", "BaseEstimator"):
+            return self._share_estimator(name, frame.f_lineno, value)
+
+        pool: Callable[[Sums], Any] | None = None
+        subject = ""
+        if mean_of is not None or sum_of is not None:
+            pool = partial(pool_numbers, value, int(mean_of or sum_of or 0), is_mean=sum_of is None)
+            subject = repr([*value.index] if hasattr(value, "iloc") else as_array(value).shape)
+        elif isinstance(value, Counter):
+            pool = partial(pool_counter, value)
+        elif (occurrences := call.occurrences()) is not None:
+            pool = partial(pool_names, value, occurrences)
+
+        name = self._numbered(name)
+        if name not in self._values:
+            sums = self._sums_for(name, frame.f_lineno, subject, has_sums=pool is not None)
+            pooled = pool(sums) if pool and self._sites else value
+            self._store(name, pooled, sums, is_estimator=False, has_sums=pool is not None)
+
+        shared = decode(self._values[name].encoded)
+        if not isinstance(value, Counter):
+            self._compare_names(name, _texts_in(value), _texts_in(shared))
+        if isinstance(value, defaultdict):
+            return defaultdict(value.default_factory, shared)
+        return shared.to(value.device) if is_instance(value, "torch", "Tensor") else shared
+
+    def _share_estimator(self, name: str, line: int, estimator: Any) -> Any:
+        kinds = [*map(pipelines.kind_of, pipelines.simple_estimators(estimator))]
+        self._fits.after_fit[estimator] = partial(self._share_estimator, name, line)
+        fit = self._fits.take(estimator)
+        if fit is None:
+            _require_unfitted(estimator, line)
+            return estimator
+        if fit.was_used:
+            raise OperatorError(
+                f"{fit.place}: the {type(estimator).__name__} transforms data before it is shared: create it as "
+                f"murmur.shared({type(estimator).__name__}(…)) instead"
+            ).without_data()
+
+        name = self._numbered(name)
+        own_names = _strict_names(estimator)
+        columns = pipelines.columns_of(fit.data)
+        with self._fits.paused(), warnings.catch_warnings(action="ignore"):  # the site's own fit has shown them
+            if name not in self._values:
+                has_sums = all(kind.has_sums for kind in kinds)
+                selections = [selection for *_, selection in getattr(estimator, "transformers_", ())]
+                subject = repr([type(estimator).__name__, columns, [*map(np.size, selections)]])
+                sums = self._sums_for(name, line, subject, has_sums=has_sums)
+                pooled = pipelines.pool(estimator, fit.data, fit.target, sums)
+                self._store(name, pooled, sums, is_estimator=True, has_sums=has_sums)
+
+            stored = decode(self._values[name].encoded)
+            if not self._values[name].is_estimator or stored["columns"] != columns:
+                raise OperatorError(f"the shared {name} is for other columns than {columns}: select them by one list")
+            pipelines.restore(stored, estimator)
+        self._compare_names(name, own_names, _strict_names(estimator))
+        return estimator
+
+    def _numbered(self, name: str) -> str:
+        """Return "encoder" for the first value of that name, "encoder_2" for the second, and so on."""
+        self.calls[name] += 1
+        if self._is_complete and f"{name}_{self.calls[name]}" not in self._values:
+            self.calls[name] = 1
+        return name if self.calls[name] == 1 else f"{name}_{self.calls[name]}"
+
+    def _sums_for(self, name: str, line: int, subject: str, *, has_sums: bool) -> Sums:
+        if self._is_complete:
+            raise OperatorError(
+                f'murmur.shared in line {line} comes too late: call it before the loop, or in data("train")'
+            ).without_data()
+        if self._uses_own_data:
+            return OwnSums()
+        if self._sites is None or not has_sums:
+            raise OperatorError(
+                f"the run's model has no value for murmur.shared in line {line}: start the run with the same code "
+                "and a sample, as in `murmur run start train.py`"
+            ).without_data()
+
+        add, min_people = self._sites
+        return Sums(
+            lambda numbers, what: add(Summand(f"{name} {subject}", line, numbers, f"{name}: {what}")), min_people
+        )
+
+    def _store(self, name: str, value: Any, sums: Sums, *, is_estimator: bool, has_sums: bool) -> None:
+        try:
+            encoded = encode(value)
+        except TypeError as error:
+            raise OperatorError(
+                f"murmur.shared can't store a {error}: share the Counter, list, dict or array that it is made from"
+            ) from None
+        is_pooled = self._sites is not None
+        self._values[name] = SharedValue(encoded, is_estimator, has_sums, is_pooled, sorted(sums.notes))
+
+    def _compare_names(self, name: str, own: set[Any], shared: set[Any]) -> None:
+        if own - shared:
+            self.lacking.append(name)
+
+
+def _require_unfitted(estimator: Any, line: int) -> None:
+    parts = (estimator, *pipelines.simple_estimators(estimator))
+    if any(name.endswith("_") for part in parts for name in vars(part)):
+        raise OperatorError(
+            f"murmur.shared in line {line} doesn't know the data of this {type(estimator).__name__}: share it once, "
+            "and fit it with `fit`. One that all sites load from the same file needs no sharing"
+        ).without_data()
+
+
+def _texts_in(value: Any) -> set[str]:
+    has_names = isinstance(value, list | tuple | set | dict) or getattr(value, "ndim", 0) == 1
+    return {name for name in value if isinstance(name, str)} if has_names else set()
+
+
+def _strict_names(estimator: Any) -> set[tuple[int, Any]]:
+    """Return the names of an encoder that has no code for other ones, each with its column."""
+    fields = vars(estimator)
+    if fields.get("handle_unknown", "error") != "error" or type(estimator).__name__ == "OneHotEncoder":
+        return set()
+    columns = fields.get("categories_") or [fields.get("classes_", ())]
+    return {(column, name) for column, names in enumerate(columns) for name in names if name == name}

@@ -1,0 +1,30 @@
+"""Replaces a function of a library within a block."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from functools import wraps
+from typing import Any
+
+
+@contextmanager
+def replacing(owner: object, name: str, replacement: Callable[..., Any]) -> Generator[None]:
+    """Make the calls of a module's or a class's function go to `replacement(original, *arguments)`."""
+    original = getattr(owner, name)
+    definition = inspect.getattr_static(owner, name)
+    is_inherited = name not in vars(owner)
+
+    @wraps(original)
+    def dispatch(*arguments: Any, **options: Any) -> Any:
+        return replacement(original, *arguments, **options)
+
+    setattr(owner, name, dispatch)
+    try:
+        yield
+    finally:
+        if is_inherited:
+            delattr(owner, name)
+        else:
+            setattr(owner, name, definition)

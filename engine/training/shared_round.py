@@ -1,0 +1,37 @@
+"""A round at a site in which it adds to a sum for `murmur.shared`."""
+
+from __future__ import annotations
+
+from functools import partial
+from time import monotonic
+
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.studies import MIN_PEOPLE
+
+from ..session import Session
+from ..shared.tasks import sharer_of
+from ..task.job import Job, Result
+from ..task.task import Task
+from .custom_algorithm import EngineSite, custom_algorithm
+
+
+def shared_round(task: Task, job: Job, session: Session) -> Result:
+    """Let the task run until it needs a sum that the version doesn't have, and write its part as the update."""
+    started = monotonic()
+    algorithm = custom_algorithm(job, task)
+    assert algorithm is not None, "it gives the run its kind"
+    sharer = sharer_of(task, job.client)
+    if sharer is None:
+        raise OperatorError("this site's code doesn't call murmur.shared: install the run's code").without_data()
+
+    site = EngineSite(algorithm, job, session, has_model=False)
+    site.state["next_summand"] = partial(sharer.next_summand, min_people=job.disclosure.get("min_people", MIN_PEOPLE))
+    site.work(examples=0)
+    return Result(
+        update=job.update,
+        examples=0,
+        steps=0,
+        metrics={},
+        seconds=monotonic() - started,
+        contents=site.state["contents"],
+    )

@@ -1,0 +1,159 @@
+"""A script validates and saves shared models, and runs the code after its loop once."""
+
+from pathlib import Path
+
+import pytest
+
+import murmur
+from murmur import Script, simulate
+from tests.scripts import write
+
+pytestmark = pytest.mark.slow
+
+# An epoch adds the site's argument to the weight. With the sites 1 and 3, version n has the weight 2n.
+SET_UP = """
+import copy, sys, torch, murmur
+
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), float(sys.argv[1]) / 2)
+loader = torch.utils.data.DataLoader([0, 1])
+
+def step():
+    optimizer.zero_grad()
+    (-model.weight.sum()).backward()
+    optimizer.step()
+
+def train():
+    for _ in loader:
+        step()
+
+def note(*values):
+    with open(f"notes-{sys.argv[1]}", "a") as file:
+        print(*values or [model.weight.item()], file=file)
+"""
+LOOP = "for epoch in murmur.epochs(range(4), model, loader):\n    train()\n"
+BEST = f"""
+best, lowest, errors = None, 99, []
+{LOOP}
+    model.eval()
+    errors.append(abs(model.weight.item() - 2))
+    if errors[-1] < lowest:
+        best, lowest = copy.deepcopy(model.state_dict()), errors[-1]
+model.load_state_dict(best)
+note(model.weight.item(), *errors)
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def final_weight(source: str, **settings) -> float:
+    file = write(Path(), SET_UP + source)
+    return float(simulate({site: Script(file, site) for site in "13"}, **settings).state_dict()["weight"])
+
+
+def notes(site: int = 1) -> list[float]:
+    return [*map(float, Path(f"notes-{site}").read_text().split())]
+
+
+@pytest.mark.parametrize(("settings", "weight"), [({"by_client": True}, 8), ({"rounds": 2}, 4)])
+def test_the_rest_runs_once_with_the_final_model(settings: dict, weight: int):
+    assert final_weight(LOOP + "note()", **settings) == weight
+    assert notes(1) == notes(3) == [weight]
+
+
+@pytest.mark.parametrize("data", ["loader", "2"])
+@pytest.mark.parametrize(
+    "use", ["model.eval()", "model.state_dict()", "copy.deepcopy(model)", "torch.save(model, 'm')"]
+)
+def test_the_loop_uses_shared_models(use: str, data: str, caplog):
+    assert final_weight(LOOP.replace("loader", data) + f"    {use}; note()") == 8
+    assert notes() == [2, 4, 6, 8]
+    assert not caplog.text
+
+
+def test_a_validation_within_an_epoch_ends_no_round():
+    assert final_weight(LOOP.replace("train()", "step(); model.eval(); note(); step()")) == 8
+    assert notes() == [0.5, 2.5, 4.5, 6.5]
+
+
+@pytest.mark.parametrize("steps", ["model.weight.data *= 0; model.eval()", "model.eval(); model.weight.data *= 0"])
+def test_weights_that_are_swapped_for_a_validation_are_not_trained_or_sent(steps: str):
+    swap = f"    own = model.weight.item(); {steps}; model.weight.data += own"
+    assert final_weight(LOOP.replace("train()", "note(); train()") + swap) == 8
+    assert notes() == [0, 2, 4, 6]
+
+
+def test_the_best_model_survives_a_restart():
+    def interrupt(finished) -> None:
+        if finished.n == 3:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        final_weight(BEST, store="store", on_round=interrupt)
+    assert final_weight(BEST, store="store", resume=murmur.interrupted_history().run) == 8
+    assert notes() == [2, 0, 2, 4, 6]
+
+
+@pytest.mark.parametrize("use", ["pass", "model.eval()"])
+def test_a_script_that_stops_early_ends_once_with_that_rounds_model(use: str):
+    assert final_weight(f"{LOOP}    {use}\n    if epoch >= 1:\n        break\nnote()") == 8
+    assert notes() == [4]
+
+
+def test_a_checkpoint_from_the_middle_of_a_round_is_named(caplog):
+    final_weight(LOOP + "    torch.save(model.state_dict(), 'best.pt')", train={"epochs": 2})
+    assert "train.py, line 23 saves weights that may be one site's own" in caplog.text
+
+
+def test_a_rehearsal_replaces_no_checkpoint_and_does_not_end():
+    Path("best.pt").write_text("earlier")
+    script = Script(write(Path(), SET_UP + LOOP + "    torch.save(model, 'best.pt')\nnote()"), "1")
+    script.rehearse()
+    simulate([script])
+    assert Path("best.pt").read_text() == "earlier"
+    assert not Path("notes-1").exists()
+
+
+@pytest.mark.parametrize(("code", "text"), [("1 / 0", "ZeroDivisionError"), ("import os; os._exit(3)", "status 3")])
+def test_an_error_after_the_loop_does_not_fail_the_run(code: str, text: str, caplog):
+    assert final_weight(LOOP + code) == 8
+    assert "the code after the script's loop has failed" in caplog.text
+    assert text in caplog.text
+
+
+def test_an_error_in_the_loop_keeps_its_class():
+    with pytest.raises(ZeroDivisionError):
+        final_weight(LOOP + "    model.eval(); 1 / 0")
+
+
+def test_each_start_has_its_own_libraries_and_a_divided_script_starts_once_for_each_site():
+    start = "assert not hasattr(torch, 'app'); torch.app = note(0)\n"
+    start += "loader = torch.utils.data.DataLoader([*range(8)], shuffle=True)\n"
+    simulate(write(Path(), SET_UP + start + LOOP), clients=4, options={"args": "1"})
+    assert len(notes()) == 4 + 1  # one more shows that two starts have the same data
+
+
+@pytest.mark.parametrize(
+    ("loss", "targets", "expected"),
+    [
+        ("MSELoss", [8, -6], {"loss": 2, "mae": 1}),
+        ("BCEWithLogitsLoss", [1, 1], {"loss": 4, "accuracy": 0.5}),
+    ],
+)
+def test_test_data_gives_the_shared_models_metrics(loss: str, targets: list[int], expected: dict):
+    test = f"torch.nn.{loss}\ntest = (torch.tensor([[1.0], [-1.0]]), torch.tensor({targets}))\n"
+    file = write(Path(), SET_UP + test + LOOP.replace("loader", "loader, test=test"))
+    assert simulate({site: Script(file, site) for site in "13"}).final == pytest.approx(expected, abs=1e-3)
+
+
+@pytest.mark.parametrize(("inputs", "warns"), [("x", False), ("x / 255", True)])
+def test_a_step_that_test_batches_lack_is_named(inputs: str, warns: bool, caplog):
+    data = "loader = torch.utils.data.DataLoader([(torch.ones(1), 1)]); torch.nn.MSELoss\n"
+    final_weight(
+        data + LOOP.replace("loader", "loader, test=loader").replace("train()", f"for x, _ in loader: model({inputs})")
+    )
+    assert ("changes a batch before its model gets it" in caplog.text) == warns

@@ -1,0 +1,59 @@
+"""A script is told where it derives a meaning from one site's data."""
+
+import ast
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from murmur import Script
+from murmur.engine.script.unshared import unshared_values
+from murmur.engine.task.task import load_task
+from murmur.protocol.errors import OperatorError
+from tests.scripts import WHOLE_JOB, write, write_patients
+
+
+@pytest.mark.parametrize(
+    ("code", "value", "subject"),
+    [
+        (
+            "counts = {}\nids = {{w: n for n, (w, _) in enumerate(counts.most_common(9))}}",
+            "Counter(words)",
+            "vocabulary",
+        ),
+        ("for n, name in enumerate({}): ids[name] = n + 1", "sorted(set(y))", "classes"),
+        ("for word in {}: ids[word] = len(ids)", "Counter(words)", "vocabulary"),
+        ("sd = {}\nx = (x - mean) / (sd + 1e-8)", "x.std(0)", "scales"),
+        ("x = pd.get_dummies(x); x = x.reindex(columns={})", "x.columns", "categories"),
+    ],
+)
+def test_a_derived_value_is_named_until_it_is_shared(code: str, value: str, subject: str):
+    (warning,) = unshared_values("train.py", ast.parse(code.format(value)))
+    assert warning.said.startswith("train.py, line") and subject in warning.said
+    assert not [*unshared_values("train.py", ast.parse(code.format(f"murmur.shared({value})")))]
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "ids = {name: n for n, name in enumerate(['a', 'b'])}",
+        "def __getitem__(self, row): return (image - image.mean()) / image.std()",
+        "x = (x - 0.5) / 0.25",
+    ],
+)
+def test_constants_and_single_examples_need_no_sharing(code: str):
+    assert not [*unshared_values("train.py", ast.parse(code))]
+
+
+@pytest.mark.slow
+def test_an_unshared_estimator_is_named_with_its_line(tmp_path: Path):
+    source = WHOLE_JOB.replace("murmur.shared(StandardScaler())", "StandardScaler()")
+    with closing(Script(write(tmp_path, source), write_patients(tmp_path)[:1])) as script:
+        (warning,) = script.warnings()
+    assert warning.said.startswith("train.py, line 15: each site fits its own StandardScaler")
+    assert warning.todo == "create it as murmur.shared(StandardScaler(…))"
+
+
+def test_a_notebook_gets_the_command_that_converts_it():
+    with pytest.raises(OperatorError, match=r"jupyter nbconvert --to script 'my heart\.ipynb'"):
+        load_task("my heart.ipynb", {})

@@ -1,0 +1,217 @@
+"""`murmur.shared` gives the value of the pooled data, keeps small groups at their sites, and is stored with a model."""
+
+import pickle  # noqa: TID251 (scripts pickle their scalers; nothing is loaded)
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from sklearn import preprocessing as pre
+from sklearn.base import clone
+from sklearn.compose import ColumnTransformer
+from sklearn.decomposition import PCA
+from sklearn.feature_extraction.text import CountVectorizer, TfidfVectorizer
+from sklearn.impute import SimpleImputer
+from sklearn.pipeline import make_pipeline
+
+import murmur
+from murmur.engine.shared.name_table import NameTable
+from murmur.engine.shared.tasks import sharer_of
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.shared_values import without_sums
+from murmur.protocol.tensors import Layout, write_file
+from murmur.simulation.shared_values import pool
+
+RANDOM = np.random.default_rng(0)
+NUMBERS = [RANDOM.normal(site, 1 + site, (41 + 20 * site, 3)) * [1, 1e-9, 100] + [0, 0, 1e9] for site in range(3)]
+GAPS = [np.where(RANDOM.random(table.shape) < [0.2, site == 0, 0], np.nan, table) for site, table in enumerate(NUMBERS)]
+CODES = [np.repeat([[site - 4, 0], [site, 1], [9, 1]], 7, 0) for site in range(3)]
+LABELS = [np.repeat(names, 6) for names in (["copd", "asthma"], ["copd", "肺炎"], ["copd", "a long name" * 9])]
+MIXED = [np.array([[label, row + site, row] for row, label in enumerate(LABELS[site])], object) for site in range(3)]
+TEXTS = [np.array([f"the {word} hurts"] * 5 + ["the end", "knee knee"] * 6) for word in ("arm", "leg", "knee")]
+
+
+class Site:
+    def __init__(self, share, rows) -> None:
+        self.share = share
+        self.rows = rows
+
+    def data(self, split: str):
+        return self.share(self.rows)
+
+
+@pytest.fixture
+def pooled(tmp_path: Path):
+    def compute(share, rows_by_site):
+        """Return the first site's value, and the values in a model's file."""
+        sites = [Site(share, rows) for rows in rows_by_site]
+        first = sharer_of(sites[0])
+        values = pool(dict(enumerate(map(sharer_of, sites))), without_sums(first.shared_values()))
+        first.use_values(values)
+        write_file(tmp_path / "model", {}, Layout((), shared=values))
+        return sites[0].data("train"), murmur.load_shared(tmp_path / "model")
+
+    return compute
+
+
+def dense(table):
+    return np.asarray(table.toarray() if hasattr(table, "toarray") else table)
+
+
+def test_without_murmur_it_returns_its_argument():
+    assert murmur.shared(LABELS, mean_of=3) is LABELS
+
+
+BY_COLUMN = [("kind", pre.OneHotEncoder(), [0]), ("age", make_pipeline(SimpleImputer(), pre.StandardScaler()), [1])]
+
+
+@pytest.mark.filterwarnings("ignore:Skipping features|invalid value")  # of the site that lacks a column
+@pytest.mark.parametrize(
+    ("estimator", "tables"),
+    [
+        (pre.StandardScaler(), GAPS),
+        (pre.StandardScaler(with_mean=False), CODES),
+        (pre.MinMaxScaler((-1, 1)), CODES),
+        (pre.MaxAbsScaler(), CODES),
+        (pre.RobustScaler(unit_variance=True), CODES),
+        (SimpleImputer(add_indicator=True), GAPS),
+        (SimpleImputer(strategy="median", missing_values=-4), CODES),
+        (SimpleImputer(strategy="most_frequent", missing_values=0), CODES),
+        (SimpleImputer(strategy="constant", fill_value=7), GAPS),
+        (pre.LabelEncoder(), LABELS),
+        (pre.LabelBinarizer(), LABELS),
+        (pre.MultiLabelBinarizer(), CODES),
+        (pre.OneHotEncoder(drop="first", dtype=np.float32), CODES),
+        (pre.OrdinalEncoder(), [labels[:, None] for labels in LABELS]),
+        (CountVectorizer(max_features=3), TEXTS),
+        (TfidfVectorizer(ngram_range=(1, 2), max_df=0.5), TEXTS),
+        (make_pipeline(SimpleImputer(), pre.StandardScaler(), pre.FunctionTransformer(np.tanh)), GAPS),
+        (ColumnTransformer(BY_COLUMN, remainder="passthrough"), MIXED),
+        (make_pipeline(ColumnTransformer(BY_COLUMN, sparse_threshold=0), pre.PolynomialFeatures()), MIXED),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_an_estimator_equals_the_pooled_one(estimator, tables, pooled):
+    def share(rows):
+        fitted = murmur.shared(clone(estimator).fit(rows))
+        return fitted
+
+    own, stored = pooled(share, tables)
+    rows = np.concatenate(tables)
+    expected = dense(clone(estimator).fit(rows).transform(rows)).astype(float)
+    for shared in (own, stored["fitted"]):
+        np.testing.assert_allclose(dense(shared.transform(rows)).astype(float), expected, atol=1e-7)
+        assert b"murmur" not in pickle.dumps(shared)
+
+
+def test_an_estimator_that_is_shared_first_pools_each_of_its_fits(pooled):
+    def share(rows):
+        encoder = murmur.shared(pre.LabelEncoder())
+        return [sorted(set(encoder.fit_transform(column))) for column in rows.T]
+
+    codes, stored = pooled(share, CODES)
+    assert codes == [[0, 3, 6], [0, 1]]
+    assert {name: len(encoder.classes_) for name, encoder in stored.items()} == {"encoder": 7, "encoder_2": 2}
+
+
+def test_names_counts_and_means_keep_their_types(pooled):
+    def share(rows):
+        tensor = torch.tensor(rows)
+        murmur.shared(sorted(set(rows)), "names")
+        murmur.shared(np.unique(rows), "array")
+        murmur.shared(Counter(rows), "counts")
+        murmur.shared(tensor.float().mean(), "mean", mean_of=len(rows))
+        murmur.shared(tensor.bincount(minlength=3), "cases", sum_of=len(rows))
+
+    _, stored = pooled(share, [[0] * 5 + [1], [1] * 6, [2] * 8])
+    assert stored["names"] == stored["array"].tolist() == [0, 1, 2]
+    assert stored["counts"].most_common() == [(2, 8), (1, 7), (0, 5)]
+    assert stored["mean"].equal(torch.tensor(23 / 20))
+    assert stored["cases"].equal(torch.tensor([5, 7, 8]))
+
+
+def sent_by_one_site(share, rows) -> list[list[int]]:
+    sharer = sharer_of(Site(share, rows))
+    totals = []
+    while (summand := sharer.next_summand("", totals, 5)).line:
+        totals.append(summand.numbers)
+    return [numbers.tolist() for numbers in (*totals, summand.numbers, summand.header())]
+
+
+@pytest.mark.parametrize(
+    "share",
+    [
+        lambda rows: murmur.shared(sorted(set(rows))),
+        lambda rows: murmur.shared(Counter(rows)),
+        lambda rows: murmur.shared(pre.LabelEncoder().fit(rows)),
+        lambda rows: murmur.shared(TfidfVectorizer().fit(rows)),
+    ],
+)
+def test_nothing_that_a_site_sends_depends_on_a_rare_name(share):
+    def sent(name: str, rows: int):
+        return sent_by_one_site(share, ["flu"] * 5 + [name] * rows)
+
+    assert sent("leprosy", 4) == sent("rabies" * 9, 4)
+    assert sent("leprosy", 5) != sent("rabies", 5)
+
+
+def test_no_extreme_is_one_persons_value(pooled):
+    ages = [np.r_[18, 30:70, 104][:, None] + site for site in range(3)]
+    scaler, _ = pooled(lambda rows: murmur.shared(pre.MinMaxScaler().fit(rows)), ages)
+    assert (scaler.data_min_, scaler.data_max_) == (33, 68)  # the fifth from each end
+
+
+def test_a_median_is_close_to_the_pooled_one(pooled):
+    imputer, _ = pooled(lambda rows: murmur.shared(SimpleImputer(strategy="median").fit(rows)), NUMBERS)
+    rows = np.concatenate(NUMBERS)
+    assert (abs(imputer.statistics_ - np.median(rows, 0)) <= rows.std(0) / 256).all()
+
+
+def test_a_site_with_few_rows_adds_nothing(pooled):
+    scaler, _ = pooled(lambda rows: murmur.shared(pre.StandardScaler().fit(rows)), [[[1]] * 5, [[3]] * 5, [[99]] * 4])
+    assert scaler.mean_ == 2
+
+
+def test_a_rare_category_gets_zeros(pooled):
+    tables = [[["a"]] * 5 + [["rare"]], [["b"]] * 5]
+    columns, _ = pooled(lambda rows: murmur.shared(pre.OneHotEncoder()).fit_transform(rows), tables)
+    assert dense(columns)[-2:].tolist() == [[1, 0], [0, 0]]
+
+
+def test_what_sums_cannot_give_comes_from_the_sample_and_never_from_a_site(pooled):
+    def share(rows):
+        return murmur.shared(PCA(1).fit(rows), "pca"), murmur.shared(rows.max(0), "highest")
+
+    _, stored = pooled(share, CODES)
+    np.testing.assert_allclose(stored["pca"].transform(CODES[2]), PCA(1).fit(CODES[0]).transform(CODES[2]))
+    with pytest.raises(OperatorError, match=r"has no value for murmur\.shared"):
+        sent_by_one_site(share, CODES[0])
+
+
+def test_a_table_that_is_too_small_is_noticed():
+    names = sorted(str(number).encode() for number in range(500))
+    for capacity, expected in ((500, names), (100, None)):
+        table = NameTable(capacity, name_bytes=16)
+        assert table.read(table.write(names[:300]) + table.write(names[200:])) == expected
+
+
+def shares_too_late(rows):
+    scaler = pre.StandardScaler()
+    return scaler.fit_transform(rows), murmur.shared(scaler)
+
+
+@pytest.mark.parametrize(
+    ("share", "tables", "message"),
+    [
+        (shares_too_late, CODES, "transforms data before it is shared"),
+        (lambda rows: murmur.shared(pre.StandardScaler().fit(rows)), [CODES[0], NUMBERS[0]], "different columns.*line"),
+        (lambda rows: murmur.shared(SimpleImputer(fill_value=rows.min()).fit(rows)), CODES, "or settings"),
+        (lambda rows: murmur.shared(pre.PowerTransformer()), CODES, "can't store a PowerTransformer"),
+        (lambda rows: murmur.shared(object()), CODES, "share the Counter, list, dict or array"),
+        (lambda rows: murmur.shared(sorted(set(rows))), [[1] * 5, ["1"] * 5], "both numbers and texts"),
+    ],
+)
+def test_a_mistake_is_explained(share, tables, message: str, pooled):
+    with pytest.raises(OperatorError, match=message):
+        pooled(share, tables)

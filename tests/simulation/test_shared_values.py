@@ -1,0 +1,90 @@
+"""Simulated tasks and scripts get one value of `murmur.shared`, and the model's file has it."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+import murmur
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipes.privacy import Dp
+from tests.command import murmur as command
+from tests.scripts import WHOLE_JOB, write, write_patients
+
+
+class Ages:
+    criterion = torch.nn.MSELoss()
+
+    def __init__(self, age: float = 40) -> None:
+        self.ages = age + torch.arange(-10.0, 11)[:, None]
+
+    def model(self):
+        return torch.nn.Linear(1, 1)
+
+    def data(self, split: str):
+        mean = murmur.shared(self.ages.mean(), mean_of=len(self.ages))
+        self.used = float(mean)
+        return torch.utils.data.TensorDataset((self.ages - mean) / 10, self.ages / 100)
+
+
+class TooEarly(Ages):
+    def __init__(self) -> None:
+        self.classes = murmur.shared(["a"])
+
+
+def mean_of(history) -> float:
+    return float(murmur.load_shared(history.model)["mean"])
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"secure": True}, {"strategy": {"name": "scaffold"}}, {"strategy": {"name": "ditto"}}]
+)
+def test_tasks_use_the_pooled_value_and_versions_keep_it(settings: dict):
+    tasks = [Ages(age) for age in (30, 40, 80)]
+    assert mean_of(murmur.simulate(tasks, rounds=2, **settings)) == 50
+    assert [task.used for task in tasks] == [50] * 3
+
+
+def test_divided_data_has_the_value_of_the_whole():
+    assert mean_of(murmur.simulate(Ages, clients=7, rounds=1)) == 40
+
+
+def test_a_run_from_a_version_keeps_its_values():
+    first = murmur.simulate([Ages(30), Ages(50)], rounds=1)
+    later = Ages(90)
+    assert mean_of(murmur.simulate([later], rounds=1, init=first.model)) == later.used == 40
+
+
+def test_differential_privacy_uses_no_sums(caplog):
+    tasks = [Ages(age) for age in (30, 40, 80)]
+    murmur.simulate(tasks, rounds=1)
+    assert (
+        mean_of(
+            murmur.simulate(
+                tasks,
+                rounds=1,
+                strategy={"weighting": "uniform"},
+                dp=Dp(mode="central", clip_norm=1, noise_multiplier=1),
+            )
+        )
+        == 30
+    )
+    assert "get mean from the data of client-0, because the privacy budget" in caplog.text
+
+
+def test_a_call_before_the_run_is_refused():
+    with pytest.raises(OperatorError, match=r"in __init__\(\): move that to data"):
+        murmur.simulate([TooEarly()], rounds=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", [("sites/*",), ("sites/*/patients.csv", "--", "{}")])
+def test_each_site_of_a_script_gets_its_own_files(words: tuple[str, ...], tmp_path: Path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_patients(tmp_path / "sites")
+    done = command("simulate", write(tmp_path, WHOLE_JOB), "--no-store", "--out", "model", "--each", *words)
+    assert done.code == 0 and "warning" not in done.err, done.err
+    assert "Computed from all sites' sums: classes, scaler." in done.err
+
+    values = murmur.load_shared("model")
+    assert (values["classes"], values["scaler"].mean_) == (["middle", "old", "young"], pytest.approx([49.5]))
