@@ -57,8 +57,11 @@ def start_sums(client: Client, recipe: Recipe, sites: Sequence[str], given: str)
         "description": f"The values of murmur.shared for the training of {recipe.name}",
         "rounds": MAX_ROUNDS,
         "metrics": [],
-        "cohort": {"min": len(sites), "clients": [*sites], "attempts": recipe.cohort.attempts},
-        "secure": recipe.secure.model_dump(include={"on", "threshold", "degree"}, exclude_defaults=True),
+        "cohort": recipe.cohort.model_dump(include={"attempts", "patience_s"})
+        | {"min": len(sites), "clients": [*sites]},
+        "secure": recipe.secure.model_dump(
+            include={"on", "threshold", "degree", "corrupt", "dropout"}, exclude_defaults=True
+        ),
         "strategy": {"name": SHARED},
     }
     content = np.frombuffer(given.encode(), np.uint8)

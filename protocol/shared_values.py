@@ -9,6 +9,10 @@ from typing import Any, NamedTuple
 from .errors import OperatorError
 
 MAX_BYTES = 6 << 20  # of their JSON, which may double in a header
+_NO_SUMS = (
+    "Murmur can't pool such a value. For names, write murmur.shared(sorted(set(labels))) in one expression; "
+    "docs/shared-values.md has the other forms"
+)
 NOT_IN_BUDGET = "the privacy budget would not count the sites' sums"
 
 
@@ -62,7 +66,7 @@ def describe_values(text: str, sample: str, why_no_sums: str = "") -> tuple[list
     notes = [f"Computed from all sites' sums: {', '.join(pooled)}."] if pooled else []
     notes += [f"{name}: {note}." for name in pooled for note in values[name].notes]
 
-    reasons = {True: why_no_sums, False: "sums can't give such a value (see docs/shared-values.md)"}
+    reasons = {True: why_no_sums, False: _NO_SUMS}
     warnings: list[str] = []
     for has_sums, reason in reasons.items():
         names = [name for name, value in values.items() if not value.is_pooled and value.has_sums == has_sums]

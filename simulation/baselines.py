@@ -22,8 +22,10 @@ from murmur.engine.data.sampling_weights import read_sampling_weights
 from murmur.engine.data.sources import Sets, Stream, classes, read, row_reader
 from murmur.engine.inspect.extra_calls import StateBeforeReading
 from murmur.engine.loaded_task import LoadedTask
+from murmur.engine.model.initial_weights import shared_values_in
 from murmur.engine.model.tensor_roles import local_of
 from murmur.engine.session import Session
+from murmur.engine.shared.tasks import values_of
 from murmur.engine.task.check_result import Report
 from murmur.engine.task.job import Job
 from murmur.engine.task.kind import TaskKind, input_kind_of, kind_of
@@ -153,6 +155,7 @@ def train_alone(
         local_parts.adopt(client, 0, shutil.copyfile(own, folder / "own"))  # as its state after round 0
 
     federation = Federation({client: task})
+    federation.share_values(shared_values_in(init) or values_of(task), is_private=False)  # those of the federated run
     federation.findings = findings or federation.findings
     simulation = Simulation(
         federation,

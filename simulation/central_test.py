@@ -9,6 +9,7 @@ from pathlib import Path
 
 from murmur.aggregation.algorithm.base import Algorithm, overrides
 from murmur.engine.model.files import build_model
+from murmur.engine.shared.tasks import use_values_in
 from murmur.engine.task.task import Task, load_task
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals, add_metrics, parse_metric, why_target_is_unclear
@@ -68,8 +69,12 @@ def hold_out(federation: Federation, count: int, seed: int) -> tuple[Federation,
 class CentralTestRunner:
     """Tests versions as a `CentralTest` says, and decides when the run ends."""
 
-    def __init__(self, test: CentralTest, held_out: Federation | None, recipe: Recipe) -> None:
+    def __init__(
+        self, test: CentralTest, held_out: Federation | None, recipe: Recipe, version: Path | None = None
+    ) -> None:
         """Load the test data: that of the held-out clients if there are any, otherwise that of the test's task.
+
+        The tasks prepare it with the shared values of `version`.
 
         Raises:
             OperatorError: If a task can't be evaluated here, or the direction of a target is unknown.
@@ -87,6 +92,9 @@ class CentralTestRunner:
             tasks = {client: held_out.task(client) for client in held_out.ids}
         else:
             tasks = {"the test task": load_task(test.task, {}) if isinstance(test.task, str) else test.task}
+        if version is not None:
+            for task in tasks.values():
+                use_values_in(version, task)
         test_sets = load_test_sets(tasks, "test")
         # Clients whose models differ, for example in how they scale their inputs, are each measured with their own.
         share_model = held_out is None or held_out.same_model

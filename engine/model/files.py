@@ -388,9 +388,11 @@ def map_tensors(path: Path, layout: Layout) -> dict[str, Tensor]:
     return tensors
 
 
-def write_tensors(tensors: Mapping[str, Tensor], path: Path, buffers: frozenset[str] = frozenset()) -> Layout:
+def write_tensors(
+    tensors: Mapping[str, Tensor], path: Path, buffers: frozenset[str] = frozenset(), shared: str = ""
+) -> Layout:
     """Write tensors as a canonical safetensors file. `buffers` names those that are not parameters."""
-    return _write_file(_layout_of(tensors, buffers), tensors, path)
+    return _write_file(replace(_layout_of(tensors, buffers), shared=shared), tensors, path)
 
 
 def write_update(trained: Mapping[str, Tensor], model: Path, path: Path, *, scale: float = 1.0) -> Layout:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -98,7 +99,8 @@ class ScriptProcess:
                 send(self._process.link, request, arguments)
             return self._wait_for_answer(while_waiting)
         except BaseException:
-            self._process.kill()
+            with suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
             self.close()
             raise
 

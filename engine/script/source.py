@@ -29,13 +29,11 @@ class Source(NamedTuple):
 
     Attributes:
         reported_names: Those that it passes to `murmur.report`.
-        shares_values: Whether it calls `murmur.shared`.
         words: The names of its variables, attributes and modules.
         large_imports: Those that may be done before it starts, as pairs of a module and a member.
     """
 
     reported_names: tuple[str, ...]
-    shares_values: bool
     words: frozenset[str]
     large_imports: tuple[tuple[str, str], ...]
     warnings: tuple[CheckResult, ...]
@@ -69,7 +67,6 @@ def read_script(file: Path) -> Source:
         imports += [(f"sklearn.{module}", "") for module in MODULES.values()]
     return Source(
         reported_names=tuple(dict.fromkeys(keyword.arg or ANY_NAME for keyword in keywords)),
-        shares_values=any(name == "shared" for name, _ in calls),
         words=words,
         large_imports=() if words & {"environ", "load_dotenv"} else tuple(imports),  # imports read such variables
         warnings=tuple(warning for path, tree in tree_by_file.items() for warning in unshared_values(path.name, tree)),

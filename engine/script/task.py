@@ -148,10 +148,6 @@ class Script:
 
     # The members of a `Sharer`
 
-    @property
-    def shares_values(self) -> bool:
-        return self._rounds.source.shares_values
-
     def shared_values(self) -> str:
         return self._rounds.started().loop.values
 

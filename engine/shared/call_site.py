@@ -10,9 +10,27 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import numpy as np
+
 from murmur.protocol.system.syntax import parse_source
 
-_LOOKUPS = (ast.Name, ast.Attribute, ast.Subscript, ast.Constant, ast.Slice, ast.Tuple, ast.UnaryOp, ast.USub, ast.Load)
+from .statistics import FUNCTIONS, Statistic
+
+_CONVERSIONS = ("astype", "dropna", "fillna", "lower", "strip", "numpy", "to_numpy", "tolist")
+_LOOKUPS = (
+    ast.Name,
+    ast.Attribute,
+    ast.Subscript,
+    ast.Constant,
+    ast.Slice,
+    ast.Tuple,
+    ast.List,
+    ast.Compare,
+    ast.cmpop,
+    ast.UnaryOp,
+    ast.USub,
+    ast.Load,
+)
 
 
 def place_of(frame: FrameType) -> str:
@@ -23,39 +41,92 @@ class CallSite:
     """The call that a frame is making.
 
     Attributes:
-        variable: The variable that gets its result, or else the one that it passes, or else "value".
+        variable: The variable that gets its result, or else the one that it passes, or else "line_7". In a
+            loop over columns, it ends with the column, as in "means[age]".
     """
 
     def __init__(self, frame: FrameType) -> None:
         self._frame = frame
+        self._tree = _parse("".join(linecache.getlines(frame.f_code.co_filename)))
         self._argument: ast.expr | None = None
         target: ast.expr | None = None
+        is_assigned = False
         position = inspect.getframeinfo(frame).positions
         end = (position.end_lineno, position.end_col_offset) if position else None
 
-        def is_this_call(node: ast.AST) -> bool:
+        def is_this_call(node: ast.AST | None) -> bool:
             return isinstance(node, ast.Call) and (node.end_lineno, node.end_col_offset) == end
 
-        for node in ast.walk(_parse("".join(linecache.getlines(frame.f_code.co_filename)))):
+        for node in ast.walk(self._tree):
             match node:
                 case ast.Assign(targets=[assigned, *_]) | ast.AnnAssign(target=assigned):
-                    target = assigned if any(map(is_this_call, ast.walk(node))) else target
+                    if any(map(is_this_call, ast.walk(node))):
+                        target = assigned
+                        is_assigned = is_this_call(_before_fit(node.value))
                 case ast.Call(args=[argument, *_]) if is_this_call(node):
                     self._argument = argument
                 case _:
                     pass
-        self.variable = _variable_in(target) or _variable_in(self._argument) or "value"
+        self.variable = _variable_in(target) or _variable_in(self._argument) or f"line_{frame.f_lineno}"
+        if _variable_in(target) and not is_assigned:  # in `sd = shared(variance) ** 0.5`, it is not the sd
+            self.variable = f"for_{self.variable}"
+        if column := self._column_in(target) or self._column_in(self._argument):
+            self.variable += f"[{column}]"
 
     def occurrences(self) -> Any:
         """Return `labels` for an argument such as `sorted(set(labels))`, whose value doesn't show which names are rare.
 
-        It is None for any other argument, and if reading `labels` again would call a function.
+        It is None for any other argument, and if reading `labels` again might have side effects.
         """
         source = _deduplicated(self._argument)
-        if source is None or not all(isinstance(node, _LOOKUPS) for node in ast.walk(source)):
+        if source is None or not all(map(_only_reads, ast.walk(source))):
             return None
+        return self._evaluate(source)
+
+    def statistic(self, value: Any) -> Statistic | None:
+        """Describe an argument such as `x.std(0)`, under the same condition as `occurrences`."""
+        match self._argument:
+            case ast.Call(func=ast.Attribute(value=owner, attr=function), args=arguments, keywords=keywords):
+                parts = [owner, *arguments, *(keyword.value for keyword in keywords)]
+            case _:
+                return None
+        function = function.removeprefix("nan")
+        if function not in FUNCTIONS or not all(_only_reads(node) for part in parts for node in ast.walk(part)):
+            return None
+
+        data, *others = map(self._evaluate, (owner, *arguments))
+        options = {str(keyword.arg): self._evaluate(keyword.value) for keyword in keywords}
+        if data is np:  # also of a column of pandas, whose own default is 1
+            options.setdefault("ddof", 0)
+        if inspect.ismodule(data) and others:
+            data, *others = others
+        return Statistic.of(value, function, data, others, options)
+
+    def _evaluate(self, source: ast.expr) -> Any:
         code = compile(ast.Expression(source), self._frame.f_code.co_filename, "eval")
         return eval(code, self._frame.f_globals, self._frame.f_locals)  # noqa: S307 (the caller has just run it)
+
+    def _column_in(self, expression: ast.expr | None) -> str:
+        """Return the text in the variable `column`, if the expression has a part such as `table[column]`."""
+        variables = {**self._frame.f_globals, **self._frame.f_locals}
+        for node in ast.walk(expression) if expression else ():
+            match node:
+                case ast.Subscript(slice=ast.Name(id=name) | ast.List(elts=[ast.Name(id=name)])):
+                    if isinstance(variables.get(name), str) and self._is_loop_variable(name):
+                        return variables[name]
+                case _:
+                    pass
+        return ""
+
+    def _is_loop_variable(self, name: str) -> bool:
+        targets = (node.target for node in ast.walk(self._tree) if isinstance(node, ast.For | ast.comprehension))
+        return any(isinstance(part, ast.Name) and part.id == name for target in targets for part in ast.walk(target))
+
+
+def _only_reads(node: ast.AST) -> bool:
+    if isinstance(node, ast.Call):
+        return isinstance(node.func, ast.Attribute) and node.func.attr in _CONVERSIONS
+    return isinstance(node, _LOOKUPS)
 
 
 @lru_cache(maxsize=4)
@@ -64,6 +135,14 @@ def _parse(source: str) -> ast.AST:
         return parse_source(source.encode())
     except SyntaxError:  # a notebook's cell with commands
         return parse_source(b"")
+
+
+def _before_fit(node: ast.expr | None) -> ast.expr | None:
+    match node:
+        case ast.Call(func=ast.Attribute(value=estimator, attr="fit")):
+            return estimator
+        case _:
+            return node
 
 
 def _variable_in(node: ast.expr | None) -> str:

@@ -7,8 +7,9 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, TypeVar
 
+from safetensors import safe_open
+
 from murmur.protocol.shared_values import parse_values
-from murmur.protocol.tensors import read_layout
 
 from .encoding import decode
 from .pipelines import restore
@@ -19,18 +20,18 @@ T = TypeVar("T")
 current_values: ContextVar[Values | None] = ContextVar("current_values", default=None)
 
 
-def shared(value: T, name: str = "", *, mean_of: int | None = None, sum_of: int | None = None) -> T:
+def shared(value: T, name: str = "", *, mean_of: Any = None, sum_of: Any = None) -> T:
     """Return a value as it is for all sites' data together. Without Murmur, it returns `value`.
 
     Call it before a script's loop, or in a task's `data`. The result is stored with the model.
 
     Args:
         value: A scaler, imputer, encoder, vectorizer or pipeline of scikit-learn, before or right after its fit;
-            names, as in `sorted(set(labels))`; a `Counter`; or numbers. Other lists, dicts and arrays come from the
-            data of whoever starts the run.
+            names, as in `sorted(set(labels))`; a `Counter`; or a statistic, as in `x.std(0)` or `df.median()`. Other
+            numbers, lists, dicts and arrays come from the data of whoever starts the run.
         name: Its name for `load_shared`. By default, that of the variable which gets it.
-        mean_of: The number of rows, if the numbers are means.
-        sum_of: The number of rows, if the numbers are sums or counts.
+        mean_of: The number of known values, if the numbers are means: `len(x)`, or `df.count()` for each column.
+        sum_of: The same, if the numbers are sums or counts.
     """
     if mean_of is not None and sum_of is not None:
         raise TypeError("give murmur.shared either mean_of or sum_of")
@@ -42,13 +43,12 @@ def shared(value: T, name: str = "", *, mean_of: int | None = None, sum_of: int 
 
 
 def load_shared(version: Path | str) -> dict[str, Any]:
-    """Return the values of `shared` in a version's file, by name.
+    """Return the values of `shared` in a version's file, or in an export of it as safetensors, by name."""
+    with safe_open(version, "numpy") as file:
+        metadata = file.metadata() or {}
 
-    Raises:
-        BadUpdate: The file is not a model that Murmur has written.
-    """
     loaded: dict[str, Any] = {}
-    for name, value in parse_values(read_layout(Path(version)).shared).items():
+    for name, value in parse_values(metadata.get("shared", "")).items():
         decoded = decode(value.encoded)
         loaded[name] = restore(decoded) if value.is_estimator else decoded
     return loaded

@@ -60,7 +60,7 @@ def _robust(scaler: Any, data: Any, sums: Sums) -> Fit:
 def _imputer(imputer: Any, data: Any, sums: Sums) -> Fit:
     marker = imputer.missing_values
     indicator = import_module("sklearn.impute").MissingIndicator(missing_values=marker, features="all")
-    is_missing = np.asarray(indicator.fit_transform(data))
+    is_missing: Any = np.asarray(indicator.fit_transform(data))
     cells = np.asarray(data)
     has_texts, *has_values = sums.anywhere([imputer.statistics_.dtype == object, *~is_missing.all(0)])
 
@@ -138,10 +138,12 @@ def _vocabulary(vectorizer: Any, texts: Any, sums: Sums) -> Fit:
         own_texts.update(set(tokens))
 
     (text_count,) = sums.add_counts([len(texts)])
-    (texts_with,) = sums.counts([own_texts])
     if vectorizer.vocabulary is not None:
         terms = sorted(vectorizer.vocabulary_, key=vectorizer.vocabulary_.get)
+        counts = sums.add_counts(own_texts[term] if sums.is_group(own_texts[term]) else 0 for term in terms)
+        texts_with = dict(zip(terms, counts, strict=True))
     else:
+        (texts_with,) = sums.counts([own_texts])
         limits: tuple[Any, Any] = (vectorizer.min_df, vectorizer.max_df)
         fewest, most = (float(limit if isinstance(limit, Integral) else limit * text_count) for limit in limits)
         terms = sorted(term for term, count in texts_with.items() if fewest <= count <= most)
@@ -204,14 +206,14 @@ def apply_fit(estimator: Any, fit: Fit, columns: list[Any] | None) -> None:
     if fit.get("ignores_unknown"):  # a rare category gets zeros
         estimator.handle_unknown = "ignore"
 
-    if "table" in fit:
+    if hasattr(estimator, "build_analyzer"):  # first, because its own `fit` may read the files that it is given
+        _set_vocabulary(estimator, fit)
+    elif "table" in fit:
         estimator.fit(as_table(fit["table"], columns, fit.get("dtype")))
     elif "labels" in fit:
         estimator.fit(_as_column(fit["labels"]))
     elif "label_set" in fit:
         estimator.fit([fit["label_set"]])
-    elif "terms" in fit:
-        _set_vocabulary(estimator, fit)
 
     for name, value in fit.get("attributes", {}).items():
         if _is_fitted_attribute(name):

@@ -19,6 +19,7 @@ from .estimators import KINDS, Kind, apply_fit, as_table
 from .sums import Sums
 
 Stored = dict[str, Any]  # an estimator's class, settings and fit, as values for `encode`
+_COLUMN_SETTINGS = ("transformer_weights", "verbose_feature_names_out")
 MODULES = {"Pipeline": "pipeline", "ColumnTransformer": "compose"} | {name: kind.module for name, kind in KINDS.items()}
 
 
@@ -68,10 +69,12 @@ def pool(estimator: Any, data: Any, target: Any, sums: Sums) -> Stored:
 
 def restore(stored: Stored | str | None, own: Any = None) -> Any:
     """Give the site's own estimator a stored fit, and return it. Without one, return a new estimator."""
+    if own is not None:
+        _require_same(
+            stored["class"] if isinstance(stored, dict) else stored, type(own).__name__ if _is_estimator(own) else own
+        )
     if not isinstance(stored, dict):  # "drop" or "passthrough"
         return stored
-    if own is not None and type(own).__name__ != stored["class"]:
-        raise OperatorError(f"the model has a shared {stored['class']}, where this code has a {type(own).__name__}")
 
     with warnings.catch_warnings(action="ignore"):  # they would be about the invented rows
         if stored["class"] == "Pipeline":
@@ -86,6 +89,15 @@ def restore(stored: Stored | str | None, own: Any = None) -> Any:
     return estimator
 
 
+def _require_same(stored: object, own: object) -> None:
+    """A model's file only brings numbers and names. The site's code decides which steps read which columns."""
+    if stored != own:
+        raise OperatorError(
+            f"the model's shared value has {stored} where this code has {own}: use the code that trained the model, or "
+            "start without --init"
+        )
+
+
 def _pool_steps(pipeline: Any, data: Any, target: Any, sums: Sums) -> Iterator[tuple[str, Any]]:
     """Fit each step to what the pooled steps before it make of the data."""
     for name, step in pipeline.steps:
@@ -98,24 +110,36 @@ def _pool_steps(pipeline: Any, data: Any, target: Any, sums: Sums) -> Iterator[t
 
 
 def _restore_steps(stored: Stored, own: Any) -> Any:
-    own_steps = {} if own is None else own.named_steps
-    steps = [(name, restore(step, own_steps.get(name))) for name, step in stored["steps"]]
-    return class_named("Pipeline")(steps) if own is None else own
+    if own is None:
+        return class_named("Pipeline")([(name, restore(step)) for name, step in stored["steps"]])
+
+    _require_same([name for name, _ in stored["steps"]], [*own.named_steps])
+    for name, step in stored["steps"]:
+        if _is_estimator(own[name]):
+            restore(step, own[name])
+    return own
+
+
+def _select(table: Any, selection: Any) -> Any:
+    return import_module("sklearn.utils")._safe_indexing(table, selection, axis=1)  # public in spite of its name
+
+
+def _used_parts(transformer: Any, columns: list[Any] | None) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the name, the estimator and the positions of the columns; one number for a single column of texts."""
+    width = transformer.n_features_in_ if columns is None else len(columns)
+    positions = as_table([[place] for place in range(width)], columns)
+    for name, part, selection in transformer.transformers_:
+        places = np.asarray(_select(positions, selection))[0].tolist()
+        if _is_estimator(part) and places != []:
+            yield name, part, places
 
 
 def _pool_columns(transformer: Any, data: Any, target: Any, sums: Sums) -> Stored:
-    select = partial(import_module("sklearn.utils")._safe_indexing, axis=1)  # public in spite of its name
-    width = transformer.n_features_in_
-    positions = as_table([[place] for place in range(width)], columns_of(data))
-
     parts: list[Stored] = []
     has_sparse_part = False
     cells = filled_cells = 0
-    for name, part, selection in transformer.transformers_:
-        places = np.asarray(select(positions, selection))[0].tolist()  # one number for a single column of texts
-        if not _is_estimator(part) or places == []:
-            continue
-        part_data = select(data, selection)
+    for name, part, places in _used_parts(transformer, columns_of(data)):
+        part_data = _select(data, places)
         stored = pool(part, part_data, target, sums)
         output = restore(stored, part).transform(part_data)
         parts.append({"name": name, "places": places, "outputs": output.shape[1], "estimator": stored})
@@ -128,8 +152,8 @@ def _pool_columns(transformer: Any, data: Any, target: Any, sums: Sums) -> Store
     if has_sparse_part:
         cells, filled_cells = sums.add_counts([cells, filled_cells])
         is_sparse = filled_cells < transformer.sparse_threshold * cells
-    settings = {name: getattr(transformer, name) for name in ("transformer_weights", "verbose_feature_names_out")}
-    return {"parts": parts, "width": width, "is_sparse": is_sparse, "settings": settings}
+    settings = {name: getattr(transformer, name) for name in _COLUMN_SETTINGS}
+    return {"parts": parts, "width": transformer.n_features_in_, "is_sparse": is_sparse, "settings": settings}
 
 
 def _restore_columns(stored: Stored, own: Any) -> Any:
@@ -137,6 +161,10 @@ def _restore_columns(stored: Stored, own: Any) -> Any:
     columns = stored["columns"]
     has_names = columns is not None and all(isinstance(column, str) for column in columns)
     own_parts = {} if own is None else own.named_transformers_
+    if own is not None:
+        own_places = [(name, places) for name, _, places in _used_parts(own, columns)]
+        _require_same([(part["name"], part["places"]) for part in stored["parts"]], own_places)
+
     parts: list[Any] = []
     placeholders: list[Any] = []
     for part in stored["parts"]:
@@ -147,7 +175,8 @@ def _restore_columns(stored: Stored, own: Any) -> Any:
 
     has_remainder = parts[-1][0] == "remainder"
     remainder = placeholders.pop()[1] if has_remainder else "drop"
-    transformer = class_named("ColumnTransformer")(placeholders, remainder=remainder, **stored["settings"])
+    settings = {name: stored["settings"][name] for name in _COLUMN_SETTINGS}
+    transformer = class_named("ColumnTransformer")(placeholders, remainder=remainder, **settings)
     transformer.fit(as_table([[0.0]] * stored["width"], columns))
     transformer.transformers_[: len(parts)] = parts
     transformer.sparse_output_ = stored["is_sparse"]

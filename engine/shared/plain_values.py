@@ -23,7 +23,7 @@ def pool_names(names: Any, occurrences: Any, sums: Sums) -> Any:
     if isinstance(names, list | tuple | set | frozenset):
         return type(names)(pooled)
     has_texts = any(isinstance(name, str) for name in pooled)
-    return _like(names, np.array(pooled, object if has_texts else None))
+    return like(names, np.array(pooled, object if has_texts else None))
 
 
 def pool_counter(counter: Counter[Any], sums: Sums) -> Counter[Any]:
@@ -32,27 +32,29 @@ def pool_counter(counter: Counter[Any], sums: Sums) -> Counter[Any]:
     return sums.counts([{plain_name(name): count for name, count in counter.items()}])[0]
 
 
-def pool_numbers(value: Any, rows: int, sums: Sums, *, is_mean: bool) -> Any:
+def pool_numbers(value: Any, rows: Any, sums: Sums, *, is_mean: bool) -> Any:
     """Return the mean or the sum over all sites' rows, from that over this site's. A NaN counts as no rows."""
     own = as_array(value)
     numbers = own.astype(np.float64).ravel()
-    weights = np.where(np.isnan(numbers) | (not sums.is_group(rows)), 0.0, rows if is_mean else 1.0)
+    counts = np.broadcast_to(as_array(rows), own.shape).ravel()
+    is_withheld = np.array([count > 0 and not sums.is_group(count) for count in counts], bool)
+    weights = np.where(np.isnan(numbers) | is_withheld, 0.0, counts if is_mean else counts > 0)
     weighted = np.where(weights > 0, numbers, 0) * weights
 
-    withholding_sites, *totals = sums.totals([not sums.is_group(rows), *weighted.tolist(), *weights.tolist()])
+    withholding_sites, *totals = sums.totals([bool(is_withheld.any()), *weighted.tolist(), *weights.tolist()])
     pooled, all_weights = np.array([*map(float, totals)]).reshape(2, -1)
     sums.require_rows(bool(all_weights.any()), withholding_sites > 0)
     if is_mean:
         pooled = pooled / np.where(all_weights > 0, all_weights, np.nan)
     keeps_dtype = own.dtype.kind == "f" or (own.dtype == np.int64 and not is_mean)
-    return _like(value, pooled.reshape(own.shape).astype(own.dtype if keeps_dtype else np.float64))
+    return like(value, pooled.reshape(own.shape).astype(own.dtype if keeps_dtype else np.float64))
 
 
 def as_array(value: Any) -> Any:
     return value.numpy(force=True) if is_instance(value, "torch", "Tensor") else np.asarray(value)
 
 
-def _like(own: Any, array: Any) -> Any:
+def like(own: Any, array: Any) -> Any:
     if is_instance(own, "torch", "Tensor"):
         return import_module("torch").from_numpy(array)
     if is_instance(own, "pandas", "Series"):

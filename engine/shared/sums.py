@@ -35,6 +35,7 @@ SEARCHED_SDS = 256  # the first interval has between half and all of this many s
 
 RARE_NAMES = "names that are rare at every site are left out, if there are any"
 FEW_VALUES = "a site has too few values, which are left out"
+NO_RANGE = "a column varies in too few rows to have a range, and stays unscaled"
 INNER_RANGE = "the range leaves out each site's most extreme rows"
 
 
@@ -60,7 +61,9 @@ class Sums:
 
     def anywhere(self, flags: Iterable[bool]) -> list[bool]:
         """Return for each flag whether any site has set it."""
-        return (self._add(np.array([*flags], np.int64), "which columns have texts, values or gaps") > 0).tolist()
+        return (
+            self._add(np.array([*flags], np.int64), "whether columns have texts, values, gaps or a range") > 0
+        ).tolist()
 
     def is_group(self, rows: int) -> bool:
         """Return whether this site may report on so many rows."""
@@ -107,14 +110,22 @@ class Sums:
         With groups of 5, the maximum is the largest of the sites' fifth largest values.
         """
         self.notes.add(INNER_RANGE)
-        both_signs = np.hstack([-table_NC, table_NC])
+        inner_NC = self._without_extremes(table_NC)
+        both_signs = np.hstack([-inner_NC, inner_NC])
         moments = self.moments(both_signs)
         (highest,) = self._search(both_signs, moments, moments.count_C[None], sums=3)
         negated_low_C, high_C = np.split(highest, 2)
+
+        lacks_range_C = -negated_low_C == high_C
+        if lacks_range_C.any():
+            is_far_NC = np.abs(table_NC - high_C) > 1
+            if self.anywhere([bool(is_far_NC[:, lacks_range_C].any())])[0]:
+                self.notes.add(NO_RANGE)
         return 0.0 - negated_low_C, high_C
 
     def quantiles(self, table_NC: Floats, shares: Sequence[float]) -> Floats:
         """Return (Q, C) quantiles, rounded up by at most 1/256 of a standard deviation."""
+        table_NC = self._without_extremes(table_NC)
         moments = self.moments(table_NC)
         rank_QC = 1 + np.outer(shares, moments.count_C - 1)
         neighbors = self._search(table_NC, moments, np.vstack([np.floor(rank_QC), np.ceil(rank_QC)]), sums=4)
@@ -175,7 +186,7 @@ class Sums:
         The grid's steps are powers of two, so it has the whole numbers unless a column's spread is large.
         """
         _, mean_C, sd_C = moments
-        columns = [self._without_extremes(column) for column in _known_values(table_NC)]
+        columns = [np.sort(column) if self.is_group(len(column)) else column[:0] for column in _known_values(table_NC)]
 
         _, exponent_C = np.frexp(sd_C * SEARCHED_SDS / BRANCHES)
         step_C = np.ldexp(0.5, exponent_C)
@@ -190,14 +201,17 @@ class Sums:
         is_constant_C = sd_C <= 1e-12 * np.abs(mean_C)
         return np.where(is_constant_C, mean_C, low_QC + step_C * BRANCHES)
 
-    def _without_extremes(self, column: Floats) -> Floats:
-        """Sort a column, and move its outermost values inwards, so that no threshold cuts off a small group."""
-        if not self.is_group(len(column)):
-            return column[:0]
-        if not self.is_group(len(column) // 2):
-            return np.full_like(column, column.mean())
-        ordered = np.sort(column)
-        return ordered.clip(ordered[self._min_people - 1], ordered[-self._min_people])
+    def _without_extremes(self, table_NC: Floats) -> Floats:
+        """Move each column's outermost values inwards, so that no threshold cuts off a small group."""
+        bounds: list[tuple[float, float]] = []
+        for column in map(np.sort, _known_values(table_NC)):
+            if self.is_group(len(column) // 2):
+                bounds.append((column[self._min_people - 1], column[-self._min_people]))
+            else:
+                mean = column.sum() / max(1, len(column))
+                bounds.append((mean, mean))
+        low_C, high_C = np.transpose(bounds)
+        return table_NC.clip(low_C, high_C)
 
 
 class OwnSums(Sums):

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from copy import copy
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.syntax import parse_source
@@ -34,14 +34,13 @@ NOT_IN_DATA = yellow(
 
 
 def sharer_of(task: Any, client: str = "") -> Sharer | None:
-    """Return what handles the shared values of a task or a script, or None if its code has none.
+    """Return what handles the shared values of a task or a script, or None for a task whose code has none.
 
     Args:
         client: The site's name, from which a task's `data` gets its seed. Only the first call's counts.
     """
     if is_script(task):
-        script: Any = task
-        return script if script.shares_values else None
+        return cast(Sharer, task)
     if not hasattr(task, _SHARER) and _calls_shared(type(task)):
         sharer = _TaskSharer(task, client)
         vars(task).update({_SHARER: sharer, "data": sharer.data})
@@ -94,9 +93,10 @@ class _TaskSharer:
 
     def shared_values(self) -> str:
         if self._values is None:
-            self._values = self._compute(Values(None))
-            if not self._values:
-                log_finding(NOT_IN_DATA)
+            values = Values(None)
+            self._values = self._compute(values)
+            for finding in values.warnings() if self._values else [NOT_IN_DATA]:
+                log_finding(finding)
         return self._values
 
     def use_values(self, values: str | None) -> bool:

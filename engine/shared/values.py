@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from importlib.util import find_spec
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -24,7 +24,7 @@ from .fits import Fits
 from .name_table import Integers
 from .plain_values import as_array, pool_counter, pool_names, pool_numbers
 from .summands import Summand
-from .sums import OwnSums, Sums
+from .sums import OwnSums, Sums, count_names
 
 
 class Sites(NamedTuple):
@@ -49,6 +49,7 @@ class Values:
         self._sites = sites
         self._fits = Fits()
         self._is_complete = False
+        self._unfitted_lines = set[int]()
         self.calls = Counter[str]()
         self.lacking: list[str] = []
 
@@ -70,6 +71,9 @@ class Values:
             if name not in pipelines.MODULES:
                 remedy = "use one that murmur.shared supports, see docs/shared-values.md"
             yield yellow("data", f"{place}: each site fits its own {name}, so the sites mean different things", remedy)
+        for line in sorted(self._unfitted_lines):
+            problem = f"the estimator in line {line} is not shared, because the code never calls its `fit`"
+            yield yellow("data", problem, "use `fit` instead of `partial_fit`, or share the pipeline that has it")
         yield from self.lacking_names()
 
     def lacking_names(self) -> Iterator[CheckResult]:
@@ -77,7 +81,7 @@ class Values:
             problem = f"this site has names that the shared {name} lacks, because they are rare, or not in the sample"
             yield yellow("data", problem, "drop those rows, or write the full list into the code")
 
-    def share(self, value: Any, frame: FrameType, name: str, mean_of: int | None, sum_of: int | None) -> Any:
+    def share(self, value: Any, frame: FrameType, name: str, mean_of: Any, sum_of: Any) -> Any:
         """Do the work of `murmur.shared`, which this frame has called."""
         call = CallSite(frame)
         name = name or call.variable
@@ -86,13 +90,24 @@ class Values:
 
         pool: Callable[[Sums], Any] | None = None
         subject = ""
-        if mean_of is not None or sum_of is not None:
-            pool = partial(pool_numbers, value, int(mean_of or sum_of or 0), is_mean=sum_of is None)
-            subject = repr([*value.index] if hasattr(value, "iloc") else as_array(value).shape)
+        own_names: set[Any] = set() if isinstance(value, Counter) else _texts_in(value)
+        if statistic := call.statistic(value):
+            pool = partial(statistic.pool, value)
+            subject = _layout_of(value)
+        elif mean_of is not None or sum_of is not None:
+            rows = mean_of if sum_of is None else sum_of
+            if hasattr(value, "iloc") and not hasattr(rows, "iloc"):
+                raise OperatorError(
+                    f"pandas skips missing values, so murmur.shared in line {frame.f_lineno} needs more counts: "
+                    "write mean_of=df.count() or sum_of=df.count()"
+                ).without_data()
+            pool = partial(pool_numbers, value, rows, is_mean=sum_of is None)
+            subject = _layout_of(value)
         elif isinstance(value, Counter):
             pool = partial(pool_counter, value)
         elif (occurrences := call.occurrences()) is not None:
             pool = partial(pool_names, value, occurrences)
+            own_names = set(count_names(value))
 
         name = self._numbered(name)
         if name not in self._values:
@@ -101,11 +116,13 @@ class Values:
             self._store(name, pooled, sums, is_estimator=False, has_sums=pool is not None)
 
         shared = decode(self._values[name].encoded)
-        if not isinstance(value, Counter):
-            self._compare_names(name, _texts_in(value), _texts_in(shared))
+        if own_names:
+            self._compare_names(name, own_names, set(count_names(shared)) if pool else _texts_in(shared))
+        if is_instance(value, "torch", "Tensor"):
+            return shared.to(cast(Any, value).device)
         if isinstance(value, defaultdict):
             return defaultdict(value.default_factory, shared)
-        return shared.to(value.device) if is_instance(value, "torch", "Tensor") else shared
+        return shared
 
     def _share_estimator(self, name: str, line: int, estimator: Any) -> Any:
         kinds = [*map(pipelines.kind_of, pipelines.simple_estimators(estimator))]
@@ -113,7 +130,9 @@ class Values:
         fit = self._fits.take(estimator)
         if fit is None:
             _require_unfitted(estimator, line)
+            self._unfitted_lines.add(line)
             return estimator
+        self._unfitted_lines.discard(line)
         if fit.was_used:
             raise OperatorError(
                 f"{fit.place}: the {type(estimator).__name__} transforms data before it is shared: create it as "
@@ -186,6 +205,10 @@ def _require_unfitted(estimator: Any, line: int) -> None:
             f"murmur.shared in line {line} doesn't know the data of this {type(estimator).__name__}: share it once, "
             "and fit it with `fit`. One that all sites load from the same file needs no sharing"
         ).without_data()
+
+
+def _layout_of(numbers: Any) -> str:
+    return repr([*numbers.index] if hasattr(numbers, "iloc") else as_array(numbers).shape)
 
 
 def _texts_in(value: Any) -> set[str]:

@@ -20,6 +20,7 @@ from murmur.protocol.evaluation.question import MODELS, Question
 
 from ..model.local_state import LOCAL, read_local_state
 from ..session import Session
+from ..shared.tasks import sharer_of
 from ..task.job import Job, Result
 from ..task.task import Task
 from .custom_algorithm import EngineSite
@@ -51,6 +52,10 @@ def evaluation_round(
             for name, sha256, local_state in zip(MODELS, hashes, local_states, strict=True)
             if sha256
         ]
+        if sharer_of(task) and not np.array_equal(predictions[0].actual, predictions[-1].actual, equal_nan=True):
+            raise OperatorError(
+                "the two models' shared values give them different classes or targets: evaluate each without --against"
+            ).without_data()
         # "people" numbers the person of each example, so that intervals count people.
         site.state = {"kind": predictions[0].kind, "people": torch.from_numpy(predictions[0].people)}
         site.state["knows_people"] = predictions[0].people_known == "all"

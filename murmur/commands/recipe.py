@@ -171,6 +171,7 @@ def find_problems(path: Path, changes: dict[str, Any]) -> list[Problem]:
     from murmur.protocol.errors import OperatorError
     from murmur.protocol.mistakes import line_of, mistakes
     from murmur.protocol.recipe import Recipe, apply_changes
+    from murmur.protocol.recipes.choices import as_changes
     from murmur.protocol.system import toml
 
     try:
@@ -185,8 +186,7 @@ def find_problems(path: Path, changes: dict[str, Any]) -> list[Problem]:
         return [Problem(None, "", f"Invalid TOML: {error}")]
 
     values.pop("tune", None)  # only `murmur tune` reads this table
-    # The form that `apply_changes` expects.
-    overrides = {key.replace(".", "__"): value for key, value in changes.items()}
+    overrides = as_changes(changes)
     try:
         Recipe.model_validate(apply_changes(values, overrides))
     except ValidationError as error:

@@ -66,7 +66,7 @@ class Choices:
     @property
     def has_stored_train(self) -> bool:
         """Whether [train] is that of an earlier run."""
-        return any(key.startswith("train.") for key in self.stored)
+        return any(key.startswith("train.") and key != "train.overrides" for key in self.stored)
 
     def value(self, key: str) -> Any:
         """Return the value that a setting has if the task brings none."""

@@ -78,15 +78,15 @@ torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), 1.0)
 for epoch in murmur.epochs(range(1), model, 10):
     assert torch.backends.cudnn.allow_tf32
-    with counting_waits() as waits:
-        for _ in range(301):
-            optimizer.zero_grad()
-            (-model.weight.sum()).backward()
-            optimizer.step()
-    assert not waits, waits
+    torch.cuda.set_sync_debug_mode(2)  # a wait is an error
+    for _ in range(301):
+        optimizer.zero_grad()
+        (-model.weight.sum()).backward()
+        optimizer.step()
+    torch.cuda.set_sync_debug_mode(0)
 """
 
 
 def test_a_script_keeps_tf32_and_its_steps_do_not_wait_for_the_gpu(tmp_path: Path):
-    file = write(tmp_path, "from tests.gpu.training import counting_waits" + STEPS_WITHOUT_WAITS)
+    file = write(tmp_path, STEPS_WITHOUT_WAITS)
     assert simulate([Script(file)]).rounds[0].train_loss == -150

@@ -6,8 +6,10 @@ import pytest
 import torch
 
 import murmur
+from murmur.commands.model.export import compress
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.privacy import Dp
+from murmur.simulation import CentralTest
 from tests.command import murmur as command
 from tests.scripts import WHOLE_JOB, write, write_patients
 
@@ -22,7 +24,7 @@ class Ages:
         return torch.nn.Linear(1, 1)
 
     def data(self, split: str):
-        mean = murmur.shared(self.ages.mean(), mean_of=len(self.ages))
+        mean = murmur.shared(self.ages.mean())
         self.used = float(mean)
         return torch.utils.data.TensorDataset((self.ages - mean) / 10, self.ages / 100)
 
@@ -53,6 +55,15 @@ def test_a_run_from_a_version_keeps_its_values():
     first = murmur.simulate([Ages(30), Ages(50)], rounds=1)
     later = Ages(90)
     assert mean_of(murmur.simulate([later], rounds=1, init=first.model)) == later.used == 40
+
+
+def test_a_central_test_baselines_and_a_smaller_file_have_the_runs_values(tmp_path: Path):
+    central = Ages(90)
+    tasks = [Ages(30), Ages(50)]
+    history = murmur.simulate(tasks, rounds=1, test=CentralTest(task=central), baselines=True)
+    assert [task.used for task in (central, *tasks)] == [40] * 3
+    compress(history.model, tmp_path / "small", bf16=True)
+    assert murmur.load_shared(tmp_path / "small") == {"mean": 40}
 
 
 def test_differential_privacy_uses_no_sums(caplog):

@@ -10,6 +10,7 @@ from typing import Any
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.site_code import digest_of, short_hash
 from murmur.protocol.views.registry import LineageView
 
@@ -202,8 +203,12 @@ def _metrics_section(lineage: LineageView, evaluations: Sequence[Evaluation]) ->
         for metric in lineage.metrics:
             examples = f"{metric.count:,.0f}" if metric.count else "hidden"
             rows.append((metric.name, labels.number(metric.value), examples))
-        yield from _markdown_table(("metric", "value", "examples"), sorted(rows))
-        if lineage.run.simulation:
+        provenance = lineage.run.provenance
+        is_script = provenance is not None and provenance.profile.kind is InputKind.SCRIPT
+        yield from _markdown_table(("metric", "value", "weight" if is_script else "examples"), sorted(rows))
+        if is_script:
+            yield "Reported by each site's script. A site's own mean is weighted by its number of training examples."
+        elif lineage.run.simulation:
             yield "Measured in the simulation; the mean over the test examples of all its clients."
         else:
             yield (

@@ -11,7 +11,6 @@ save(model)
 from __future__ import annotations
 
 import dis
-import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -34,7 +33,7 @@ from ..host import Loop
 from ..link import MAX_NUMBERS, Command, describe_error, receive, send
 from ..weights import ModelTensors, as_module
 from .dividing import Dividing, Plan
-from .interpreter import run_exit_handlers
+from .interpreter import exit_with_children, run_exit_handlers
 from .model_uses import ModelUses
 from .progress import Progress
 from .torchrun import Place, Torchrun
@@ -162,7 +161,7 @@ class Execution:
             if request != "exit":
                 return request, arguments
         run_exit_handlers()
-        os._exit(0)
+        exit_with_children()
 
     def fail(self, error: BaseException) -> NoReturn:
         if isinstance(error, LookupError | ValueError):
@@ -171,7 +170,7 @@ class Execution:
         run_exit_handlers()
         with suppress(OSError):
             send(self._link, "error", describe_error(error))
-        os._exit(1)
+        exit_with_children()
 
     def _begin(self, loop: Loop) -> None:
         self.has_entered = True

@@ -7,13 +7,14 @@ import gc
 import logging
 import multiprocessing
 import os
+import signal
 import sys
 import threading
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from types import ModuleType
-from typing import Any, TextIO
+from typing import Any, NoReturn, TextIO
 
 import torch.multiprocessing
 
@@ -65,6 +66,12 @@ class Interpreter:
 
     def _note_output(self, text: str) -> None:
         self._output = (self._output + text)[-KEPT_CHARACTERS:]
+
+
+def exit_with_children() -> NoReturn:
+    """End this process and those that the script has started. It leads their process group."""
+    os.killpg(os.getpid(), signal.SIGKILL)
+    os._exit(1)
 
 
 def run_exit_handlers() -> None:

@@ -71,7 +71,8 @@ class LoopState:
                 self._adopt_layout(kept, state["layouts"][name])
                 kept.load_state_dict(state["objects"][name])
         variables_by_rank = state["variables"]  # the site may have had fewer processes
-        self._variables.load_state_dict(variables_by_rank[self._rank % len(variables_by_rank)])
+        own_variables = variables_by_rank[self._rank % len(variables_by_rank)]
+        self._variables.load_state_dict(own_variables, has_stopped=state.get("has_ended", False))
         self._variables.load_results(state.get("results", {}), self._model)
         for parameter, is_trained in zip(self._model.parameters(), state["trained"], strict=True):
             parameter.requires_grad_(is_trained)

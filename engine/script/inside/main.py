@@ -23,7 +23,7 @@ from ...task.offline import explaining_missing_downloads
 from ..host import host
 from ..link import Command
 from .execution import Execution
-from .interpreter import Interpreter
+from .interpreter import Interpreter, exit_with_children
 from .requests import Requests
 from .torchrun import Place
 
@@ -39,6 +39,7 @@ def main(
     link: Connection,
 ) -> None:
     """Run a script, and answer the engine's requests whenever it pauses. `words` are those of its source."""
+    os.setpgrp()
     threading.Thread(target=_exit_with_engine, args=(link,), name="engine", daemon=True).start()
     set_environment(environment)
     faulthandler.enable()
@@ -86,4 +87,4 @@ def _exit_with_engine(link: Connection) -> None:
     poll = select.poll()
     poll.register(link, select.POLLHUP)
     poll.poll()
-    os._exit(1)
+    exit_with_children()

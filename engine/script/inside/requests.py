@@ -38,6 +38,11 @@ Running = Generator[None, None, T]
 Turn = tuple[dict[str, Any], int]  # a job as JSON, and its seed for this process
 Tensors = dict[str, Tensor]
 
+NOT_TRAINED = yellow(
+    "training",
+    "the script has left its loop before a round's first step, so this site has sent no change",
+    "move its `break` to the end of the loop",
+)
 UNSHARED_PARAMETERS = yellow(
     "model",
     "the script trains parameters that are not in its model, so they stay at each site",
@@ -58,7 +63,7 @@ class Requests:
         self._last_place = 0  # of the last epoch that it has begun, among the loop's numbers
         self._has_ended = False  # whether an earlier start has run the code after the loop
 
-    def serve(self) -> Iterator[None]:
+    def serve(self) -> Iterator[Any]:
         script = self._script
         script.answer(("loop", self._describe()))
         while True:
@@ -117,6 +122,7 @@ class Requests:
 
         script.due = deque(numbers)
         script.reported = {}
+        passes_before = script.progress.passes
         # Steps after a pause count for the next round, so the last round must be sure that none follow.
         script.pauses_after_training = script.uses.knows_epoch or job.round != job.rounds
         if seconds is not None:
@@ -130,6 +136,8 @@ class Requests:
                 yield
         self._last_place = first + len(numbers) - len(script.due) - 1
         script.due.clear()
+        if script.position is Position.AFTER_LOOP and script.progress.passes == passes_before:
+            script.findings.add(NOT_TRAINED)
         return script.progress.steps, *script.progress.mean_loss(), script.tensors.current()
 
     def state(self) -> dict[str, Any]:

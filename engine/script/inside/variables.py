@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import re
 import sys
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
@@ -21,6 +22,7 @@ from ...compute.snapshot import read_state, write_state
 from ...data.stream_reader import is_stateful
 
 MAX_MEMBERS = 16  # a longer list or dict has data, not optimizers
+_PATIENCE = re.compile(r"(patience|stop|improv|bad|wait|trigger|stale|\.counter)\w*$")  # the usual names
 _GLOBAL = "global"
 _LOCAL = "local"
 
@@ -34,7 +36,7 @@ class Variables:
         self._initial_numbers = self._numbers()
         variables = self._variables().items()
         self._empty_lists = {name for name, value in variables if type(value) is list and not value}
-        self._initial_modules = {name: value for name, value in variables if issubclass(type(value), nn.Module)}
+        self._initial = dict(variables)
 
     def training_objects(self) -> dict[str, Any]:
         """Return the optimizers, schedulers and loss scalers, each under its first name."""
@@ -50,8 +52,11 @@ class Variables:
         generators = {name: read_state(generator) for name, generator in self._generators().items()}
         return {"numbers": numbers, "generators": generators}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._assign(self._initial_numbers | state["numbers"])
+    def load_state_dict(self, state: Mapping[str, Any], *, has_stopped: bool) -> None:
+        """If an earlier start `has_stopped`, its patience starts anew, or this one would stop in every round."""
+        numbers = state["numbers"].items()
+        kept = {name: value for name, value in numbers if not (has_stopped and _PATIENCE.search(name))}
+        self._assign(self._initial_numbers | kept)
         for name, generator in self._generators().items():
             if name in state["generators"]:
                 write_state(generator, state["generators"][name])
@@ -62,11 +67,14 @@ class Variables:
         first_name = next(iter(tensors))
         results: dict[str, tuple[str, Any]] = {}
         for name, value in self._variables().items():
-            if type(value) in (dict, OrderedDict) and value.keys() == tensors.keys():
+            if type(value) is torch.Tensor and value.ndim == 0 and self._initial.get(name) is not value:
+                if value.isfinite() and name in self._initial:  # such as the best accuracy so far
+                    results[name] = ("number", value)
+            elif type(value) in (dict, OrderedDict) and value.keys() == tensors.keys():
                 if isinstance(first := value[first_name], torch.Tensor):
                     is_view = first.data_ptr() == tensors[first_name].data_ptr()
                     results[name] = ("view", None) if is_view else ("weights", value)
-            elif type(value) is type(model) and value is not model and self._initial_modules.get(name) is not value:
+            elif type(value) is type(model) and value is not model and self._initial.get(name) is not value:
                 if _shapes(value) == _shapes(model):
                     results[name] = ("module", value.state_dict())
             elif name in self._empty_lists and _is_history(value):
@@ -103,7 +111,7 @@ class Variables:
             f"{scope}.{name}": vars(value)
             for scope, namespace in scopes.items()
             for name, value in namespace.items()
-            if _holds_training_object(value)
+            if _holds_training_object(value) or _holds_best_score(value)
         }
         return scopes | holders
 
@@ -122,11 +130,22 @@ class Variables:
         return {f"{owner}.{name}": value for owner, namespace in namespaces for name, value in namespace.items()}
 
     def _numbers(self) -> dict[str, Any]:
-        return {name: value for name, value in self._variables().items() if issubclass(type(value), int | float)}
+        return {
+            name: value
+            for name, value in self._variables().items()
+            if issubclass(type(value), int | float | np.floating)
+        }
 
     def _generators(self) -> dict[str, Any]:
         values = ((name, value.generator if type(value) is DataLoader else value) for name, value in self._values())
         return {name: value for name, value in values if type(value) in (torch.Generator, np.random.Generator)}
+
+
+def _holds_best_score(value: Any) -> bool:
+    """Return whether it is an object such as the usual class `EarlyStopping`."""
+    if issubclass(type(value), type | ModuleType | nn.Module) or _is_training_object(value):
+        return False
+    return type(value).__dictoffset__ != 0 and any("best" in name or "patience" in name for name in vars(value))
 
 
 def _shapes(module: nn.Module) -> dict[str, torch.Size]:

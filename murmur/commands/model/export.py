@@ -209,6 +209,7 @@ def compress(
         weight_names,
     )
     from murmur.engine.model.files import write_tensors
+    from murmur.engine.model.initial_weights import shared_values_in
 
     tensors, buffer_names = read_tensors(original)
     if prune:
@@ -219,7 +220,7 @@ def compress(
         compressed = to_bfloat16(tensors)
     else:
         compressed = tensors
-    file_bytes = write_tensors(compressed, to, buffer_names).file_bytes
+    file_bytes = write_tensors(compressed, to, buffer_names, shared_values_in(original)).file_bytes
 
     # Count the zeros in the written file, because rounding adds some. `read_tensors` converts int8 back to float32.
     # Weights are the floating-point parameters with at least two dimensions.
@@ -254,6 +255,7 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
     """
     from murmur.engine.model.compression import read_tensors
     from murmur.engine.model.files import initial_model, map_tensors, write_tensors
+    from murmur.engine.shared.tasks import use_values_in, values_of
     from murmur.engine.task.job import Job
     from murmur.engine.task.task import load_task
     from murmur.engine.training.loop import run_job
@@ -262,6 +264,7 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
     from murmur.protocol.tensors import read_layout
 
     loaded_task = load_task(task, options)
+    use_values_in(path, loaded_task)
     with tempfile.TemporaryDirectory() as folder:
         # The task's initial model shows which dtype each tensor needs.
         model_file = Path(folder) / "model.safetensors"
@@ -273,7 +276,7 @@ def measure(path: Path, task: str, options: dict[str, Any]) -> Metrics:
         for name, tensor in tensors.items():
             if name in initial_tensors and tensor.is_floating_point():
                 widened[name] = tensor.to(initial_tensors[name].dtype)
-        write_tensors(widened, model_file, read_layout(model_file).buffers)
+        write_tensors(widened, model_file, read_layout(model_file).buffers, values_of(loaded_task))
 
         job = Job(
             id="measure",

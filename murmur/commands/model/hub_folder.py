@@ -51,7 +51,8 @@ def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, ta
         tensors = named_tensors(load_model(task, version).cpu())
 
     to.mkdir(parents=True, exist_ok=True)
-    save_file({name: tensor.contiguous() for name, tensor in tensors.items()}, to / WEIGHTS, metadata={"format": "pt"})
+    metadata = {"format": "pt", "shared": layout.shared} if layout.shared else {"format": "pt"}
+    save_file({name: tensor.contiguous() for name, tensor in tensors.items()}, to / WEIGHTS, metadata=metadata)
     _verify_weights(tensors, to / WEIGHTS)
     (to / CONFIG).write_text(json.dumps(_make_config(lineage), indent=2) + "\n")
     (to / CARD).write_text(card)

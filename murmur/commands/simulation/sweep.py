@@ -211,6 +211,7 @@ def _list_points(
         OperatorError: No setting varies, one varies without effect, or a combination is not a valid recipe.
     """
     from murmur.protocol.recipe import apply_changes, parse_recipe
+    from murmur.protocol.recipes.choices import as_changes
     from murmur.protocol.recipes.inputs import InputKind
     from murmur.protocol.recipes.resolve import require_supported
     from murmur.simulation.resolve_recipe import UNNAMED, recipe_file_of
@@ -226,7 +227,7 @@ def _list_points(
     if secure is not None:
         apply_changes(values, {"secure__on": secure != "off"})
     for name, text in settings.items():
-        apply_changes(values, {name.replace(".", "__"): _parse_value(text)})
+        apply_changes(values, as_changes({name: _parse_value(text)}))
 
     varied = axes(values)
     if not varied:
@@ -238,7 +239,7 @@ def _list_points(
     points_by_key: dict[str, SweepPoint] = {}
     for params in grid(varied):
         point_values = json.loads(json.dumps(values))  # a deep copy
-        apply_changes(point_values, {name.replace(".", "__"): value for name, value in params.items()})
+        apply_changes(point_values, as_changes(params))
         point_values.pop("args", None)
         recipe = parse_recipe(point_values, where=", ".join(f"{name} = {value}" for name, value in params.items()))
         require_supported(recipe, kind)

@@ -14,6 +14,7 @@ from murmur.protocol.recipes.choices import request_values
 from murmur.protocol.recipes.clones import cloned_recipe
 from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import OwnLoop, OwnOptimizer, TaskProfile, TaskReport
+from murmur.protocol.recipes.resolve import resolve
 from murmur.protocol.views import RunView
 from murmur.web.run.settings import RunSettings
 
@@ -77,6 +78,13 @@ def test_a_clone_with_another_optimizer_equals_a_new_run_with_it(world: World):
 
 def test_the_defaults_of_a_stored_recipe_do_not_replace_the_tasks_optimizer(world: World):
     assert clone(world, start(world)).recipe.train.overrides == ()
+
+
+def test_a_chosen_rate_leaves_a_built_in_task_its_range_of_masks(world: World):
+    profile = TaskProfile.of_built_in(built_in_defaults("texts", {}))
+    run = start(world, train={"lr": 0.01})  # before any site has said that the task is built in
+    choices = run_settings._choices_of(run.recipe, run.provenance)
+    assert resolve(choices, profile).recipe.secure.clip_value == 1024
 
 
 def test_a_clone_keeps_a_chosen_range_of_masks(world: World):

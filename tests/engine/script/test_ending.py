@@ -1,7 +1,9 @@
 """A script validates and saves shared models, and runs the code after its loop once."""
 
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 import murmur
@@ -87,14 +89,19 @@ def test_weights_that_are_swapped_for_a_validation_are_not_trained_or_sent(steps
     assert notes() == [0, 2, 4, 6]
 
 
-def test_the_best_model_survives_a_restart():
+IN_OBJECT = "import types; stopper = types.SimpleNamespace()" + BEST.replace("lowest", "stopper.best_error")
+AS_TENSOR = BEST.replace("), errors[-1]", "), torch.tensor(errors[-1])")
+
+
+@pytest.mark.parametrize("source", [BEST, IN_OBJECT, AS_TENSOR], ids=["variable", "object", "tensor"])
+def test_the_best_model_survives_a_restart(source: str):
     def interrupt(finished) -> None:
         if finished.n == 3:
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        final_weight(BEST, store="store", on_round=interrupt)
-    assert final_weight(BEST, store="store", resume=murmur.interrupted_history().run) == 8
+        final_weight(source, store="store", on_round=interrupt)
+    assert final_weight(source, store="store", resume=murmur.interrupted_history().run) == 8
     assert notes() == [2, 0, 2, 4, 6]
 
 
@@ -102,6 +109,19 @@ def test_the_best_model_survives_a_restart():
 def test_a_script_that_stops_early_ends_once_with_that_rounds_model(use: str):
     assert final_weight(f"{LOOP}    {use}\n    if epoch >= 1:\n        break\nnote()") == 8
     assert notes() == [4]
+
+
+def test_a_script_that_stops_before_it_trains_is_named_and_trains_again(caplog):
+    loop = LOOP.replace("train()", "if bad_epochs == 2:\n        break\n    train(); bad_epochs += 1")
+    assert final_weight("bad_epochs = 0\n" + loop) == 6
+    assert "has sent no change" in caplog.text
+
+
+def test_a_scripts_own_processes_end_with_it():
+    final_weight("import subprocess; note(subprocess.Popen(['sleep', '600']).pid)\n" + LOOP)
+    with suppress(psutil.NoSuchProcess):
+        child = psutil.Process(int(notes()[0]))
+        assert child.status() == psutil.STATUS_ZOMBIE or child.wait(60) is None
 
 
 def test_a_checkpoint_from_the_middle_of_a_round_is_named(caplog):

@@ -121,7 +121,7 @@ def test_names_counts_and_means_keep_their_types(pooled):
         murmur.shared(sorted(set(rows)), "names")
         murmur.shared(np.unique(rows), "array")
         murmur.shared(Counter(rows), "counts")
-        murmur.shared(tensor.float().mean(), "mean", mean_of=len(rows))
+        murmur.shared(tensor.sum() / len(rows), "mean", mean_of=len(rows))
         murmur.shared(tensor.bincount(minlength=3), "cases", sum_of=len(rows))
 
     _, stored = pooled(share, [[0] * 5 + [1], [1] * 6, [2] * 8])
@@ -129,6 +129,30 @@ def test_names_counts_and_means_keep_their_types(pooled):
     assert stored["counts"].most_common() == [(2, 8), (1, 7), (0, 5)]
     assert stored["mean"].equal(torch.tensor(23 / 20))
     assert stored["cases"].equal(torch.tensor([5, 7, 8]))
+
+
+@pytest.mark.parametrize(
+    ("share", "join"),
+    [
+        (lambda x: murmur.shared(x.std(0)), np.array),
+        (lambda x: murmur.shared(x.std(dim=0, keepdim=True)), torch.tensor),
+        (lambda x: murmur.shared(x[:, :, None].var((0, 2), unbiased=False)), torch.tensor),
+        (lambda x: murmur.shared(np.nanmean(x)), np.array),
+        (lambda x: murmur.shared(np.percentile(x, 25, axis=0)), np.array),
+        (lambda x: murmur.shared(x[:, 0].min()), torch.tensor),
+    ],
+)
+def test_a_statistic_equals_the_pooled_one(share, join, pooled):
+    value, _ = pooled(share, [join(1.0 * table) for table in reversed(CODES)])
+    np.testing.assert_allclose(value, share(join(1.0 * np.concatenate(CODES))), strict=True)
+
+
+def test_a_value_is_not_named_after_what_is_computed_from_it(pooled):
+    def share(rows):
+        sd = murmur.shared(rows.var()) ** 0.5
+        return sd
+
+    assert pooled(share, CODES)[1].keys() == {"for_sd"}
 
 
 def sent_by_one_site(share, rows) -> list[list[int]]:
@@ -181,7 +205,7 @@ def test_a_rare_category_gets_zeros(pooled):
 
 def test_what_sums_cannot_give_comes_from_the_sample_and_never_from_a_site(pooled):
     def share(rows):
-        return murmur.shared(PCA(1).fit(rows), "pca"), murmur.shared(rows.max(0), "highest")
+        return murmur.shared(PCA(1).fit(rows), "pca"), murmur.shared(rows[0], "first")
 
     _, stored = pooled(share, CODES)
     np.testing.assert_allclose(stored["pca"].transform(CODES[2]), PCA(1).fit(CODES[0]).transform(CODES[2]))
@@ -196,6 +220,41 @@ def test_a_table_that_is_too_small_is_noticed():
         assert table.read(table.write(names[:300]) + table.write(names[200:])) == expected
 
 
+@pytest.mark.parametrize("part", [("other", pre.StandardScaler(), [0]), ("age", pre.StandardScaler(), [1])])
+def test_a_models_file_cannot_choose_the_steps_or_the_columns_of_a_site(part):
+    def site_with(part):
+        return Site(lambda rows: murmur.shared(ColumnTransformer([part]).fit(rows)), CODES[0])
+
+    site = site_with(("age", pre.StandardScaler(), [0]))
+    sharer_of(site).use_values(sharer_of(site_with(part)).shared_values())
+    with pytest.raises(OperatorError, match="use the code that trained the model"):
+        site.data("train")
+
+
+def test_a_fixed_vocabulary_keeps_other_words_at_the_site():
+    def share(texts):
+        murmur.shared(TfidfVectorizer(vocabulary=["flu"]).fit(texts))
+
+    assert sent_by_one_site(share, ["flu miller"] * 5) == sent_by_one_site(share, ["flu smith"] * 5)
+
+
+def test_nothing_that_a_site_sends_for_a_range_depends_on_its_extremes():
+    def share(highest):
+        murmur.shared(pre.MinMaxScaler().fit(np.r_[0:20, highest][:, None]))
+
+    assert sent_by_one_site(share, 50) == sent_by_one_site(share, 731.25)
+
+
+def test_each_mean_has_its_own_count(pooled):
+    sites = [([1.0, 731.25], [5, 1]), ([4.0, 2.0], [10, 10])]
+    assert pooled(lambda site: murmur.shared(site[0], mean_of=site[1]), sites)[0] == [3, 2]
+
+
+def shares_by_column(means):
+    for column in means:
+        murmur.shared(means[column], mean_of=5)
+
+
 def shares_too_late(rows):
     scaler = pre.StandardScaler()
     return scaler.fit_transform(rows), murmur.shared(scaler)
@@ -204,6 +263,7 @@ def shares_too_late(rows):
 @pytest.mark.parametrize(
     ("share", "tables", "message"),
     [
+        (shares_by_column, [{"age": 50, "chol": 200}, {"chol": 200, "age": 50}], "different columns"),
         (shares_too_late, CODES, "transforms data before it is shared"),
         (lambda rows: murmur.shared(pre.StandardScaler().fit(rows)), [CODES[0], NUMBERS[0]], "different columns.*line"),
         (lambda rows: murmur.shared(SimpleImputer(fill_value=rows.min()).fit(rows)), CODES, "or settings"),
