@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from .errors import OperatorError
 
+ONNX_KEY = "murmur.shared"  # in the metadata of an export
 MAX_BYTES = 6 << 20  # of their JSON, which may double in a header
 _NO_SUMS = (
     "Murmur can't pool such a value. For names, write murmur.shared(sorted(set(labels))) in one expression; "

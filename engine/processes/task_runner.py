@@ -12,6 +12,7 @@ from typing import Any
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.choices import DEFAULTS, Choices
+from murmur.protocol.run_kinds import RunKind
 
 from ..compute.ranks import Ranks
 from ..inspect.profile import profile_of
@@ -57,6 +58,8 @@ class TaskRunner:
     def run(self, job: Job, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Result:
         """Run a job, and return its result with the name of the code. Raises Cancelled if `stop` returns True."""
         imported_before = sibling_files(self._reference)
+        if is_script(self._task):
+            self._task.rehearse(job.run_kind is not RunKind.TRAINING)
         if job.kind == "create":
             result = self._create(job)
         else:

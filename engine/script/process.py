@@ -63,7 +63,7 @@ class ScriptProcess:
         self.round = 0
         self.has_loaded_weights = False
 
-        run = partial(main, command, source.words, Place.current(), script_environment(), torch.get_num_threads())
+        run = partial(main, command, source, Place.current(), script_environment(), torch.get_num_threads())
         with open(os.devnull, "wb") as nowhere:
             output = {} if command.shows_output else {"stdout": nowhere.fileno(), "stderr": nowhere.fileno()}
             self._process = fork_with(source.large_imports, run, **output)

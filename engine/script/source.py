@@ -29,11 +29,13 @@ class Source(NamedTuple):
 
     Attributes:
         reported_names: Those that it passes to `murmur.report`.
+        project: The folder from which `python -m` would start it, if it imports its own package.
         words: The names of its variables, attributes and modules.
         large_imports: Those that may be done before it starts, as pairs of a module and a member.
     """
 
     reported_names: tuple[str, ...]
+    project: Path | None
     words: frozenset[str]
     large_imports: tuple[tuple[str, str], ...]
     warnings: tuple[CheckResult, ...]
@@ -48,7 +50,11 @@ def read_script(file: Path) -> Source:
     if not file.is_file():
         raise OperatorError(f"there is no file {file}") from FileNotFoundError()
 
-    tree_by_file = {path: parse_source(path.read_bytes()) for path in code_files(str(file))}
+    files = code_files(str(file))
+    project = _project_of(file) if files else None
+    if project is not None:
+        files |= code_files(str(file), imports_from=project)
+    tree_by_file = {path: parse_source(path.read_bytes()) for path in files}
     trees = [*tree_by_file.values()]
     calls = [call for tree in trees for call in murmur_calls(tree)]
     if trees and not any(name in ("epochs", "join") for name, _ in calls):  # without trees, Python reports the error
@@ -67,10 +73,23 @@ def read_script(file: Path) -> Source:
         imports += [(f"sklearn.{module}", "") for module in MODULES.values()]
     return Source(
         reported_names=tuple(dict.fromkeys(keyword.arg or ANY_NAME for keyword in keywords)),
+        project=project,
         words=words,
         large_imports=() if words & {"environ", "load_dotenv"} else tuple(imports),  # imports read such variables
         warnings=tuple(warning for path, tree in tree_by_file.items() for warning in unshared_values(path.name, tree)),
     )
+
+
+def _project_of(file: Path) -> Path | None:
+    """Return the folder above `src` for a script `src/models/train.py` with an import such as `src.data`."""
+    packages = set[str]()
+    for node in ast.walk(parse_source(file.read_bytes())):
+        if isinstance(node, ast.Import):
+            packages |= {alias.name.partition(".")[0] for alias in node.names}
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            packages.add(node.module.partition(".")[0])
+    own_packages = {name for name in packages - {"murmur"} if not (file.parent / f"{name}.py").exists()}
+    return next((folder.parent for folder in file.parents if folder.name in own_packages), None)
 
 
 def _large_imports(trees: Iterable[ast.Module], folder: Path) -> Iterator[tuple[str, str]]:

@@ -124,9 +124,12 @@ class Script:
         """End each pass over a loader after this many examples, for a short check."""
         self._change(max_examples=examples, is_rehearsal=True)
 
-    def rehearse(self) -> None:
-        """Keep the script from replacing its checkpoints and from running the code after its loop."""
-        self._change(is_rehearsal=True)
+    def rehearse(self, is_rehearsal: bool = True) -> None:
+        """Keep the script from replacing its checkpoints and scalers, and from running the code after its loop."""
+        command = self._rounds.command
+        if is_rehearsal != command.is_rehearsal and not command.max_examples:
+            self.close()
+            self._change(is_rehearsal=is_rehearsal)
 
     def end(self, context: TrainContext) -> None:
         """Run the code after the loop, with the final model."""

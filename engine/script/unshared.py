@@ -22,7 +22,7 @@ _VOCABULARY = (
 )
 _SCALE = (
     "scales by its own statistics",
-    "use murmur.shared(StandardScaler()), or murmur.shared(x.mean(0), mean_of=len(x))",
+    "write murmur.shared(x.mean(0)) and murmur.shared(x.std(0)), or likewise for min and max",
 )
 
 

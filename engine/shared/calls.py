@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import sys
 from contextvars import ContextVar
+from importlib import import_module
 from pathlib import Path
 from typing import Any, TypeVar
 
 from safetensors import safe_open
 
-from murmur.protocol.shared_values import parse_values
+from murmur.protocol.shared_values import ONNX_KEY, parse_values
 
 from .encoding import decode
 from .pipelines import restore
@@ -43,12 +44,17 @@ def shared(value: T, name: str = "", *, mean_of: Any = None, sum_of: Any = None)
 
 
 def load_shared(version: Path | str) -> dict[str, Any]:
-    """Return the values of `shared` in a version's file, or in an export of it as safetensors, by name."""
-    with safe_open(version, "numpy") as file:
-        metadata = file.metadata() or {}
-
+    """Return the values of `shared` in a version's file, or in an export of it, by name."""
     loaded: dict[str, Any] = {}
-    for name, value in parse_values(metadata.get("shared", "")).items():
+    for name, value in parse_values(_text_in(Path(version))).items():
         decoded = decode(value.encoded)
         loaded[name] = restore(decoded) if value.is_estimator else decoded
     return loaded
+
+
+def _text_in(path: Path) -> str:
+    if path.suffix == ".onnx":
+        metadata = import_module("onnx").load(path, load_external_data=False).metadata_props
+        return next((entry.value for entry in metadata if entry.key == ONNX_KEY), "")
+    with safe_open(path, "numpy") as file:
+        return (file.metadata() or {}).get("shared", "")

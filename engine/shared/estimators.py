@@ -38,8 +38,8 @@ def _table_of(*rows: Floats) -> list[list[float]]:
 
 
 def _standard(_: Any, data: Any, sums: Sums) -> Fit:
-    _, mean, sd = sums.moments(_numbers(data))
-    return {"table": _table_of(mean - sd, mean + sd)}
+    count, mean, sd = sums.moments(_numbers(data))
+    return {"table": _table_of(mean - sd, mean + sd), "attributes": {"n_samples_seen_": count}}
 
 
 def _range(_: Any, data: Any, sums: Sums) -> Fit:

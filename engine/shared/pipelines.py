@@ -173,6 +173,11 @@ def _restore_columns(stored: Stored, own: Any) -> Any:
         parts.append((part["name"], restore(part["estimator"], own_parts.get(part["name"])), selection))
         placeholders.append((part["name"], zeros, selection))
 
+    used = {place for part in stored["parts"] for place in np.ravel(part["places"])}
+    if dropped := [place for place in range(stored["width"]) if place not in used]:  # or the remainder would get them
+        for transformers in (parts, placeholders):
+            transformers.insert(0, ("unused columns", "drop", dropped))
+
     has_remainder = parts[-1][0] == "remainder"
     remainder = placeholders.pop()[1] if has_remainder else "drop"
     settings = {name: stored["settings"][name] for name in _COLUMN_SETTINGS}

@@ -33,7 +33,7 @@ LISTED_NAMES = 50  # in the site's record
 BRANCHES = 16  # each sum of a search makes its interval this many times shorter
 SEARCHED_SDS = 256  # the first interval has between half and all of this many standard deviations
 
-RARE_NAMES = "names that are rare at every site are left out, if there are any"
+RARE_NAMES = "some names are rare at every site, and are left out"
 FEW_VALUES = "a site has too few values, which are left out"
 NO_RANGE = "a column varies in too few rows to have a range, and stays unscaled"
 INNER_RANGE = "the range leaves out each site's most extreme rows"
@@ -62,7 +62,8 @@ class Sums:
     def anywhere(self, flags: Iterable[bool]) -> list[bool]:
         """Return for each flag whether any site has set it."""
         return (
-            self._add(np.array([*flags], np.int64), "whether columns have texts, values, gaps or a range") > 0
+            self._add(np.array([*flags], np.int64), "whether columns have texts, values, gaps, rare names or a range")
+            > 0
         ).tolist()
 
     def is_group(self, rows: int) -> bool:
@@ -151,8 +152,6 @@ class Sums:
         sites, entries, withholding_sites, *flags = self._add(
             sizes, "the number and the size of its frequent names"
         ).tolist()
-        if withholding_sites:
-            self.notes.add(RARE_NAMES)
 
         # Sites have mostly the same names, so a table for all entries would be far too large.
         table = NameTable(capacity=2 * entries // sites + 1, name_bytes=NAME_BYTES[flags.index(0)])
@@ -167,6 +166,10 @@ class Sums:
         for column, name in (decode(json.loads(entry)) for entry in found):
             is_float = type(name) is int and sites_with_floats[column]
             names_by_column[column].append(float(name) if is_float else plain_name(name))
+
+        is_lacking = any(counts.keys() - names for counts, names in zip(counts_by_column, names_by_column, strict=True))
+        if withholding_sites and self.anywhere([is_lacking])[0]:
+            self.notes.add(RARE_NAMES)
         return [sort_names(names) for names in names_by_column]
 
     def counts(self, counts_by_column: Sequence[Mapping[Any, int]]) -> list[Counter[Any]]:

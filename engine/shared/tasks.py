@@ -83,7 +83,7 @@ class _TaskSharer:
             values.complete()
         dataset = _read(self._task, values, split, *arguments, **options)
 
-        self._were_used |= bool(values.calls)
+        self._were_used |= values.was_called
         if split == "train" and self._values and not self._were_used:
             raise OperatorError(
                 "the task has kept its data from before it got the shared values: call murmur.shared in each "

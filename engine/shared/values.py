@@ -38,7 +38,7 @@ class Values:
     """The shared values of running code.
 
     Attributes:
-        calls: How often each name has been asked for.
+        was_called: Whether the code has asked for any.
         lacking: The values that lack a name of this site's data.
     """
 
@@ -50,7 +50,8 @@ class Values:
         self._fits = Fits()
         self._is_complete = False
         self._unfitted_lines = set[int]()
-        self.calls = Counter[str]()
+        self._calls = Counter[str]()
+        self.was_called = False
         self.lacking: list[str] = []
 
     def __str__(self) -> str:
@@ -63,7 +64,7 @@ class Values:
         """Compute no further value. Code that runs again, such as Lightning's `setup`, gets the same ones again."""
         self._is_complete = True
         self._fits.release_data()
-        self.calls.clear()
+        self._calls.clear()
 
     def warnings(self) -> Iterator[CheckResult]:
         for place, name in self._fits.unshared.items():
@@ -83,6 +84,7 @@ class Values:
 
     def share(self, value: Any, frame: FrameType, name: str, mean_of: Any, sum_of: Any) -> Any:
         """Do the work of `murmur.shared`, which this frame has called."""
+        self.was_called = True
         call = CallSite(frame)
         name = name or call.variable
         if is_instance(value, "sklearn.base", "BaseEstimator"):
@@ -160,10 +162,10 @@ class Values:
 
     def _numbered(self, name: str) -> str:
         """Return "encoder" for the first value of that name, "encoder_2" for the second, and so on."""
-        self.calls[name] += 1
-        if self._is_complete and f"{name}_{self.calls[name]}" not in self._values:
-            self.calls[name] = 1
-        return name if self.calls[name] == 1 else f"{name}_{self.calls[name]}"
+        self._calls[name] += 1
+        if self._is_complete and f"{name}_{self._calls[name]}" not in self._values:
+            self._calls[name] = 1
+        return name if self._calls[name] == 1 else f"{name}_{self._calls[name]}"
 
     def _sums_for(self, name: str, line: int, subject: str, *, has_sums: bool) -> Sums:
         if self._is_complete:

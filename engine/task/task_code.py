@@ -62,15 +62,18 @@ def unhashed_files(reference: str) -> list[str]:
     return sorted(file.name for file in sibling_files(reference) if file not in hashed)
 
 
-def code_files(reference: str, extra_files: Sequence[Path] = ()) -> dict[Path, str]:
+def code_files(
+    reference: str, extra_files: Sequence[Path] = (), *, imports_from: Path | None = None
+) -> dict[Path, str]:
     """Return a task's file and those that it imports from its folder or package, directly or not, with their hashes.
 
     The result is empty for a study's table, and after an error that loading the task reports. `extra_files` count as
-    imported.
+    imported. `imports_from` replaces the file's own folder.
     """
     source, _ = _resolve_reference(reference)
     try:
         root, package, files = _locate(source)
+        root = imports_from or root
         files += extra_files
         digests: dict[Path, str] = {}
         for file in files:  # the list grows as imports are discovered

@@ -103,7 +103,7 @@ def test_the_whole_job_from_each_sites_file_to_a_model_that_predicts(tmp_path: P
         "model", "export", tmp_path / "final", "--onnx", "--out", onnx, "--task", script, "-o", f"data={files[0]}"
     )
     assert exported.code == 0, exported.err
-    values = load_shared(tmp_path / "final")
+    values = load_shared(onnx)
     assert values["scaler"].mean_ == pytest.approx([49.5])
     ages = values["scaler"].transform([[22], [50], [78]]).astype("float32")
     (logits,) = onnxruntime.InferenceSession(onnx).run(None, {"inputs": ages})

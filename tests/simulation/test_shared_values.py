@@ -9,6 +9,7 @@ import murmur
 from murmur.commands.model.export import compress
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.site_files import EACH_OPTION, find_paths
 from murmur.simulation import CentralTest
 from tests.command import murmur as command
 from tests.scripts import WHOLE_JOB, write, write_patients
@@ -99,3 +100,19 @@ def test_each_site_of_a_script_gets_its_own_files(words: tuple[str, ...], tmp_pa
 
     values = murmur.load_shared("model")
     assert (values["classes"], values["scaler"].mean_) == (["middle", "old", "young"], pytest.approx([49.5]))
+
+
+@pytest.mark.slow
+def test_a_script_in_a_package_shares_values_and_is_told_if_it_ignores_the_sites_folders(
+    tmp_path: Path, monkeypatch, caplog
+):
+    monkeypatch.chdir(tmp_path)
+    write_patients(tmp_path / "sites")
+    (tmp_path / "src").mkdir()
+    script = write(tmp_path / "src", "import src.job")
+    fixed_path = WHOLE_JOB.replace('"patients.csv"', 'Path(__file__).parents[1] / "sites/a/patients.csv"')
+    for source, mean in ((WHOLE_JOB, 49.5), (fixed_path, 39.5)):
+        write(tmp_path / "src", source, "job.py")
+        history = murmur.simulate(script, options={EACH_OPTION: find_paths(["sites/*"])}, rounds=1)
+        assert murmur.load_shared(history.model)["scaler"].mean_ == pytest.approx([mean])
+        assert ("may train on the same files" in caplog.text) == (source is fixed_path)

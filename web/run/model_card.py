@@ -208,6 +208,7 @@ def _metrics_section(lineage: LineageView, evaluations: Sequence[Evaluation]) ->
         yield from _markdown_table(("metric", "value", "weight" if is_script else "examples"), sorted(rows))
         if is_script:
             yield "Reported by each site's script. A site's own mean is weighted by its number of training examples."
+            yield "If the script shares a scaler or classes, `murmur.load_shared` reads them from the model's file."
         elif lineage.run.simulation:
             yield "Measured in the simulation; the mean over the test examples of all its clients."
         else:

@@ -73,8 +73,8 @@ class Plan:
 class Dividing:
     """Divides the training data of one start of a script."""
 
-    def __init__(self, share: Share, plan: Plan | None) -> None:
-        """Start to look for the planned loaders and tensors. Without a plan, guess one."""
+    def __init__(self, share: Share, plan: Plan | None, stack: ExitStack) -> None:
+        """Look for the planned loaders and tensors until `stack` closes. Without a plan, guess one."""
         self.plan = plan or Plan()
         self._must_guess = plan is None
         self._share = share
@@ -82,15 +82,10 @@ class Dividing:
         self._created_loaders = 0
         self._shortened: list[Any] = []
 
-        self._watching = ExitStack()
-        self._watching.enter_context(replacing(DataLoader, "__init__", self._create_loader))
+        stack.enter_context(replacing(DataLoader, "__init__", self._create_loader))
         if self.plan.tensors is not None:
             self.plan.tensors.watch(on_complete=self._shorten_together)
-            self._watching.callback(sys.settrace, None)
-
-    def end(self) -> None:
-        """Stop looking, because the script has reached its loop."""
-        self._watching.close()
+            stack.callback(sys.settrace, None)
 
     def plan_for(self, loop: Loop) -> Plan:
         """Return the plan with which the script should have been started, now that it has named its data."""

@@ -36,6 +36,7 @@ from .dividing import Dividing, Plan
 from .interpreter import exit_with_children, run_exit_handlers
 from .model_uses import ModelUses
 from .progress import Progress
+from .saved_files import SavedFiles
 from .torchrun import Place, Torchrun
 
 
@@ -50,6 +51,7 @@ class Execution:
 
     Attributes:
         requests: Each of its steps answers the engine until the script must run.
+        at_loop: It closes when the script reaches its loop.
         due: The epochs that it runs before it pauses again.
         is_out_of_time: Returns whether the rest of these is skipped.
         pauses_after_training: Whether it pauses within the last of them, if it uses its model there.
@@ -73,10 +75,11 @@ class Execution:
         self.values = Values(command.values, Sites(self._add, command.min_people) if command.min_people else None)
         self.torchrun = Torchrun(place, stack, always_sets_variables=command.as_torchrun)
         self.progress = Progress(link, stack, command.max_examples)
-        self.uses = ModelUses(self.progress, self.findings, stack, on_trained=self.end_training)
-        self.uses.replaces_files = not command.is_rehearsal
+        self.files = SavedFiles(stack, is_rehearsal=command.is_rehearsal, has_shared=lambda: self.values.was_called)
+        self.uses = ModelUses(self.progress, self.files, self.findings, stack, on_trained=self.end_training)
         plan = None if command.plan is None else Plan.from_tuple(command.plan)
-        self.dividing = Dividing(command.share, plan) if command.share else None
+        self.at_loop = ExitStack()
+        self.dividing = Dividing(command.share, plan, self.at_loop) if command.share else None
 
         self.position = Position.BETWEEN_EPOCHS
         self.due = deque[Any]()
@@ -175,8 +178,7 @@ class Execution:
     def _begin(self, loop: Loop) -> None:
         self.has_entered = True
         self.values.complete()
-        if self.dividing is not None:
-            self.dividing.end()
+        self.at_loop.close()
         self.loop = loop
         self.model = as_module(loop.model)
         self.tensors = ModelTensors(self.model)

@@ -5,10 +5,13 @@ from __future__ import annotations
 import faulthandler
 import os
 import select
+import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -18,27 +21,34 @@ from murmur.protocol.system.logs import buffer_stdout_by_line
 from ...compute.randomness import seed_all
 from ...machine.fork_server import set_environment
 from ...shared.calls import current_values
+from ...task.check_result import Report, yellow
 from ...task.empty_tokenizers import refuse_empty_tokenizers
 from ...task.offline import explaining_missing_downloads
 from ..host import host
 from ..link import Command
+from ..source import Source
 from .execution import Execution
 from .interpreter import Interpreter, exit_with_children
 from .requests import Requests
 from .torchrun import Place
 
 SET_UP_SEED = 0  # the same at all sites, so that they split and divide the data alike
+IGNORES_FOLDER = yellow(
+    "data",
+    "the script seems to read nothing in the folder from --each, so all sites may train on the same files",
+    "replace its paths from `__file__` by relative ones, or by an argument with {}",
+)
 
 
 def main(
     command: Command,
-    words: frozenset[str],
+    source: Source,
     place: Place,
     environment: Mapping[str, str],
     threads: int,
     link: Connection,
 ) -> None:
-    """Run a script, and answer the engine's requests whenever it pauses. `words` are those of its source."""
+    """Run a script, and answer the engine's requests whenever it pauses."""
     os.setpgrp()
     threading.Thread(target=_exit_with_engine, args=(link,), name="engine", daemon=True).start()
     set_environment(environment)
@@ -49,13 +59,17 @@ def main(
 
     with ExitStack() as stack:
         execution = Execution(command, place, link, stack)
-        execution.requests = Requests(execution, words).serve()
+        execution.requests = Requests(execution, source.words).serve()
         execution.receive()  # the request to start
         try:
             interpreter = Interpreter(command, stack)
+            if source.project is not None:
+                sys.path.append(str(source.project))
+            if command.folder is not None and "__file__" in source.words:
+                execution.at_loop.callback(_watch_folder(command.folder, execution.findings))
             host.set(execution)
             current_values.set(execution.values)
-            if "sklearn" in words:
+            if "sklearn" in source.words:
                 stack.enter_context(execution.values.watching_fits())
             seed_all(SET_UP_SEED, place.ranks.device)
             _run(interpreter, execution)
@@ -80,6 +94,24 @@ def _run(interpreter: Interpreter, execution: Execution) -> None:
         execution.leave_late()
     interpreter.finish()
     execution.pause()
+
+
+def _watch_folder(folder: Path, findings: Report) -> Callable[[], None]:
+    """Return a function that warns unless the script has opened or listed something in the folder."""
+    was_used = False
+
+    def note(event: str, arguments: tuple[Any, ...]) -> None:
+        nonlocal was_used
+        if not was_used and event in ("open", "os.listdir", "os.scandir") and isinstance(arguments[0], str | Path):
+            path = Path(os.path.abspath(arguments[0]))
+            was_used = folder in path.parents and path.exists()
+
+    def warn() -> None:
+        if not was_used:
+            findings.add(IGNORES_FOLDER)
+
+    sys.addaudithook(note)
+    return warn
 
 
 def _exit_with_engine(link: Connection) -> None:

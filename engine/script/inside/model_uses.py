@@ -7,11 +7,9 @@ first as its loader has batches. With DDP, it is the end of the loader, because 
 from __future__ import annotations
 
 import inspect
-import os
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
@@ -22,6 +20,7 @@ from ...task.check_result import Report, yellow
 from ...task.error_text import is_task_file
 from ...task.replacing import replacing
 from .progress import Progress
+from .saved_files import SavedFiles
 
 SAMPLED_WEIGHTS = 64
 
@@ -31,12 +30,13 @@ class ModelUses:
 
     Attributes:
         passes_per_epoch: The backward passes that end an epoch's training, or 0 if they are unknown.
-        replaces_files: Whether `torch.save` may replace a file.
     """
 
-    def __init__(self, progress: Progress, findings: Report, stack: ExitStack, on_trained: Callable[[], None]) -> None:
+    def __init__(
+        self, progress: Progress, files: SavedFiles, findings: Report, stack: ExitStack, on_trained: Callable[[], None]
+    ) -> None:
         self.passes_per_epoch = 0
-        self.replaces_files = True
+        self._files = files
         self._progress = progress
         self._findings = findings
         self._on_trained = on_trained
@@ -138,7 +138,7 @@ class ModelUses:
     def _copy(self, read: Callable[..., Any], layer: nn.Module, *arguments: Any, **options: Any) -> Any:
         if id(layer) in self._layer_ids and self._is_watching:
             self._note_use()
-            self._has_copied_own_weights |= self.replaces_files and self._progress.passes != self._last_version
+            self._has_copied_own_weights |= self._files.are_replaced and self._progress.passes != self._last_version
             with self.paused():
                 return read(layer, *arguments, **options)
         return read(layer, *arguments, **options)
@@ -149,22 +149,11 @@ class ModelUses:
         return load(layer, *arguments, **options)
 
     def _save(self, save: Callable[..., None], obj: Any, f: Any, *arguments: Any, **options: Any) -> None:
-        """Stand in for `torch.save`. Sites on one machine may write and read the same file, so it appears at once."""
-        if not self._is_watching:
-            return save(obj, f, *arguments, **options)
-        self._note_use()
-
-        path = Path(f).resolve() if isinstance(f, str | os.PathLike) else None
-        if path is None or not os.access(path.parent, os.W_OK) or (path.exists() and not path.is_file()):
-            save(obj, f, *arguments, **options)
-        elif self.replaces_files or not path.exists():
-            with TemporaryDirectory(dir=path.parent, prefix=".") as folder:
-                new_file = Path(folder, path.name)
-                save(obj, new_file, *arguments, **options)
-                if path.exists():
-                    new_file.chmod(path.stat().st_mode)
-                new_file.replace(path)
-        self._warn_of_own_weights("saves")
+        if self._is_watching:
+            self._note_use()
+        self._files.save(f, lambda file: save(obj, file, *arguments, **options))
+        if self._is_watching:
+            self._warn_of_own_weights("saves")
 
     def _warn_of_own_weights(self, action: str) -> None:
         if not self._has_copied_own_weights:

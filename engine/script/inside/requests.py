@@ -219,12 +219,12 @@ class Requests:
 
         if (place := state.get("paused_in")) is not None:
             script.load_shared_weights()
-            script.uses.replaces_files = False
+            script.files.are_replaced = False
             script.due = deque([self._state.numbers[place]])
             script.pauses_after_training = True
             yield
             script.reported = {}
-        script.uses.replaces_files = not (self._has_ended or script.command.is_rehearsal)
+        script.files.are_replaced = not (self._has_ended or script.command.is_rehearsal)
         self._state.load_state_dict(fill_state(state, self._state.state_dict()))
 
     def _metrics(self) -> Mapping[Any, Any]:

@@ -161,6 +161,8 @@ def _export_onnx(version: str, original: Path, to: Path, task: str, options: dic
 
     from murmur.commands.model.onnx import write_onnx
     from murmur.engine.task.task import load_task
+    from murmur.protocol import shared_values
+    from murmur.protocol.tensors import read_layout
 
     metadata = {"murmur.version": version, "murmur.sha256": hashlib.sha256(original.read_bytes()).hexdigest()}
     onnx_file = write_onnx(load_task(task, options), original, to, facts=metadata)
@@ -172,6 +174,8 @@ def _export_onnx(version: str, original: Path, to: Path, task: str, options: dic
         f"and the model's differ by {onnx_file.difference:.1g} of the largest one",
         soft_wrap=True,
     )
+    if names := ", ".join(shared_values.parse_values(read_layout(original).shared)):
+        out.print(f"It also needs {plain(names)}, which murmur.load_shared reads from the file.", soft_wrap=True)
 
 
 def compress(

@@ -20,6 +20,7 @@ from murmur.engine.model.onnx import EXAMPLE_ROWS, OnnxFile, export_module, requ
 from murmur.engine.task.kind import is_script
 from murmur.engine.task.task import Task, optional, task_imports
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.shared_values import ONNX_KEY
 from murmur.protocol.tensors import read_layout
 
 
@@ -38,10 +39,12 @@ def write_onnx(task: Task, version: Path, to: Path, *, facts: dict[str, str] | N
             different results. Nothing has been written then.
     """
     require_packages()
+    if is_script(task):
+        task.rehearse()
     model = load_model(task, version)
     facts = dict(facts or {})
     if shared := read_layout(version).shared:
-        facts["murmur.shared"] = shared
+        facts[ONNX_KEY] = shared
 
     if is_script(task):
         with closing(task):

@@ -127,6 +127,8 @@ def initial_weights(init: Path | None, client: Client) -> Generator[Path | None]
 @contextmanager
 def _loaded(reference: str, options: dict[str, Any], recipe: Recipe) -> Generator[Task]:
     task = load_task(reference, options, recipe.task_options)
+    if is_script(task):
+        task.rehearse()
     with closing(task) if is_script(task) else nullcontext():
         yield task
 
@@ -140,4 +142,6 @@ def _profile(task: Task, reference: str, options: dict[str, Any], recipe: Recipe
     may_have_metrics = profile.kind is InputKind.FLOWER or not profile.has_read_data
     if may_have_metrics and not profile.metrics and "metrics" not in choices.decided:
         err.print("The code measured nothing on this machine. For more than loss and accuracy, set `metrics`.")
+    if profile.kind is InputKind.SCRIPT and not profile.metrics:
+        err.print("The run can't show how good the shared model is: give murmur.epochs `test` or `evaluate`.")
     return for_all_sites(profile, reference, [*options.values(), *recipe.task_options.values()])

@@ -131,10 +131,12 @@ def test_a_checkpoint_from_the_middle_of_a_round_is_named(caplog):
 
 def test_a_rehearsal_replaces_no_checkpoint_and_does_not_end():
     Path("best.pt").write_text("earlier")
-    script = Script(write(Path(), SET_UP + LOOP + "    torch.save(model, 'best.pt')\nnote()"), "1")
+    Path("mean").write_text("earlier")
+    save = "mean = murmur.shared(1); open('mean', 'w').write('own'); assert open('mean').read() == 'own'\n"
+    script = Script(write(Path(), SET_UP + save + LOOP + "    torch.save(model, 'best.pt')\nnote()"), "1")
     script.rehearse()
     simulate([script])
-    assert Path("best.pt").read_text() == "earlier"
+    assert Path("best.pt").read_text() == Path("mean").read_text() == "earlier"
     assert not Path("notes-1").exists()
 
 

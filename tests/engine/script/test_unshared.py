@@ -7,9 +7,13 @@ from pathlib import Path
 import pytest
 
 from murmur import Script
+from murmur.engine.compute.ranks import Ranks
+from murmur.engine.processes.task_runner import TaskRunner
 from murmur.engine.script.unshared import unshared_values
+from murmur.engine.task.job import Job
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipes.training import Train
 from tests.scripts import WHOLE_JOB, write, write_patients
 
 
@@ -57,3 +61,13 @@ def test_an_unshared_estimator_is_named_with_its_line(tmp_path: Path):
 def test_a_notebook_gets_the_command_that_converts_it():
     with pytest.raises(OperatorError, match=r"jupyter nbconvert --to script 'my heart\.ipynb'"):
         load_task("my heart.ipynb", {})
+
+
+@pytest.mark.slow
+def test_a_site_creates_no_first_model_with_its_own_values(tmp_path: Path):
+    runner = TaskRunner(Ranks.alone(), str(write(tmp_path, WHOLE_JOB)), {"args": write_patients(tmp_path)[:1]}, {})
+    settings = {"train": Train(), "mu": 0.0, "metrics": (), "seed": 0, "client": "a", "round": 0}
+    job = Job(id="", kind="create", model=tmp_path / "m", update=tmp_path / "m", random_only=False, **settings)
+    with pytest.raises(OperatorError, match="start the run with the same code and a sample"):
+        runner.run(job, report=None, stop=None)
+    assert not job.update.exists()

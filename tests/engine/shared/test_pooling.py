@@ -88,6 +88,7 @@ BY_COLUMN = [("kind", pre.OneHotEncoder(), [0]), ("age", make_pipeline(SimpleImp
         (TfidfVectorizer(ngram_range=(1, 2), max_df=0.5), TEXTS),
         (make_pipeline(SimpleImputer(), pre.StandardScaler(), pre.FunctionTransformer(np.tanh)), GAPS),
         (ColumnTransformer(BY_COLUMN, remainder="passthrough"), MIXED),
+        (ColumnTransformer([BY_COLUMN[0], ("id", "drop", [1])], remainder="passthrough"), MIXED),
         (make_pipeline(ColumnTransformer(BY_COLUMN, sparse_threshold=0), pre.PolynomialFeatures()), MIXED),
     ],
     ids=lambda value: type(value).__name__,
