@@ -1,14 +1,14 @@
 """The time of a script's step under Murmur, as a multiple of its time alone.
 
+Two processes differ by more than that. So one script takes turns: an epoch with Murmur's hooks, and one without.
+
 python -m benchmarks.scripts
 """
 
 from __future__ import annotations
 
-import os
+import json
 import statistics
-import subprocess
-import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -16,36 +16,41 @@ import torch
 
 from murmur import Script, simulate
 
-PAIRS = 7  # of one run alone and one under Murmur
 WIDTHS = (16, 1024)
 SCRIPT = """
 import pathlib, sys, time
 import murmur, torch
 from torch import nn
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+from unittest.mock import patch
 
 width = int(sys.argv[1])
 rows = torch.utils.data.TensorDataset(torch.randn(1600, 64), torch.randint(10, (1600,)))
 loader = torch.utils.data.DataLoader(rows, 32, shuffle=True)
 model = nn.Sequential(nn.Linear(64, width), nn.ReLU(), nn.Linear(width, 10))
 optimizer = torch.optim.Adam(model.parameters())
-seconds = []
-for epoch in murmur.epochs(range(40), model, loader):
-    started = time.perf_counter()
+
+def step_seconds():
+    started = time.thread_time()
     for inputs, targets in loader:
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(inputs), targets).backward()
         optimizer.step()
-    seconds.append((time.perf_counter() - started) / len(loader))
-pathlib.Path(__file__).with_suffix(".s").write_text(str(min(seconds)))
+    return (time.thread_time() - started) / len(loader)
+
+pairs = []
+for epoch in murmur.epochs(range(200), model, loader):
+    with (
+        patch.object(torch.autograd, "backward", torch.autograd.backward.__wrapped__),
+        patch.object(_BaseDataLoaderIter, "__next__", _BaseDataLoaderIter.__next__.__wrapped__),
+        patch.dict(_global_optimizer_pre_hooks, clear=True),
+        patch.dict(_global_optimizer_post_hooks, clear=True),
+    ):
+        alone = step_seconds()
+    pairs.append([alone, step_seconds()])
+pathlib.Path(__file__).with_suffix(".json").write_text(str(pairs))
 """
-
-
-def measure(file: Path, width: int) -> tuple[float, float]:
-    """Return the seconds of a step in the fastest epoch, alone and under Murmur."""
-    subprocess.run([sys.executable, file, str(width)], check=True, env=os.environ | {"OMP_NUM_THREADS": "1"})
-    alone_s = float(file.with_suffix(".s").read_text())
-    simulate([Script(file, [width])], train={"epochs": 10}, progress=False)
-    return alone_s, float(file.with_suffix(".s").read_text())
 
 
 def main() -> None:
@@ -54,11 +59,11 @@ def main() -> None:
         file = Path(folder, "train.py")
         file.write_text(SCRIPT)
         for width in WIDTHS:
-            pairs = [measure(file, width) for _ in range(PAIRS)]
+            simulate([Script(file, [width])], train={"epochs": 50}, progress=False)
+            pairs = json.loads(file.with_suffix(".json").read_text())
             step_ms = 1000 * statistics.median(alone for alone, _ in pairs)
-            ratios = sorted(federated / alone for alone, federated in pairs)
-            spread = f"{ratios[0]:.2f} to {ratios[-1]:.2f}"
-            print(f"width {width}: {step_ms:.2f} ms alone, {statistics.median(ratios):.2f} times that ({spread})")
+            ratio = statistics.median(federated / alone for alone, federated in pairs)
+            print(f"width {width}: a step takes {step_ms:.2f} ms alone, and {ratio:.3f} times that under Murmur")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,7 @@
 """Real masked agents train a script, installed and as offered code, with the result of a plain FedAvg loop."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import onnxruntime
@@ -108,3 +110,49 @@ def test_the_whole_job_from_each_sites_file_to_a_model_that_predicts(tmp_path: P
     ages = values["scaler"].transform([[22], [50], [78]]).astype("float32")
     (logits,) = onnxruntime.InferenceSession(onnx).run(None, {"inputs": ages})
     assert [values["classes"][number] for number in logits.argmax(1)] == ["young", "middle", "old"]
+
+
+TASK = """
+import numpy, torch, murmur
+
+class Ages:
+    criterion = torch.nn.MSELoss()
+
+    def __init__(self, data):
+        self.file = data
+
+    def model(self):
+        return torch.nn.Linear(1, 1)
+
+    def data(self, split):
+        ages = torch.tensor(numpy.loadtxt(self.file, delimiter=",", usecols=[0], ndmin=2)).float()
+        mean = murmur.shared(ages.mean())
+        return torch.utils.data.TensorDataset((ages - mean) / 10, ages / 100)
+"""
+
+
+@pytest.mark.release
+@needs_bubblewrap
+def test_an_offered_task_shares_a_value_once_its_sites_have_accepted_it(tmp_path: Path):
+    files = write_patients(tmp_path / "files")
+    (tmp_path / "code").mkdir()
+    task = write(tmp_path / "code", TASK)
+
+    with begun(tmp_path, RECIPE) as sites:
+        for name, file in zip(NAMES, files, strict=True):
+            assert murmur("client", "task", "open", "script", "--data", file, "--dir", sites.enroll(name)).code == 0
+            sites.join(name)
+        sites.until(lambda: all(site["info"].get("tasks") for site in sites.told("coordinator", "clients")), "agents")
+
+        words = ["run", "start", sites.recipe, "--offer", f"{task}:Ages", "-o", f"data={files[0]}", "--watch"]
+        with subprocess.Popen(
+            ["timeout", "400", sys.executable, "-m", "murmur", *words, "--data", sites.data]
+        ) as start:
+            sites.until(lambda: sites.told("run", "list"), "the run for the sums")
+            sha256 = sites.told("run", "list")[0]["recipe"]["task_sha256"]
+            for name in NAMES:
+                accept = ("client", "code", "accept", sha256, "--dir", tmp_path / name)
+                sites.until(lambda accept=accept: murmur(*accept).code == 0, "the offer")
+        assert start.returncode == 0
+        murmur("model", "pull", "script", "--out", tmp_path / "final", "--data", sites.data)
+    assert load_shared(tmp_path / "final") == {"mean": 49.5}
