@@ -30,3 +30,4 @@ _CANDIDATES = union(
 RUNS_WITHOUT_MODEL = select(_run.c.id).where(
     _run.c.id.in_(_CANDIDATES), or_(*(_algorithm.like(pattern) for pattern in _algorithm_patterns))
 )
+RUNS_OF_SHARED_VALUES = RUNS_WITHOUT_MODEL.where(_algorithm == RunKind.SHARED.algorithm_pattern)

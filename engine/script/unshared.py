@@ -35,7 +35,7 @@ def unshared_values(file_name: str, tree: ast.Module) -> Iterator[CheckResult]:
             first_lines.setdefault(kind, node.lineno)
     for (action, remedy), line in first_lines.items():
         yield yellow(
-            "data", f"{file_name}, line {line}: each site {action}, so the sites mean different things", remedy
+            "data", f"{file_name}, line {line}: each site {action}, so the sites may mean different things", remedy
         )
 
 

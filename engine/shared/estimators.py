@@ -18,7 +18,7 @@ import numpy as np
 
 from murmur.protocol.errors import OperatorError
 
-from .sums import RARE_NAMES, Floats, Sums, count_names
+from .sums import Floats, Sums, count_names
 
 Fit = dict[str, Any]  # what `apply_fit` reads
 
@@ -126,7 +126,7 @@ def _categories(encoder: Any, data: Any, sums: Sums) -> Fit:
     rows = max(map(len, categories))
     table = [names + names[:1] * (rows - len(names)) for names in categories]
     is_strict_one_hot = type(encoder).__name__ == "OneHotEncoder" and encoder.handle_unknown == "error"
-    return {"table": table, "ignores_unknown": is_strict_one_hot and RARE_NAMES in sums.notes}
+    return {"table": table, "ignores_unknown": is_strict_one_hot and sums.lacks_names}
 
 
 def _vocabulary(vectorizer: Any, texts: Any, sums: Sums) -> Fit:

@@ -33,10 +33,9 @@ LISTED_NAMES = 50  # in the site's record
 BRANCHES = 16  # each sum of a search makes its interval this many times shorter
 SEARCHED_SDS = 256  # the first interval has between half and all of this many standard deviations
 
-RARE_NAMES = "some names are rare at every site, and are left out"
 FEW_VALUES = "a site has too few values, which are left out"
 NO_RANGE = "a column varies in too few rows to have a range, and stays unscaled"
-INNER_RANGE = "the range leaves out each site's most extreme rows"
+INNER_RANGE = "it leaves out each site's most extreme rows"
 
 
 class Moments(NamedTuple):
@@ -52,12 +51,14 @@ class Sums:
 
     Attributes:
         notes: How the results differ from those of the pooled data.
+        lacks_names: Whether a name is rare at every site that has it.
     """
 
     def __init__(self, add: Add, min_people: int) -> None:
         self._add = add
         self._min_people = min_people
         self.notes = set[str]()
+        self.lacks_names = False
 
     def anywhere(self, flags: Iterable[bool]) -> list[bool]:
         """Return for each flag whether any site has set it."""
@@ -126,6 +127,8 @@ class Sums:
 
     def quantiles(self, table_NC: Floats, shares: Sequence[float]) -> Floats:
         """Return (Q, C) quantiles, rounded up by at most 1/256 of a standard deviation."""
+        if any(abs(share - 0.5) > 0.25 for share in shares):
+            self.notes.add(INNER_RANGE)
         table_NC = self._without_extremes(table_NC)
         moments = self.moments(table_NC)
         rank_QC = 1 + np.outer(shares, moments.count_C - 1)
@@ -169,7 +172,8 @@ class Sums:
 
         is_lacking = any(counts.keys() - names for counts, names in zip(counts_by_column, names_by_column, strict=True))
         if withholding_sites and self.anywhere([is_lacking])[0]:
-            self.notes.add(RARE_NAMES)
+            self.notes.add(f"{len(found):,} names are kept, and those that are rare at every site are left out")
+            self.lacks_names = True
         return [sort_names(names) for names in names_by_column]
 
     def counts(self, counts_by_column: Sequence[Mapping[Any, int]]) -> list[Counter[Any]]:

@@ -56,7 +56,7 @@ def up(
     option: Option = None,
     recipe_file: RecipeFile = None,
     set_: Set = None,
-    exit_: Annotated[bool, typer.Option("--exit", help="with --sites, exit after the run")] = False,
+    exit_: Annotated[bool, typer.Option("--exit", help="with --sites or --each, exit after the run")] = False,
     baselines: Annotated[
         bool, typer.Option("--baselines", help="with --sites, compare with each site alone, and with all data in one")
     ] = False,
@@ -142,6 +142,7 @@ def _train(
     from murmur.commands.local.federation import local_federation, open_in_browser
     from murmur.commands.run.watch import watch
     from murmur.protocol.system.threads import processors
+    from murmur.protocol.tensors import read_layout
 
     if (earlier_sites := _enrolled_sites(folder)) and earlier_sites.keys() != shares.keys():
         raise OperatorError(f"{folder} has other sites ({', '.join(earlier_sites)}): choose another folder with --dir")
@@ -167,6 +168,8 @@ def _train(
         model_file = folder / "model.safetensors"
         federation.client.pull(federation.client.versions(run_id)[0].sha256, model_file)
         out.print(f"The model is in [bold]{plain(model_file)}[/].", soft_wrap=True)
+        if read_layout(model_file).shared:
+            out.print("murmur.load_shared reads its shared values from that file.")
         if names_script(entry.reference):
             _print_script_warnings(federation, [*shares])
         if baselines:

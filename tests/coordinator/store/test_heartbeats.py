@@ -6,10 +6,12 @@ import pytest
 
 from murmur.coordinator.core.heartbeat_writer import Heartbeats
 from murmur.coordinator.core.unresponsive_clients import pace_s
+from murmur.coordinator.store import tables
 from murmur.coordinator.store.attempts import MOST_PHASES
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat
 from murmur.protocol.errors import NotFound, TooLate
 from murmur.protocol.messages import Progress, UploadOffer
+from murmur.protocol.run_kinds import SHARED
 
 from ..harness import MODEL, Agent, World
 
@@ -96,6 +98,10 @@ def test_a_slow_client_is_known_by_its_last_assignments(world: World, agents: li
     assert world.store.rounds.gaps_s("a") == []
     agents[0].upload_plain(1.0, 1)
     assert world.store.rounds.gaps_s("a") == [40.0]
+
+    with world.store.db.write() as transaction:  # the sums before a training must not shorten the time for its start
+        transaction.execute(tables.run.update().values(recipe={"strategy": {"name": SHARED}}))
+    assert world.store.rounds.gaps_s("a") == []
 
 
 def test_a_client_that_was_dropped_alive_is_given_longer_the_next_time(world: World, agents: list[Agent]):
