@@ -67,8 +67,8 @@ class Variables:
         first_name = next(iter(tensors))
         results: dict[str, tuple[str, Any]] = {}
         for name, value in self._variables().items():
-            if type(value) is torch.Tensor and value.ndim == 0 and self._initial.get(name) is not value:
-                if value.isfinite() and name in self._initial:  # such as the best accuracy so far
+            if _is_finite_scalar(value):  # such as the best accuracy so far
+                if name in self._initial and self._initial[name] is not value:
                     results[name] = ("number", value)
             elif type(value) in (dict, OrderedDict) and value.keys() == tensors.keys():
                 if isinstance(first := value[first_name], torch.Tensor):
@@ -146,6 +146,10 @@ def _holds_best_score(value: Any) -> bool:
     if issubclass(type(value), type | ModuleType | nn.Module) or _is_training_object(value):
         return False
     return type(value).__dictoffset__ != 0 and any("best" in name or "patience" in name for name in vars(value))
+
+
+def _is_finite_scalar(value: Any) -> bool:
+    return type(value) is torch.Tensor and value.ndim == 0 and bool(value.isfinite())
 
 
 def _shapes(module: nn.Module) -> dict[str, torch.Size]:
