@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import cache
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any, NamedTuple
 
 import httpx
@@ -50,7 +51,7 @@ class Own:
     def metrics(self, output, target): return {"gap": ((output - target).abs().sum(), len(target))}
 """
 SCRIPT = """
-import argparse, murmur, torch
+import argparse, murmur, os, torch
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--lr", type=float, default=0.02)
@@ -63,6 +64,8 @@ for _ in murmur.epochs(range(2), model, loader, evaluate=lambda: {"loss": loss(t
         optimizer.zero_grad()
         loss(rows).backward()
         optimizer.step()
+        with open(os.getenv("OBSERVED_STEPS", os.devnull), "a") as steps:  # the test's hook is in another process
+            print(type(optimizer).__name__, optimizer.param_groups[0]["lr"], file=steps)
 """
 # The rate is Murmur's default, which none of these inputs has.
 CHOICES = {"train.lr": 0.01, "seed": 0, "secure.on": False, "cohort.min": 1}
@@ -204,8 +207,11 @@ def stored_run(data: str) -> Trained:
 @contextmanager
 def observed_steps() -> Iterator[list[tuple[str, float]]]:
     steps: list[tuple[str, float]] = []
-    with register_optimizer_step_pre_hook(lambda it, *_: steps.append((type(it).__name__, it.param_groups[0]["lr"]))):
+    hook = register_optimizer_step_pre_hook(lambda it, *_: steps.append((type(it).__name__, it.param_groups[0]["lr"])))
+    with hook, NamedTemporaryFile("r") as script_steps, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("OBSERVED_STEPS", script_steps.name)
         yield steps
+        steps += [(name, float(rate)) for name, rate in map(str.split, script_steps)]
 
 
 @cache
@@ -285,8 +291,8 @@ def test_a_script_has_its_own_settings_and_is_measured_by_a_clone(inputs: dict[s
     for text in (output("run", "show", run, *data), output("model", "card", run, *data)):
         assert "the script's own" in text and "SGD" not in text
 
-    assert "a script does not support export to ONNX" in murmur("model", "export", run, "--onnx", "--out=m", *data).err
-    assert "a script does not support `murmur model evaluate`" in murmur("model", "evaluate", run, *data).err
+    with pytest.raises(Refused, match="such data as `test`"):
+        output("model", "export", run, "--onnx", "--out=m", "--task", script.code, *data)
     assert "local differential privacy" in murmur("run", "clone", run, "--set", "dp.mode=local", *data).err
     output("run", "clone", run, "--init", run, "--set", "rounds=0", *script.real)
     assert script.newest().latest["loss"] == pytest.approx(trained.loss)
