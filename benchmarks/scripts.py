@@ -7,6 +7,7 @@ python -m benchmarks.scripts
 
 from __future__ import annotations
 
+import argparse
 import json
 import statistics
 from pathlib import Path
@@ -54,6 +55,7 @@ pathlib.Path(__file__).with_suffix(".json").write_text(str(pairs))
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
     torch.set_num_threads(1)
     with TemporaryDirectory() as folder:
         file = Path(folder, "train.py")
