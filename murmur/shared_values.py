@@ -12,6 +12,7 @@ from murmur.client import Client
 from murmur.privacy.subtraction import revealed
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipes.sites import sites_with_task
 from murmur.protocol.run_kinds import SHARED, RunKind
 from murmur.protocol.shared_values import NOT_IN_BUDGET
 from murmur.protocol.studies import MIN_SITES
@@ -24,11 +25,9 @@ MAX_ROUNDS = 2000  # a StandardScaler takes 2, an encoder 4, and a median 12
 
 def sites_for_sums(client: Client, recipe: Recipe) -> list[str]:
     """Return the sites that would train with this recipe: those that are online, if they are enough."""
-    with_task = [
-        site for site in client.clients() if site.state == "active" and recipe.task in site.info.get("tasks", ())
-    ]
-    online = recipe.cohort.among([site.id for site in with_task if site.online])
-    return [*(online if len(online) >= recipe.cohort.min else recipe.cohort.among([site.id for site in with_task]))]
+    sites = [site for site in sites_with_task(recipe, client.clients()) if site.info.get("tasks")]
+    online = [site.id for site in sites if site.online]
+    return online if len(online) >= recipe.cohort.min else [site.id for site in sites]
 
 
 def why_no_sums(client: Client, recipe: Recipe, sites: Sequence[str]) -> str:

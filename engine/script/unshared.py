@@ -61,15 +61,15 @@ class _Origins:
         """Return those that an expression calls, also through so many assignments, but not within `murmur.shared`."""
         if node in self._shared_calls:
             return set()
-        found = {_name_of(node.func)} if isinstance(node, ast.Call) else set[str]()
+        called = {_name_of(node.func)} if isinstance(node, ast.Call) else set[str]()
         for child in ast.iter_child_nodes(node):
-            found |= self.functions(child, assignments)
+            called |= self.functions(child, assignments)
 
         values = self._values.get(_name_of(node), []) if assignments else []
         if self._shared_calls.isdisjoint(values):
             for value in values:
-                found |= self.functions(value, assignments - 1)
-        return found
+                called |= self.functions(value, assignments - 1)
+        return called
 
 
 def _kind_of(node: ast.AST, origins: _Origins) -> tuple[str, str] | None:

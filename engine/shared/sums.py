@@ -62,10 +62,9 @@ class Sums:
 
     def anywhere(self, flags: Iterable[bool]) -> list[bool]:
         """Return for each flag whether any site has set it."""
-        return (
-            self._add(np.array([*flags], np.int64), "whether columns have texts, values, gaps, rare names or a range")
-            > 0
-        ).tolist()
+        contents = "whether columns have texts, values, gaps, rare names or a range"
+        sites_with_flag = self._add(np.array([*flags], np.int64), contents)
+        return (sites_with_flag > 0).tolist()
 
     def is_group(self, rows: int) -> bool:
         """Return whether this site may report on so many rows."""
@@ -80,16 +79,16 @@ class Sums:
 
     def moments(self, table_NC: Floats) -> Moments:
         """Return those of a table in which NaN is a missing value."""
-        own: list[float | Fraction] = []
+        site_sums: list[float | Fraction] = []
         withholds = False
         for column in _known_values(table_NC):
             count = len(column) if self.is_group(len(column)) else 0
             withholds |= count != len(column)
             mean = Fraction(column.mean()) if count else 0
             variance = Fraction(column.var()) if count else 0
-            own += [count, count * mean, count * (variance + mean**2)]
+            site_sums += [count, count * mean, count * (variance + mean**2)]
 
-        withholding_sites, *totals = self.totals([withholds, *own])
+        withholding_sites, *totals = self.totals([withholds, *site_sums])
         counts = totals[::3]
         self.require_rows(any(counts), withholding_sites > 0)
 
@@ -138,41 +137,39 @@ class Sums:
 
     def names(self, counts_by_column: Sequence[Mapping[Any, int]]) -> list[list[Any]]:
         """Return for each column the sorted names that are frequent at any site. Other names don't leave a site."""
-        own = [
+        frequent_names = [
             _as_bytes(column, name)
             for column, counts in enumerate(counts_by_column)
             for name, count in counts.items()
             if self.is_group(count)
         ]
-        longest = max(map(len, own), default=0)
+        longest = max(map(len, frequent_names), default=0)
         if longest > NAME_BYTES[-1]:
             raise OperatorError("murmur.shared takes names of up to 1,000 bytes: shorten them").without_data()
 
         has_floats = [any(isinstance(name, float) for name in counts) for counts in counts_by_column]
-        withholds = len(own) < sum(map(len, counts_by_column))
+        withholds = len(frequent_names) < sum(map(len, counts_by_column))
         too_long = [longest > width for width in NAME_BYTES]
-        sizes = np.array([1, len(own), withholds, *too_long, *has_floats], np.int64)
-        sites, entries, withholding_sites, *flags = self._add(
-            sizes, "the number and the size of its frequent names"
-        ).tolist()
+        sizes = np.array([1, len(frequent_names), withholds, *too_long, *has_floats], np.int64)
+        total_sizes = self._add(sizes, "the number and the size of its frequent names")
+        sites, entries, withholding_sites, *flags = total_sizes.tolist()
 
         # Sites have mostly the same names, so a table for all entries would be far too large.
         table = NameTable(capacity=2 * entries // sites + 1, name_bytes=NAME_BYTES[flags.index(0)])
-        contents = (
-            f"the names {', '.join(str(json.loads(entry)[1]) for entry in own[:LISTED_NAMES])} ({len(own)} in all)"
-        )
-        while (found := table.read(self._add(table.write(own), contents))) is None:
+        listed = ", ".join(str(json.loads(entry)[1]) for entry in frequent_names[:LISTED_NAMES])
+        contents = f"the names {listed} ({len(frequent_names)} in all)"
+        while (pooled_names := table.read(self._add(table.write(frequent_names), contents))) is None:
             table = table._replace(capacity=2 * table.capacity)
 
         names_by_column: list[list[Any]] = [[] for _ in counts_by_column]
         sites_with_floats = flags[len(NAME_BYTES) :]
-        for column, name in (decode(json.loads(entry)) for entry in found):
+        for column, name in (decode(json.loads(entry)) for entry in pooled_names):
             is_float = type(name) is int and sites_with_floats[column]
             names_by_column[column].append(float(name) if is_float else plain_name(name))
 
         is_lacking = any(counts.keys() - names for counts, names in zip(counts_by_column, names_by_column, strict=True))
         if withholding_sites and self.anywhere([is_lacking])[0]:
-            self.notes.add(f"{len(found):,} names are kept, and those that are rare at every site are left out")
+            self.notes.add(f"{len(pooled_names):,} names are kept, and those that are rare at every site are left out")
             self.lacks_names = True
         return [sort_names(names) for names in names_by_column]
 
@@ -200,8 +197,8 @@ class Sums:
         low_QC = np.tile((np.round(mean_C / step_C) - BRANCHES // 2) * step_C, (len(rank_QC), 1))
         for _ in range(sums):
             points = low_QC[..., None] + step_C[:, None] * np.arange(1, BRANCHES)
-            own = np.stack([column.searchsorted(points[:, at], "right") for at, column in enumerate(columns)], 1)
-            below = self._add(own.ravel(), "how many values are below thresholds").reshape(own.shape)
+            site_below = np.stack([column.searchsorted(points[:, at], "right") for at, column in enumerate(columns)], 1)
+            below = self._add(site_below.ravel(), "how many values are below thresholds").reshape(site_below.shape)
             low_QC = low_QC + step_C * (below < rank_QC[..., None]).sum(2)
             step_C = step_C / BRANCHES
 

@@ -103,7 +103,7 @@ def test_each_site_of_a_script_gets_its_own_files(words: tuple[str, ...], tmp_pa
 
 
 @pytest.mark.slow
-def test_a_script_in_a_package_shares_values_and_is_told_if_it_ignores_the_sites_folders(
+def test_a_script_in_a_package_shares_values_and_gets_a_warning_if_it_ignores_the_sites_folders(
     tmp_path: Path, monkeypatch, caplog
 ):
     monkeypatch.chdir(tmp_path)

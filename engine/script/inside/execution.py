@@ -191,7 +191,7 @@ class Execution:
             self.uses.end_epoch()
             self.leave()
             return
-        # An exception must go on. If the script catches it, it may load another model next.
+        # An exception must propagate. If the script catches it, it may load another model next.
         self.pauses_after_training = False
         with suppress(Exception), self.uses.paused():
             self._weights_on_leaving = self.tensors.copy()

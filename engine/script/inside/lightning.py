@@ -101,7 +101,7 @@ def _next_number(numbers: Iterator[int]) -> int:
 
 
 def _validation_loader(trainer: Any) -> Any:
-    """Return the first one, or None. Without a sanity check, the trainer may not have created them yet."""
+    """Return the first one. Without a sanity check, the trainer may not have created them yet."""
     trainer.validating = True
     trainer.fit_loop.epoch_loop.val_loop.setup_data()
     trainer.training = True

@@ -224,7 +224,8 @@ def _start_run(
     with prepare_first_model(entry.reference, options, recipe, init, share=share) as first:
         assert first.profile is not None
         resolved, provenance = resolve(Choices.of(recipe), first.profile, sites=len(names))
-        optimizer, examples = "", first.script_examples
+        optimizer = ""
+        examples = first.script_examples
         if not examples:
             optimizer, examples = _review_task(load_task(entry.reference, options, recipe.task_options), resolved)
         print_notes(provenance)

@@ -14,13 +14,15 @@ def ask_sites(client: Client, recipe: Recipe, own_values: str, sample: str = SAM
     """Return the values of all sites' data, as far as sums can give them, and otherwise the sample's own."""
     from murmur.shared_values import sites_for_sums, start_sums, wait_for_values, why_no_sums
 
-    given = without_sums(own_values)
+    sample_only_values = without_sums(own_values)
+    if sample_only_values == own_values:
+        return announce_values(own_values, sample=sample)
+
     sites = sites_for_sums(client, recipe)
-    obstacle = why_no_sums(client, recipe, sites)
-    if obstacle or given == own_values:
+    if obstacle := why_no_sums(client, recipe, sites):
         return announce_values(own_values, obstacle, sample)
 
-    run_id = start_sums(client, recipe, sites, given)
+    run_id = start_sums(client, recipe, sites, sample_only_values)
     err.print(f"Waiting for the shared values of {plain(', '.join(sites))} (run {run_id}).", soft_wrap=True)
     return announce_values(wait_for_values(client, run_id), sample=sample)
 

@@ -1,4 +1,4 @@
-"""A script is told where it derives a meaning from one site's data."""
+"""A warning names the line where a script derives a meaning from one site's data."""
 
 import ast
 from contextlib import closing
