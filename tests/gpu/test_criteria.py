@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 from murmur import simulate
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
-from murmur.engine.compute.cuda_rules import ASSERTION_ADVICE, DEVICE_ADVICE, _lenient_kernels
+from murmur.engine.compute.cuda_rules import ASSERTION_ADVICE, DEVICE_ADVICE, lenient_kernels
 from murmur.engine.compute.ranks import Ranks
 from murmur.engine.session import Session
 from murmur.protocol.errors import OperatorError
@@ -302,7 +302,7 @@ def test_the_checks_refuse_on_a_gpu_what_they_refuse_on_a_cpu(make_task, message
 
 
 def test_a_simulation_leaves_the_rules_of_the_callers_process_as_they_were(monkeypatch):
-    _lenient_kernels.cache_clear()
+    lenient_kernels.cache_clear()
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)  # torch's default
     allowed_tf32 = []
 

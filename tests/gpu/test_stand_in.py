@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.nn import functional as F
 
-from murmur.engine.compute.cuda_rules import _lenient_kernels
+from murmur.engine.compute.cuda_rules import lenient_kernels
 
 pytestmark = [pytest.mark.gpu, pytest.mark.stand_in_gpu]
 
@@ -65,7 +65,7 @@ MISTAKES = {
 
 @pytest.mark.parametrize("name", MISTAKES)
 def test_a_mistake_fails_as_on_a_gpu(name):
-    _lenient_kernels.cache_clear()  # an earlier test may have trained, which relaxes a rule of autocast
+    lenient_kernels.cache_clear()  # an earlier test may have trained, which relaxes a rule of autocast
     make_mistake, message = MISTAKES[name]
     with pytest.raises((RuntimeError, TypeError), match=message):
         make_mistake()
