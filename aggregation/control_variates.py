@@ -15,19 +15,14 @@ from typing import Any
 import numpy as np
 
 from murmur.protocol.algorithms import SENT
+from murmur.protocol.controls import CONTROL, controls, with_controls
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.recipes.rounds import Strategy
-from murmur.protocol.tensors import DTYPES, FLOATS, Layout, TensorSpec, map_file, write_file
+from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, map_file, write_file
 
 Array = np.ndarray[Any, Any]
-CONTROL = "control/"
 COMPILED = "_orig_mod."  # in the names of a module wrapped by `torch.compile`
 EXTRAS = (CONTROL, SENT)  # prefixes of tensors that do not belong to the model
-
-
-def controls(layout: Layout) -> tuple[TensorSpec, ...]:
-    """Return the control variates in a version of this layout."""
-    return tuple(spec for spec in layout.tensors if spec.name.startswith(CONTROL) and spec.name in layout.buffers)
 
 
 def extras(layout: Layout) -> tuple[TensorSpec, ...]:
@@ -47,16 +42,6 @@ def without_extras(layout: Layout) -> Layout:
     extra_names = {spec.name for spec in extras(layout)}
     model_tensors = tuple(spec for spec in layout.tensors if spec.name not in extra_names)
     return replace(layout, tensors=model_tensors, buffers=layout.buffers - extra_names)
-
-
-def with_controls(layout: Layout) -> Layout:
-    """Return a model's layout with a control variate for each parameter: F32, or F64 if the parameter is."""
-    added = tuple(
-        replace(spec, name=CONTROL + spec.name, dtype="F64" if spec.dtype == "F64" else "F32")
-        for spec in layout.tensors
-        if spec.dtype in FLOATS and spec.name not in layout.buffers
-    )
-    return replace(layout, tensors=(*layout.tensors, *added), buffers=layout.buffers | {spec.name for spec in added})
 
 
 def first_version(model: Path, layout: Layout, strategy: Strategy, out: Path) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from murmur.privacy.terms import context_of
+from murmur.protocol.controls import controls_file
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.tensors import Layout, masked_layout
 
@@ -19,7 +20,8 @@ class Transfer(NamedTuple):
 def transfer_of(assignment: Assignment, version: Layout, clients: int) -> Transfer:
     """Return the transfer of clients that each download a version and complete this assignment."""
     sent_bytes = upload_bytes(assignment, assignment.sent_layout(version))
-    return Transfer(sent_bytes=clients * sent_bytes, received_bytes=clients * version.file_bytes)
+    received_bytes = version.file_bytes + (controls_file(version).file_bytes if assignment.controls else 0)
+    return Transfer(sent_bytes=clients * sent_bytes, received_bytes=clients * received_bytes)
 
 
 def upload_bytes(assignment: Assignment, sent: Layout, ring_bits: int = 0) -> int:

@@ -41,7 +41,7 @@ def resolve(algorithm: Algorithm, base: Strategy | None) -> tuple[Strategy, Algo
 
     base = base or Strategy()
     included_as = _included_name(algorithm)
-    if base.custom or has_site_code(algorithm):
+    if base.custom or base.is_auto or has_site_code(algorithm):
         # Reset the base's algorithm to FedAvg. A dump omits the caller's own Flower strategy.
         base = Strategy.model_validate(base.model_dump(exclude=ALGORITHM_KEYS)).with_given(base.given)
 

@@ -118,9 +118,9 @@ def resolve_recipe(
     choices = Choices.of(base)
     if strategy:
         settings = named_settings("strategy", strategy) | {"strategy.name": strategy.name}
-        choices = choices.without_table("strategy").with_chosen(settings)
+        choices = choices.without("strategy").with_chosen(settings)
     if dp:
-        choices = choices.without_table("dp").with_chosen(flattened({"dp": dp.model_dump()}))
+        choices = choices.without("dp").with_chosen(flattened({"dp": dp.model_dump()}))
 
     is_masked = None if secure is None else secure not in ("off", False)
     arguments = {"rounds": rounds, "seed": seed, "cohort.size": cohort, "secure.on": is_masked}

@@ -5,6 +5,7 @@ updates/<assignment>.<fence>/  of a masked one, whose keys are lost with the age
     checkpoint/                the trainer's state during training
     update, upload             the trained update, and the file to upload
     own                        the client's local state of the run, if any (see `local_state`); moved after delivery
+    controls                   for `auto`, the downloaded mean gradient of all sites
     result.json                written after training; has the SHA-256 of the update
 """
 
@@ -57,6 +58,7 @@ class ResumableWork:
         self.upload = folder / "upload"
         self.checkpoint = folder / "checkpoint"
         self.local_state = folder / "own"
+        self.controls = folder / "controls"
         self._result_file = folder / "result.json"
         self._store = store
 

@@ -140,6 +140,7 @@ class _ConfinedTrainer:
             job,
             model=update if job.kind == "create" else workplace.bring_in(job.model, inputs),
             own=workplace.bring_in(job.own, inputs) if job.own else None,
+            controls=workplace.bring_in(job.controls, inputs) if job.controls else None,
             update=update,
             checkpoint=workplace.outputs / "checkpoint" if job.checkpoint else None,
         )

@@ -91,6 +91,7 @@ def terms_of(assignment: Assignment, *, with_lr: bool = False, with_optimizer: b
         question |= {"task": assignment.task, "masked": is_masked, "dp": assignment.dp.mode}
         return sha256_hex(canonical_json(question))
 
+    settings.pop("controls", None)  # each round has its own
     if assignment.dp.adaptive:
         settings["dp"].pop("clip_norm")
     if not with_lr:

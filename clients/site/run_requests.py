@@ -9,6 +9,7 @@ from pathlib import Path
 
 from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment, Kind
+from murmur.protocol.recipes.auto import MAX_PASSES
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import question_in_words
 from murmur.protocol.views.run_request import RunRequest
@@ -47,6 +48,13 @@ def request_in_words(assignment: Assignment, directory: Path, record: Record) ->
         (_("How long"), _describe_duration(assignment, request.rounds or assignment.rounds, record) or unknown),
         (_("What leaves this site"), _describe_disclosure(assignment)),
     ]
+    if assignment.algorithm == "auto":
+        cost = _(
+            "In each epoch, this site repeats its data up to {n} times, and computes at most as much as training on "
+            "the data of all sites. It sends twice the model's values.",
+            n=MAX_PASSES,
+        )
+        rows.append((_("What it costs"), cost))
     return [(label, _printable(text)) for label, text in rows]
 
 
@@ -106,8 +114,8 @@ def _typical_round_s(assignment: Assignment, record: Record) -> float | None:
     return None
 
 
-def _algorithm_name(assignment: Assignment) -> str | None:
-    return assignment.custom.name if assignment.custom else None
+def _algorithm_name(assignment: Assignment) -> str:
+    return assignment.custom.name if assignment.custom else assignment.algorithm
 
 
 def _duration_s(entry: RecordedAssignment) -> float:
@@ -130,6 +138,8 @@ def _describe_disclosure(assignment: Assignment) -> str:
         content = _("Counts and sums of columns, and the categories and words that are frequent at this site.")
     elif assignment.custom:
         content = _("The results of the algorithm {name} (see Details), but no examples.", name=assignment.custom.name)
+    elif assignment.algorithm == "auto":
+        content = _("Changes to the model, its mean gradient and sums of its metrics, but no examples.")
     else:
         content = _("Changes to the model and sums of its metrics, but no examples.")
 

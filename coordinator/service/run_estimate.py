@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from murmur.aggregation.control_variates import with_controls
 from murmur.privacy.auxiliary import Block
 from murmur.privacy.dp.plan import event_of, view_of
 from murmur.privacy.fixed_point import SCALED_BITS
 from murmur.privacy.scaled import fits_scaled_ring, may_scale
 from murmur.privacy.terms import with_tensors
 from murmur.protocol.algorithms import CustomAlgorithm
+from murmur.protocol.controls import with_controls
 from murmur.protocol.memory import worker_bytes
 from murmur.protocol.messages import OF_TRAINING, TRAIN_LOSS
 from murmur.protocol.recipe import Recipe
@@ -31,8 +31,8 @@ def estimate(
         online: The clients that could take part now.
         custom: The recipe's custom algorithm, if it runs at the sites.
     """
-    # With SCAFFOLD, a version also contains the control variates.
-    version = with_controls(model) if recipe.strategy.name == "scaffold" else model
+    # Control variates travel with the model, in both directions.
+    version = with_controls(model) if recipe.strategy.algorithm in ("scaffold", "auto") else model
 
     cohort_size = min(recipe.asked or len(online), len(online))  # 0 asks all that are online
     min_clients = max(recipe.cohort.min, 1)

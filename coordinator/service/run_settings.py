@@ -81,7 +81,10 @@ def complete(store: Store, run_id: str, report: TaskReport, *, by: str) -> None:
     except OperatorError as error:  # if the report is true, the first round fails at every site
         resolved = Resolved(run.recipe, run.provenance).with_warnings(f"{by} reports that {error.detail}")
     else:
-        resolved = Resolved(resolved.recipe, _merged(run.provenance, resolved.provenance))
+        at_start = run.provenance
+        if resolved.recipe.strategy.name != run.recipe.strategy.name:  # auto has become FedAvg
+            at_start = at_start.model_copy(update={"notes": ()})
+        resolved = Resolved(resolved.recipe, _merged(at_start, resolved.provenance))
         resolved = resolved.with_warnings(*_gaps(resolved, clients))
     store.runs.complete_recipe(run_id, resolved.recipe, resolved.provenance, by=by)
 

@@ -137,6 +137,7 @@ class Schedule:
             last example is added to the previous batch or micro-batch, and a batch uses only as many ranks as get at
             least two.
         equal_split: How to divide batches for a split model.
+        passes: How often each epoch passes over the data.
     """
 
     job: Job
@@ -147,6 +148,7 @@ class Schedule:
     sets: Sets | None = None
     avoid_single_examples: bool = False
     equal_split: EqualSplit | None = None
+    passes: int = 1
 
     def __post_init__(self) -> None:
         if self.avoid_single_examples and 1 in (self.examples, self.job.train.batch_size, self.job.train.micro_batch):
@@ -158,7 +160,7 @@ class Schedule:
     @property
     def steps(self) -> int:
         """Total number of steps, including completed ones."""
-        return self.job.train.steps or self.job.train.epochs * self._steps_per_epoch
+        return self.job.train.steps or self.job.train.epochs * self.passes * self._steps_per_epoch
 
     @property
     def _sampler(self) -> Sampler:
@@ -276,6 +278,11 @@ class PoissonSchedule:
     @property
     def steps(self) -> int:
         return self.job.train.steps_over(self.examples)
+
+    @property
+    def passes(self) -> int:
+        """Always 1, because the privacy ledger is charged by the recipe's epochs."""
+        return 1
 
     @property
     def rate(self) -> float:

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from murmur.aggregation.algorithm.files import DTYPE_NAMES, TORCH_DTYPES
 from murmur.aggregation.control_variates import with_extras
+from murmur.protocol.controls import controls_for, with_controls
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.reasons import Why
 from murmur.protocol.system.files import whole_file
@@ -395,7 +396,9 @@ def write_tensors(
     return _write_file(replace(_layout_of(tensors, buffers), shared=shared), tensors, path)
 
 
-def write_update(trained: Mapping[str, Tensor], model: Path, path: Path, *, scale: float = 1.0) -> Layout:
+def write_update(
+    trained: Mapping[str, Tensor], model: Path, path: Path, *, scale: float = 1.0, adds_controls: bool = False
+) -> Layout:
     """Write trained minus incoming, and return its layout, `Layout.update()`: F32 (F64 stays), I64, without BOOL.
 
     Args:
@@ -403,13 +406,18 @@ def write_update(trained: Mapping[str, Tensor], model: Path, path: Path, *, scal
         model: The file that training started from. It is memory-mapped, so only a chunk of additional memory is needed.
         path: The file to write.
         scale: A factor for the parameters' difference.
+        adds_controls: Whether `trained` has control variates that the model's file lacks. They are sent whole.
 
     Raises:
         OperatorError: A value is not finite. Nothing is written, because such an update could not be used.
     """
     model_layout = read_layout(model)
+    incoming = map_tensors(model, model_layout)
+    if adds_controls:
+        incoming |= {spec.name: torch.zeros((), device=CPU).expand(spec.shape) for spec in controls_for(model_layout)}
+        model_layout = with_controls(model_layout)
     layout = model_layout.update()
-    differences = deltas(trained, map_tensors(model, model_layout), layout, scale=scale, unscaled=model_layout.buffers)
+    differences = deltas(trained, incoming, layout, scale=scale, unscaled=model_layout.buffers)
     with whole_file(path) as file:
         write_chunks(file, layout, (chunk for _, _, delta_D in differences for chunk in tensor_bytes(delta_D)))
     return layout

@@ -372,11 +372,12 @@ class JobFileCopies:
             self._folder.mkdir(mode=0o700)
         model = self._copy_to_nodes(job.model, "model")
         local_state = self._copy_to_nodes(job.own, "own") if job.own is not None else None
+        controls = self._copy_to_nodes(job.controls, "controls") if job.controls is not None else None
         self._ranks.minimum(0.0)  # a barrier: ranks that are not leaders wait here until the files are complete
 
         update = self._folder / "update" if self._on_remote_node else job.update
         # Each rank would look for its own checkpoint, and the agent could not delete those on other machines.
-        return replace(job, model=model, own=local_state, update=update, checkpoint=None)
+        return replace(job, model=model, own=local_state, controls=controls, update=update, checkpoint=None)
 
     def release(self) -> None:
         """Wait until all ranks have finished the job, then delete the copies."""

@@ -6,9 +6,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ..task.check_result import Report
+
+if TYPE_CHECKING:  # imports torch
+    from .inside.passes import Passes
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -34,6 +37,7 @@ class Host(Protocol):
     """What runs a script for Murmur."""
 
     findings: Report
+    passes: Passes
 
     def enter(self, loop: Loop) -> Iterator[Any]:
         """Yield the numbers of each round, and pause between two rounds. It ends when the run does."""

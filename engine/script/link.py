@@ -79,6 +79,23 @@ class AtLoop(NamedTuple):
     values: str
 
 
+class Trained(NamedTuple):
+    """What a script says after a round's training.
+
+    Attributes:
+        losses: The number of losses in `mean_loss`.
+        passes: How often an epoch has passed over the data.
+        controls: The fields of `Controls`, if the round corrects gradients.
+    """
+
+    steps: int
+    mean_loss: float
+    losses: int
+    passes: int
+    weights: dict[str, torch.Tensor]
+    controls: tuple[Any, ...] | None
+
+
 def send(link: Connection, kind: str, content: Any = None) -> None:
     fields, tensors = pack_state(content, "")
     specs = [(name, DTYPE_NAMES[tensor.dtype], tensor.shape) for name, tensor in tensors.items()]

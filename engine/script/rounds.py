@@ -23,9 +23,10 @@ from ..task.check_result import yellow
 from ..task.error_text import headline
 from ..task.job import Cancelled, Job
 from ..task.task import report_progress
+from ..training.correction import Controls, count_batches_once
 from ..training.custom_loop import TrainContext
 from ..training.kept import Kept
-from .link import Command
+from .link import Command, Trained
 from .metrics import LOCAL_PREFIX
 from .process import ScriptProcess, start_script
 from .source import Source
@@ -172,16 +173,18 @@ class Rounds:
                 context.report(done, loss=0.0, examples=0)
 
         seconds = None if reporter.deadline is None else reporter.deadline - time.monotonic()
-        steps, mean_loss, losses, trained = self._ask("train", context, report_steps, seconds=seconds)
+        trained = Trained(*self._ask("train", context, report_steps, seconds=seconds))
         process.round = context.round
         self._prepared_for = None
         self._ended_after = 0
 
         for name, tensor in sent_tensors(context.model).items():
-            tensor.copy_(trained[name])
+            tensor.copy_(trained.weights[name])
+        count_batches_once(context.model, _job_of(context), trained.passes)
+        context.controls = Controls(*trained.controls) if trained.controls else None
         context.kept.add(_State(process.ask("state")), is_current=True)
-        reporter.steps = max(1, steps)
-        context.report(steps, mean_loss, examples=losses)
+        reporter.steps = max(1, trained.steps)
+        context.report(trained.steps, trained.mean_loss, examples=trained.losses // trained.passes)
 
     def _run_rest(self, context: TrainContext) -> None:
         process = self.started()

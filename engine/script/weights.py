@@ -99,6 +99,9 @@ class ModelTensors:
                 )
         return {name: _as_real(tensor) for name, tensor in tensors.items() if name not in self._base}
 
+    def parameters(self) -> dict[str, nn.Parameter]:
+        return {name: tensor for name, tensor in _tensors_of(self._model).items() if isinstance(tensor, nn.Parameter)}
+
     def copy(self) -> dict[str, Tensor]:
         return {name: tensor.to(CPU, copy=True) for name, tensor in self.current().items()}
 

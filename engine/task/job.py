@@ -20,6 +20,7 @@ if TYPE_CHECKING:  # imports numpy, which the agent avoids until it has work
 
 HeldUpdate = Mapping[str, Any]  # an update's tensors by name, as flat numpy arrays in the order of its file
 Update = Path | HeldUpdate
+_OPTIONAL_PATHS = ("checkpoint", "own", "controls")
 
 
 class Cancelled(MurmurError):
@@ -62,6 +63,8 @@ class Job:
         parallel: How the processes share the work. Their number was already applied when they were started.
         own: The file with the client's local state from its last round, if any.
         algorithm: The local algorithm.
+        controls: For `auto`, the file with the mean gradient of all sites; None in round 1.
+        clip_value: The largest value that a masked update can have; 0 without masks.
         train_s: A time limit for training, or 0. After it and at least one step, the current model is sent.
         rounds: The run's number of rounds, or 0 if an older coordinator does not send it.
         run_lr: The recipe's learning rate, if a schedule over rounds has changed it to `train.lr`; otherwise 0.
@@ -94,6 +97,8 @@ class Job:
     parallel: Parallel = field(default_factory=Parallel)
     own: Path | None = None
     algorithm: Algorithm = "plain"
+    controls: Path | None = None
+    clip_value: float = 0.0
     train_s: float = 0.0
     rounds: int = 0
     run_lr: float = 0.0
@@ -119,7 +124,7 @@ class Job:
     def to_json(self) -> dict[str, Any]:
         """Return the job as a value that `json.dumps` takes and `from_json` reads."""
         values = {name: getattr(self, name) for name in self.__slots__}
-        optional_paths = {name: str(values[name]) if values[name] else None for name in ("checkpoint", "own")}
+        optional_paths = {name: str(values[name]) if values[name] else None for name in _OPTIONAL_PATHS}
         paths = {"model": str(self.model), "update": str(self.update), **optional_paths}
         sections = {
             "train": self.train.model_dump(),
@@ -135,7 +140,7 @@ class Job:
         parsed: dict[str, Any] = {
             "model": Path(values["model"]),
             "update": Path(values["update"]),
-            **{name: Path(values[name]) if values[name] else None for name in ("checkpoint", "own")},
+            **{name: Path(values[name]) if values.get(name) else None for name in _OPTIONAL_PATHS},
             "train": Train.model_validate(values["train"]),
             "dp": Dp.model_validate(values["dp"]),
             "parallel": Parallel.model_validate(values["parallel"]),

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from murmur.protocol.controls import CONTROL
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import VALIDATION, Totals, on_validation
@@ -29,9 +30,11 @@ from ..model.files import named_tensors, write_update
 from ..model.local_state import LOCAL, write_local_state
 from ..session import Session
 from ..task.check_result import Report as Findings
+from ..task.check_result import yellow
 from ..task.job import Cancelled, Job, JobProgress, Result
 from ..task.kind import TaskKind, input_kind_of, is_script, kind_of
 from ..task.task import Task, optional
+from .correction import Controls, Correction
 from .evaluation import evaluate, evaluation_batches
 from .kept import Kept, Stateful
 from .opacus_hooks import replacing_opacus_hooks
@@ -67,6 +70,7 @@ class TrainContext:
         checkpoint: A folder for files with which a killed client can resume the same round, or None.
         run: The run's id, at a real site.
         mu: The strength of FedProx's proximal term, which only a script's loop gets.
+        controls: The control variates of a script's training.
     """
 
     model: nn.Module
@@ -87,6 +91,7 @@ class TrainContext:
     kept: Kept = field(default_factory=Kept)
     findings: Findings = field(default_factory=Findings)
     job: Job | None = field(default=None, repr=False)
+    controls: Controls | None = field(default=None, repr=False)
 
     @property
     def lr(self) -> float:
@@ -188,20 +193,32 @@ def run_custom_loop(
             task.end(_make_context(session, job, "test", reporter))
         return Result(update=None, examples=examples, steps=0, metrics=totals, seconds=monotonic() - started)
 
-    _run_task_loop(session, job, reporter)
+    controls = _run_task_loop(session, job, reporter) or _unchanged_controls(session, job)
     loss_sum, loss_count = ranks.sum([reporter.loss_sum, reporter.examples])
     if loss_count:
         totals = {**totals, TRAIN_LOSS: (loss_sum, loss_count)}
 
     if ranks.rank == 0:
-        write_update(session.model.trained(job), job.model, job.update)
+        tensors = {**session.model.trained(job), **controls.sent}
+        write_update(tensors, job.model, job.update, adds_controls=job.algorithm == "auto")
+        if controls.kept:
+            write_local_state(job, CONTROL, {name.removeprefix(CONTROL): own for name, own in controls.kept.items()})
         if session.model.local:  # the tensors that stay at the site
             write_local_state(job, LOCAL, session.model.local)
     seconds = monotonic() - started
     return Result(update=job.update, examples=examples, steps=reporter.step, metrics=totals, seconds=seconds)
 
 
-def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
+def _unchanged_controls(session: Session, job: Job) -> Controls:
+    """Return what a loop sends that has corrected no gradients. Whoever started the run may not have known its kind."""
+    if job.algorithm != "auto" or session.ranks.rank:
+        return Controls(sent={}, kept={})
+    problem = "a task with train(context) takes its own steps, so it trains as with FedAvg instead of auto"
+    session.findings.add(yellow("training", problem, 'set strategy.name = "fedavg", which sends half as much'))
+    return Correction(job, {}).finish()
+
+
+def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> Controls | None:
     """Call the task's `train(context)`, then clear the gradients and restore which parameters are frozen.
 
     Raises:
@@ -234,6 +251,7 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> None:
     for name, parameter in session.module.named_parameters():
         parameter.requires_grad_(required_grad[name])
         parameter.grad = None
+    return context.controls
 
 
 def _purpose(session: Session, split: str) -> str:

@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from murmur.aggregation.control_variates import CONTROL, controls
+from murmur.protocol.controls import CONTROL, controls
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import Layout, read_layout
@@ -24,6 +24,7 @@ from murmur.protocol.tensors import Layout, read_layout
 from ..compute.micro_batch import MicroBatch
 from ..model.files import map_tensors
 from ..task.job import Job
+from .correction import Correction
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +53,7 @@ class FedAvg:
         batch: The micro-batches of the current step.
         named: The trained parameters by name.
         weights: This rank's part of each, detached but sharing its memory.
+        state: The tensors that change from step to step. Checkpoints restore them in place.
     """
 
     batch: Sequence[MicroBatch] = ()
@@ -60,8 +62,11 @@ class FedAvg:
         """Set up the hook for the trained parameters, given by name."""
         self.named = named
         self.weights = [shard(parameter.detach()) for parameter in named.values()]
+        self.state: dict[str, Tensor] = {}
 
     def before_step(self) -> None: ...
+
+    def after_clipping(self) -> None: ...
 
     def gradients(self) -> list[Tensor]:
         """Return each parameter's gradient. One that the batch did not use gets zeros, so that a hook can move it."""
@@ -141,6 +146,27 @@ class Scaffold(FedAvg):
         return LocalOutcome(tensors=sent_controls, local_state=site_controls)
 
 
+class Auto(FedAvg):
+    """The correction of `auto`. It follows the clipping, as it does in a script."""
+
+    def __init__(self, named: Mapping[str, nn.Parameter], job: Job) -> None:
+        super().__init__(named)
+        self._correction = Correction(job, named if has_common_steps(job) else {})
+        self.state = self._correction.state
+
+    def after_clipping(self) -> None:
+        self._correction.apply(self.named.values())
+
+    def finish(self, steps: int) -> LocalOutcome:
+        sent, kept = self._correction.finish()
+        return LocalOutcome(tensors=sent, local_state=kept)
+
+
+def has_common_steps(job: Job) -> bool:
+    """Return whether each process has the whole gradient of each step. A site's own [parallel] may rule that out."""
+    return job.parallel.model == 1 and not job.parallel.local
+
+
 class Normalized(FedAvg):
     """FedNova: the update is divided by the effective number of steps, so that clients with more steps do not dominate.
 
@@ -207,6 +233,8 @@ def local_algorithm(job: Job, named: Mapping[str, nn.Parameter], *, personal: bo
         if personal:
             raise OperatorError("SCAFFOLD does not support `local` parts: remove them from the task")
         return Scaffold(named, job, layout)
+    if job.algorithm == "auto":
+        return Auto(named, job)
     if job.algorithm == "fednova":
         return Normalized(named, job.train)
     return Proximal(named, job.mu) if job.mu else FedAvg(named)

@@ -5,6 +5,7 @@ Used by the ranks of a trainer and by simulations.
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field, replace
@@ -36,10 +37,12 @@ from ..model.local_state import LOCAL, write_local_state
 from ..model.tensor_roles import shared_kinds
 from ..parallel.mesh import Mesh
 from ..session import Session
+from ..task.check_result import yellow
 from ..task.job import Job, JobProgress, Result
 from ..task.kind import TaskKind, input_kind_of, kind_of
 from ..task.task import Task, reporting_progress, task_imports
 from .checkpoint import Checkpoints
+from .correction import count_batches_once, count_passes
 from .custom_algorithm import EngineSite, compute, custom_algorithm
 from .custom_loop import (
     custom_evaluate_of,
@@ -52,13 +55,19 @@ from .dpsgd import dpsgd
 from .evaluation import evaluate, evaluation_batches
 from .evaluation_round import evaluation_round
 from .final_data import measured_test
-from .gradient_hooks import LocalOutcome
+from .gradient_hooks import LocalOutcome, has_common_steps
 from .own_randomness import own_randomness
 from .progress_watch import Watch, probe_counter
 from .rank_training import train_model, training_data
 from .shared_round import shared_round
 from .task_settings import complete_job
 from .worker import Worker
+
+NOT_CORRECTED = yellow(
+    "training",
+    "this site's [parallel] gives its processes different weights, so it trains as with FedAvg instead of auto",
+    'use only parallel.data with reduce = "allreduce", if the model fits',
+)
 
 
 def run_job(
@@ -280,13 +289,15 @@ def _train(attempt: _Attempt, checkpoints: Checkpoints) -> Result:
         )
 
     session.mesh.average(session.model.statistics)
+    count_batches_once(session.module, job, schedule.passes)
     _write_outputs(session, job, trained.outcome)
     session.rebalance()
+    loss_sum, loss_count = trained.loss
     return Result(
         update=job.update,
         examples=examples,
         steps=trained.steps,
-        metrics={**metrics, TRAIN_LOSS: trained.loss},
+        metrics={**metrics, TRAIN_LOSS: (loss_sum / schedule.passes, loss_count / schedule.passes)},
         seconds=attempt.seconds,
         effective_steps=trained.outcome.effective_steps,
     )
@@ -341,17 +352,24 @@ def _measure(session: Session, job: Job, site: EngineSite | None, watch: Watch) 
 def _schedule(session: Session, job: Job, dataset: Dataset[Any], examples: int) -> Schedule | PoissonSchedule:
     """Return the training's steps: by Poisson sampling under local differential privacy, otherwise by epochs."""
     if job.dp.mode != "local":
-        return session.schedule(job, dataset, examples)
+        return replace(session.schedule(job, dataset, examples), passes=_passes(session, job, examples))
     session.loaded.sampler_for(job, dataset)  # refuse settings without valid privacy accounting
     return PoissonSchedule(job, examples, session.ranks, session.ranks.secret())
+
+
+def _passes(session: Session, job: Job, examples: int) -> int:
+    if job.algorithm == "auto" and not has_common_steps(job):
+        session.findings.add(NOT_CORRECTED)
+        return 1
+    return 1 if job.train.steps else count_passes(job, examples, job.train.batch_size)
 
 
 def _write_outputs(session: Session, job: Job, outcome: LocalOutcome) -> None:
     """Write the update and the site's local state; all ranks call it, and rank 0 writes."""
     trained = session.model.trained(job)
     if session.ranks.rank == 0:
-        tensors = {**trained, **outcome.tensors} if outcome.tensors else trained
-        write_update(tensors, job.model, job.update, scale=outcome.scale)
+        tensors = ChainMap(outcome.tensors, cast(Any, trained))  # a split model gathers each tensor when it is read
+        write_update(tensors, job.model, job.update, scale=outcome.scale, adds_controls=job.algorithm == "auto")
         if outcome.local_state:
             write_tensors(outcome.local_state, job.own_after)
         if session.model.local:

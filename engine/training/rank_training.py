@@ -154,7 +154,7 @@ def train_model(
     stepper = Stepper(model.parameters, job.train, local, ranks.device, model.placement, optimizer.optimizer)
     # Continue with fp16's loss scale of the site's last round.
     stepper.restore_scale(read_local_state(job.own, SCALER) if job.own is not None else {})
-    stepper.exchange_state |= rank_exchange.state
+    stepper.exchange_state |= rank_exchange.state | local.state
     take_step = RankTrainingStep(
         session, wrapped, stepper, rank_exchange, Shaping(session.module, job.train), teacher, private
     )
@@ -206,7 +206,7 @@ def train_model(
         if private is not None:  # DP-SGD divides by the expected batch size itself
             scale = 1.0
 
-        optimizer.before_step(tally.step, schedule.steps, schedule.examples)
+        optimizer.before_step(tally.step // schedule.passes, schedule.steps // schedule.passes, schedule.examples)
         micro_batches = _make_micro_batches(pairs, step, counts, scale)
         local.batch = micro_batches
         taken_before = stepper.steps_taken

@@ -15,6 +15,7 @@ from murmur.protocol.optimizers import OPTIMIZERS
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.own_settings import names_another, with_loader, with_optimizer
 from murmur.protocol.recipes.profile import OwnLoader, OwnOptimizer
+from murmur.protocol.recipes.rounds import EVEN_STEPS
 from murmur.protocol.recipes.training import Train
 
 from ..data.loaders import LoaderSettings, loader_settings
@@ -59,7 +60,7 @@ class RunRules:
             "an algorithm's own work()": has_own_work,
         }
         return cls(
-            even_steps="" if algorithm == "plain" else algorithm,
+            even_steps=algorithm if algorithm in EVEN_STEPS else "",
             no_state=next((obstacle for obstacle, applies in obstacles.items() if applies), ""),
             has_own_work=has_own_work,
             is_private=run.dp.mode == "local",

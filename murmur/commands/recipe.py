@@ -113,7 +113,10 @@ def template(name: str, task: str) -> str:
     from murmur.protocol.system import toml
 
     recommended = {} if task in BUILT_IN else RECOMMENDED  # built-in tasks have their own
-    chosen = {key: toml.value(value) for key, value in {"name": name, "task": task, **recommended}.items()}
+    chosen = {
+        key: toml.value(value)
+        for key, value in {"name": name, "task": task, "strategy.name": "auto", **recommended}.items()
+    }
     return "\n".join(_template_lines(Recipe, table="", chosen=chosen)) + "\n"
 
 

@@ -99,6 +99,6 @@ def _text_of(settings: Mapping[str, Any]) -> str:
 
 def _obstacle(choices: Choices) -> str:
     """Return the choice that a built-in task's defaults are not made for, or ""."""
-    if (strategy := choices.value("strategy.name")) not in ("fedavg", "fedprox"):
+    if (strategy := choices.value("strategy.name")) not in ("fedavg", "fedprox", "auto"):
         return f'strategy.name = "{strategy}"'
     return "differential privacy" if choices.value("dp.mode") != "off" else ""

@@ -75,9 +75,11 @@ class Choices:
     def with_chosen(self, settings: Settings) -> Choices:
         return replace(self, chosen={**self.chosen, **settings})
 
-    def without_table(self, table: str) -> Choices:
+    def without(self, name: str) -> Choices:
+        """Forget the settings of a table, such as "dp", or a single one, such as "dp.mode"."""
+
         def others(settings: Settings) -> Settings:
-            return {key: value for key, value in settings.items() if not key.startswith(f"{table}.")}
+            return {key: value for key, value in settings.items() if not f"{key}.".startswith(f"{name}.")}
 
         return Choices(chosen=others(self.chosen), stored=others(self.stored), presets=others(self.presets))
 

@@ -36,7 +36,8 @@ class Feature(Enum):
     ONNX = "export to ONNX"
     PREDICTION = "`murmur predict`"
     FEDPROX = "FedProx"
-    CORRECTED_STEPS = "SCAFFOLD and FedNova"
+    SCAFFOLD = "SCAFFOLD"
+    FEDNOVA = "FedNova"
     LOCAL_DP = "local differential privacy"
 
 
@@ -79,8 +80,10 @@ class InputKind(StrEnum):
         """Raise OperatorError unless this kind can train with these settings, which a recipe and a job both have."""
         if dp.mode == "local":
             self.require(Feature.LOCAL_DP)
-        if algorithm != "plain":
-            self.require(Feature.CORRECTED_STEPS)
+        if algorithm == "scaffold":
+            self.require(Feature.SCAFFOLD)
+        if algorithm == "fednova":
+            self.require(Feature.FEDNOVA)
         if mu:
             self.require(Feature.FEDPROX)
         if self not in (InputKind.CUSTOM_LOOP, InputKind.SCRIPT):
@@ -108,8 +111,10 @@ def _train_settings_except(*names: str) -> tuple[str, ...]:
     return tuple(f"train.{name}" for name in Train.model_fields if name not in (*names, *always_used))
 
 
+_UNCORRECTED = 'it takes its own steps: set strategy.name = "fedavg", or write a task with a loss'
 _OWN_STEPS = {
-    Feature.CORRECTED_STEPS: 'it takes its own steps: set strategy.name = "fedavg", or write a task with a loss',
+    Feature.SCAFFOLD: _UNCORRECTED,
+    Feature.FEDNOVA: _UNCORRECTED,
     Feature.LOCAL_DP: 'it takes its own steps, and dp.mode = "local" needs the gradient of each example: use '
     '"central" or "distributed", or write a task with a loss',
 }
@@ -129,7 +134,8 @@ _DECLARATIONS = {
     InputKind.SCRIPT: _Declaration(
         "script",
         {
-            **_OWN_STEPS,
+            Feature.FEDNOVA: 'it takes its own steps: set strategy.name = "auto"',
+            Feature.LOCAL_DP: _OWN_STEPS[Feature.LOCAL_DP],
             Feature.PREDICTION: _OWN_CALLS[Feature.PREDICTION],
             Feature.BASELINES: "only it calls its model: use `murmur up --baselines`",
         },

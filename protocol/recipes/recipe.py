@@ -18,7 +18,7 @@ from ..system.commands import command_line
 from ..thresholds import MaskGraph, min_remaining_clients
 from .base import MetricName, Name, Section
 from .privacy import LEAST_BITS, SMALLEST_SUM, Dp, Secure, ring_room
-from .rounds import Cohort, Stop, Strategy
+from .rounds import EVEN_STEPS, Cohort, Stop, Strategy
 from .training import UNEVEN_STEP_SETTINGS, Parallel, Train
 
 SEEDS = 10**9  # those that Murmur chooses are below this, so that they are short enough to type
@@ -167,10 +167,12 @@ class Recipe(Section):
 
     def repeats(self, other: Recipe) -> bool:
         """Return whether clients would send the same masked updates in both runs, if these start from one model."""
-        deciding_fields = ("task", "seed", "mu", "algorithm")
+        deciding_fields = ("task", "seed", "mu")
+        algorithms = {self.strategy.algorithm, other.strategy.algorithm}
         return (
             self.secure.on
             and other.secure.on
+            and (len(algorithms) == 1 or algorithms == {"plain", "auto"})  # these have the same first round
             and _deciding_train(self.train) == _deciding_train(other.train)
             and all(self.assignment_fields[name] == other.assignment_fields[name] for name in deciding_fields)
         )
@@ -277,7 +279,7 @@ class Recipe(Section):
     def _check_late_updates(self) -> Recipe:
         if not self.cohort.max_late:
             return self
-        if why := self.why_not_late():
+        if not self.strategy.is_auto and (why := self.why_not_late()):  # `resolve` turns auto into FedAvg
             raise ValueError(f"cohort.max_late adds updates to later rounds, but {why}")
         if self.dp.mode == "local":
             raise ValueError('sites account for dp.mode = "local" round by round: remove it, or cohort.max_late')
@@ -334,7 +336,7 @@ class Recipe(Section):
             raise ValueError('train.distill is not for dp.mode = "local": remove one of them')
         if train.standardize and self.dp.mode == "local":
             raise ValueError('train.standardize uses statistics that dp.mode = "local" would not protect: remove it')
-        if self.strategy.algorithm == "plain":  # neither SCAFFOLD nor FedNova
+        if self.strategy.algorithm not in EVEN_STEPS:
             return self
 
         setting = f'strategy.name = "{name}"'

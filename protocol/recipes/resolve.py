@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 from ..flower_apps import TRAIN_SETTINGS, AppRun
 from ..run_kinds import RunKind
 from .adoption import Adoption
+from .auto import DESCRIPTION, why_not_auto
 from .built_in import HEAD_CLIP_VALUE, adopt_defaults, usable_defaults
 from .choices import DEFAULTS, Choices, nested
 from .flower import adopt, adopt_from_sites
@@ -18,6 +19,7 @@ from .privacy import SMALLEST_SUM
 from .profile import OwnLoop, TaskProfile
 from .provenance import Provenance, Source
 from .recipe import Recipe, parse_recipe
+from .rounds import AUTO, EVEN_STEPS
 from .training import OVERRIDABLE, Train
 
 
@@ -38,6 +40,7 @@ def resolve(
     *,
     sites: int = 0,
     site_apps: Mapping[str, AppRun] | None = None,
+    sites_without_auto: Sequence[str] = (),
     fit: Callable[[dict[str, Any]], None] | None = None,
 ) -> Resolved:
     """Return a run's recipe. Each setting is the user's, or else that of the run's code, or else the default.
@@ -49,11 +52,16 @@ def resolve(
         profile: What the task, script or app brings.
         sites: The number of sites that may take part, of which a Flower app may draw a share.
         site_apps: The Flower apps that these sites have installed, by site.
+        sites_without_auto: Those whose agents are too old for that strategy.
         fit: Changes the nested values before they are checked. A simulation fits the cohort to its clients with it.
 
     Raises:
         OperatorError: The settings are invalid together, or the code does not support them.
     """
+    notes: list[str] = []
+    if profile.kind is InputKind.FLOWER and choices.value("strategy.name") == AUTO:
+        choices = choices.without("strategy.name")
+        notes.append("auto is the app's own strategy in this run, because a Flower app takes its own steps.")
     adoption = _adopt(choices, profile, sites, site_apps or {})
     fallback = _fallback(choices, profile)
     # An adopted value never replaces a choice. It only completes one, such as a strategy's options.
@@ -63,6 +71,8 @@ def resolve(
         fit(values)
 
     recipe = parse_recipe(values)
+    if recipe.strategy.is_auto:
+        recipe, notes = _decide_auto(recipe, profile.kind, sites, sites_without_auto)
     require_supported(recipe, profile.kind)
 
     values = recipe.model_dump() | {"train": _with_own_settings(recipe, choices, profile).model_dump()}
@@ -84,7 +94,7 @@ def resolve(
     provenance = Provenance(
         sources=sources,
         profile=profile.model_copy(update={"app": None, "messages": {}}),  # the recipe has all that it took from them
-        notes=tuple(adoption.lines),
+        notes=(*adoption.lines, *notes),
         warnings=(*adoption.differences, *warnings),
     )
     return Resolved(completed, provenance)
@@ -95,6 +105,19 @@ def require_supported(recipe: Recipe, kind: InputKind) -> None:
     strategy = recipe.strategy
     if recipe.rounds and not strategy.custom:
         kind.require_training(recipe.train, strategy.mu, strategy.algorithm, recipe.parallel, recipe.dp)
+
+
+def _decide_auto(recipe: Recipe, kind: InputKind, sites: int, older_sites: Sequence[str]) -> tuple[Recipe, list[str]]:
+    """Return the recipe with FedAvg if the method of `auto` can't apply, and what to tell the user."""
+    why = why_not_auto(recipe, kind, sites)
+    if not why and older_sites:
+        why = f"the agent of {older_sites[0]} is older than 0.5.0"
+    if not why:
+        return recipe, [*DESCRIPTION]
+
+    fedavg = recipe.strategy.model_copy(update={"name": "fedavg"})
+    notes = [f"auto is FedAvg in this run, because {why}."] if recipe.rounds else []
+    return recipe.model_copy(update={"strategy": fedavg}), notes
 
 
 def _adopt(choices: Choices, profile: TaskProfile, sites: int, site_apps: Mapping[str, AppRun]) -> Adoption:
@@ -172,7 +195,7 @@ def _with_own_settings(recipe: Recipe, choices: Choices, profile: TaskProfile) -
         train = with_loader(train, profile.loader)
     if profile.optimizer:
         algorithm = recipe.strategy.algorithm
-        train = with_optimizer(train, profile.optimizer, even_steps="" if algorithm == "plain" else algorithm)
+        train = with_optimizer(train, profile.optimizer, even_steps=algorithm if algorithm in EVEN_STEPS else "")
     return train
 
 

@@ -20,8 +20,10 @@ from .base import MetricName, Name, OptimizerOptions, Section, without_defaults
 
 log = logging.getLogger("murmur.protocol.recipe_sections")  # named after the sections' public import path
 
-Algorithm = Literal["plain", "scaffold", "fednova"]
+Algorithm = Literal["plain", "scaffold", "fednova", "auto"]
 BUILT_IN = ("fedavg", "fedprox", "scaffold", "fednova")  # strategies that sites of every release support
+AUTO = "auto"
+EVEN_STEPS = ("scaffold", "fednova")  # in the engine's loop, these need SGD with one rate for a whole round
 MAX_WEIGHT = 1 << 24  # examples; the largest default that keeps float32's precision in the ring of 48 bits
 NARROW_MAX_WEIGHT = 1 << 16  # replaces that default where sums have fewer bits
 
@@ -102,7 +104,7 @@ class Strategy(Section):
     """
 
     name: Name = Field(
-        default="fedavg", description="Algorithm: fedavg, fedprox, scaffold, fednova, or an installed one"
+        default="fedavg", description="Algorithm: auto, fedavg, fedprox, scaffold, fednova, or an installed one"
     )
     options: dict[str, bool | int | float | str] = Field(
         default={}, description="Options of an installed algorithm, for example {alpha = 0.1}"
@@ -173,7 +175,14 @@ class Strategy(Section):
     @property
     def algorithm(self) -> Algorithm:
         """The algorithm in the assignments. FedProx is plain training with a proximal term."""
+        if self.is_auto:
+            return AUTO
         return self.name if self.name in ("scaffold", "fednova") else "plain"
+
+    @property
+    def is_auto(self) -> bool:
+        """Whether this is the method of `recipes.auto`, and not an installed algorithm of the same name."""
+        return self.name == AUTO and not self.sha256 and not self.options
 
     @property
     def schedules_by_round(self) -> bool:
@@ -181,12 +190,12 @@ class Strategy(Section):
 
         SCAFFOLD and FedNova need one rate for a whole round. Sites don't know which of a run's rounds only measure.
         """
-        return self.algorithm != "plain" or bool(self.measuring_rounds)
+        return self.algorithm in EVEN_STEPS or bool(self.measuring_rounds)
 
     @property
     def custom(self) -> bool:
         """Whether the algorithm is a custom file, not built into the engine."""
-        return self.name not in BUILT_IN
+        return self.name not in BUILT_IN and not self.is_auto
 
     @property
     def min_updates(self) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from ..errors import OperatorError
 from ..flower_apps import UNKNOWN_STRATEGY, AppRun
 from ..flower_messages import FlowerMessages
-from ..messages import FLOWER_MESSAGES, TASK_DEFAULTS
+from ..messages import AUTO_STRATEGY, FLOWER_MESSAGES, TASK_DEFAULTS
 from ..run_kinds import RunKind
 from ..task_references import BUILT_IN, SCRIPT
 from ..views import ClientView
@@ -20,6 +20,7 @@ from .recipe import Recipe
 from .resolve import Resolved, resolve
 
 _RELEASES_WITHOUT_TASK_SETTINGS = ("0.1.", "0.2.", "0.3.")
+_RELEASES_WITHOUT_AUTO = (*_RELEASES_WITHOUT_TASK_SETTINGS, "0.4.")
 
 
 def resolve_for_sites(
@@ -43,14 +44,20 @@ def resolve_for_sites(
     if profile is None or (profile.kind is InputKind.BUILT_IN and not profile.defaults):
         profile = profile_at_sites(recipe, sites)
 
-    older = [site.id for site in sites if _ignores_task_settings(site)]
+    older = [site.id for site in sites if _lacks(site, TASK_DEFAULTS, _RELEASES_WITHOUT_TASK_SETTINGS)]
     warnings: list[str] = []
     if older and profile.defaults:
         profile = profile.model_copy(update={"defaults": {}, "metrics": ()})
         if "train.optimizer" not in choices.decided:
             warnings.append(f"the task's defaults are not used: upgrade the agent of {older[0]}, or set [train]")
 
-    resolved = resolve(choices, profile, sites=len(sites), site_apps=_credible_apps(sites, recipe.task))
+    resolved = resolve(
+        choices,
+        profile,
+        sites=len(sites),
+        site_apps=_credible_apps(sites, recipe.task),
+        sites_without_auto=[site.id for site in sites if _lacks(site, AUTO_STRATEGY, _RELEASES_WITHOUT_AUTO)],
+    )
     recipe = _with_checked_noise(resolved.recipe, choices, sites)
     if recipe.train.flower:
         recipe = _without_unread_messages(recipe, sites)
@@ -122,11 +129,11 @@ def _class_at_sites(task: str, sites: Sequence[ClientView]) -> str:
     return classes.pop() if len(classes) == 1 else ""
 
 
-def _ignores_task_settings(site: ClientView) -> bool:
-    """Return whether a site's agent is older than 0.4.0. Before its first poll, only its enrollment tells."""
+def _lacks(site: ClientView, feature: str, releases_without: tuple[str, ...]) -> bool:
+    """Return whether a site's agent is too old for a feature. Before its first poll, only its enrollment tells."""
     if features := site.info.get("knows"):
-        return TASK_DEFAULTS not in features
-    return site.info.get("version", "").startswith(_RELEASES_WITHOUT_TASK_SETTINGS)
+        return feature not in features
+    return site.info.get("version", "").startswith(releases_without)
 
 
 def _with_checked_noise(recipe: Recipe, choices: Choices, sites: Sequence[ClientView]) -> Recipe:

@@ -40,7 +40,9 @@ def make_job(
         dp=assignment.dp,
         parallel=assignment.parallel,
         own=state_file,
-        algorithm=assignment.algorithm,  # the built-in local algorithm: "plain", "scaffold" or "fednova"
+        algorithm=assignment.algorithm,
+        controls=work.controls,
+        clip_value=assignment.secure.clip_value if assignment.secure else 0.0,
         custom=assignment.custom,  # describes the run's custom algorithm, if it runs at sites
         code=algorithm,
     )

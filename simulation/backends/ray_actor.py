@@ -38,6 +38,7 @@ class Request:
         together: Whether to train the clients in one computation.
         moved: Those of the clients that were with a lost actor, and have not been checked since.
         training: The newest assignment that trains, with which they are checked.
+        controls: The file of `CohortJob.controls`.
     """
 
     assignment: Assignment
@@ -46,6 +47,7 @@ class Request:
     together: bool
     moved: list[str]
     training: Assignment | None
+    controls: bytes | None = None
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -130,6 +132,10 @@ class Actor:
                 self._check_moved_clients(request, request.training, training_version)
 
             work = CohortJob(assignment=request.assignment, cohort=request.clients, version=self._version_path)
+            if request.controls:
+                controls = self._home / "controls.safetensors"
+                controls.write_bytes(request.controls)
+                work = replace(work, controls=controls)
             value = action(self._trainer, work)
             return Reply(value=value, states=self._read_new_states(request), findings=tuple(self._trainer.findings))
         except Exception as error:

@@ -10,7 +10,7 @@ from murmur.aggregation.algorithm.base import Algorithm
 from murmur.aggregation.algorithm.declared import options_of
 from murmur.aggregation.algorithm.installed import installed, make
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipes.rounds import Strategy
+from murmur.protocol.recipes.rounds import AUTO, Strategy
 from murmur.protocol.system import toml
 
 from ..algorithms import ALGORITHM_KEYS, resolve
@@ -121,9 +121,15 @@ def _from_text(text: str, recipe_strategy: Strategy) -> Candidate:
         settings = dict(_parse_option(pair, text) for pair in after.split(","))
     options, train = _split_settings(settings)
 
+    if reference == AUTO and not options:  # it has no file
+        strategy = without_algorithm(recipe_strategy).model_copy(update={"name": AUTO})
+        return Candidate(name=text, strategy=strategy, algorithm=None, train=train)
+
     included = {name: file for name, file in installed({}).items() if "." not in name}  # without the studies' analyses
     if reference not in included and not reference.endswith(".py") and ".py:" not in reference:
-        raise OperatorError(f"there is no algorithm {reference!r}: name a file.py, or one of {', '.join(included)}")
+        raise OperatorError(
+            f"there is no algorithm {reference!r}: name a file.py, auto, or one of {', '.join(included)}"
+        )
     if reference == recipe_strategy.name:
         options = _options_in(recipe_strategy) | options
 

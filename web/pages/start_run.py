@@ -75,9 +75,9 @@ class Starting:
         self._html = html
 
     def form(self, request: Request, source: str = "", text: bool = False) -> Response:
-        """The page, empty, or with the recipe and the initial model of the run `source`."""
+        """The page for a new recipe, or with the recipe and the initial model of the run `source`."""
         # With `text`, the recipe is edited as TOML instead of in the form's fields.
-        values: dict[str, Any] = {}
+        values: dict[str, Any] = {"strategy": {"name": "auto"}}
         model = ""
         if source:
             run = self._console.run(source, rounds=0).run

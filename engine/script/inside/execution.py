@@ -34,7 +34,9 @@ from ..link import MAX_NUMBERS, Command, describe_error, receive, send
 from ..weights import ModelTensors, as_module
 from .dividing import Dividing, Plan
 from .interpreter import exit_with_children, run_exit_handlers
+from .longer_loader import LongerLoader
 from .model_uses import ModelUses
+from .passes import Passes
 from .progress import Progress
 from .saved_files import SavedFiles
 from .torchrun import Place, Torchrun
@@ -77,6 +79,8 @@ class Execution:
         self.progress = Progress(link, stack, command.max_examples)
         self.files = SavedFiles(stack, is_rehearsal=command.is_rehearsal, has_shared=lambda: self.values.was_called)
         self.uses = ModelUses(self.progress, self.files, self.findings, stack, on_trained=self.end_training)
+        self.passes = Passes()
+        self.loader = LongerLoader(self.passes, self.progress, self.uses, stack)
         plan = None if command.plan is None else Plan.from_tuple(command.plan)
         self.at_loop = ExitStack()
         self.dividing = Dividing(command.share, plan, self.at_loop) if command.share else None
@@ -110,9 +114,13 @@ class Execution:
             except GeneratorExit:
                 self._notice_leaving()
                 raise
+            self.passes.end()
             self.uses.end_epoch()
+            self.loader.end_epoch()
 
     def end_training(self) -> None:
+        if self.passes.has_another():
+            return
         if self.pauses_after_training and (not self.due or self.is_out_of_time()):
             self.pause(Position.AFTER_TRAINING)
 
@@ -146,6 +154,7 @@ class Execution:
         self.uses.note_shared_weights()
 
     def pause(self, position: Position = Position.AFTER_LOOP) -> None:
+        self.passes.end()
         self.position = position
         self.pauses_after_training = False
         try:

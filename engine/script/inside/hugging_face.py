@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from copy import copy
+from functools import partial
 from importlib import import_module
 from numbers import Real
 from typing import Any
@@ -12,6 +13,7 @@ from torch.utils.data import DataLoader
 
 from ...data.sources import is_map_style
 from ..host import Host, Loop
+from .passes import Passes
 
 METRIC_PREFIX = "eval_"
 TIMINGS = ("_runtime", "_per_second", "_time")  # endings of results that are not metrics of the model
@@ -20,6 +22,21 @@ TIMINGS = ("_runtime", "_per_second", "_time")  # endings of results that are no
 def join_trainer(trainer: Any, host: Host) -> None:
     callback_class = type("MurmurRounds", (_Rounds, import_module("transformers").TrainerCallback), {})
     trainer.add_callback(callback_class(trainer, host))
+    if hasattr(trainer, "_run_epoch"):  # early versions of transformers 5 lack it
+        trainer._run_epoch = partial(_run_passes, trainer, trainer._run_epoch, host.passes)
+
+
+def _run_passes(trainer: Any, run_pass: Callable[..., None], passes: Passes, **arguments: Any) -> None:
+    first_step = trainer.state.global_step
+    unlogged_loss = trainer._tr_loss.clone()
+
+    def rewind() -> None:
+        trainer.state.global_step = first_step
+        trainer._tr_loss.copy_(unlogged_loss)
+        trainer.control.should_training_stop = False  # it has reached the run's last step
+
+    for _ in passes.each(trainer.args.train_batch_size, rewind):
+        run_pass(**arguments)
 
 
 class _Rounds:
@@ -49,9 +66,19 @@ class _Rounds:
             self._host.leave()
         elif self._counts_steps or float(state.epoch).is_integer() or state.global_step >= state.max_steps:
             self._host.end_training()
+        self._wait_for_last_pass(control)
+
+    def on_epoch_end(self, _args: Any, _state: Any, control: Any, **__: object) -> None:
+        self._wait_for_last_pass(control)
 
     def on_train_end(self, *_: object, **__: object) -> None:
         self._host.leave()
+
+    def _wait_for_last_pass(self, control: Any) -> None:
+        if self._host.passes.left:
+            control.should_evaluate = False
+            control.should_save = False
+            control.should_log = False
 
     def _next_number(self, numbers: Iterator[int]) -> int:
         number = next(numbers, None)

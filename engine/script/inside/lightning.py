@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from importlib import import_module
 from itertools import count
 from typing import Any
 
 from ...task.check_result import yellow
 from ..host import Host, Loop
-from .training_data import parts_of
+from .passes import Passes
+from .training_data import batch_size_of, parts_of
 
 NO_AVERAGING = yellow(
     "model",
@@ -33,6 +35,23 @@ def join_trainer(trainer: Any, host: Host) -> None:
         host.leave()  # another callback may have changed the model at the end
 
     trainer.fit_loop.run = run_until_run_ends
+    _repeat_epochs(trainer, host.passes)
+
+
+def _repeat_epochs(trainer: Any, passes: Passes) -> None:
+    """Give each epoch its passes. Only the last one validates."""
+    epoch_loop = trainer.fit_loop.epoch_loop
+    run_pass = trainer.fit_loop.advance
+    should_validate = epoch_loop._should_check_val_fx
+
+    def run_epoch() -> None:
+        steps = _Steps(trainer)
+        batch_size = batch_size_of(parts_of(trainer.train_dataloader)[0])
+        for _ in passes.each(batch_size, rewind=partial(steps.load_state_dict, steps.state_dict())):
+            run_pass()
+
+    trainer.fit_loop.advance = run_epoch
+    epoch_loop._should_check_val_fx = lambda *arguments: not passes.left and should_validate(*arguments)
 
 
 class _RunHasEnded(Exception):

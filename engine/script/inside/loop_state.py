@@ -14,7 +14,7 @@ from ...compute.ranks import Ranks
 from ...data.stream_reader import is_stateful
 from ...parallel.gather import gather
 from ..host import Loop
-from .variables import Variables
+from .variables import Variables, is_scheduler
 
 
 class LoopState:
@@ -44,6 +44,9 @@ class LoopState:
         known = {parameter for module in modules for parameter in module.parameters()}
         groups = [group for kept in objects if isinstance(kept, Optimizer) for group in kept.param_groups]
         return any(weight.requires_grad and weight not in known for group in groups for weight in group["params"])
+
+    def schedulers(self) -> list[Any]:
+        return [kept for kept in self._objects().values() if is_scheduler(kept) and hasattr(type(kept), "step")]
 
     def collect(self, ranks: Ranks) -> None:
         """Collect the variables of all processes that train. Each has its own, such as a generator."""

@@ -6,6 +6,7 @@ import inspect
 from collections import deque
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache, partial
 from pathlib import Path
 from time import monotonic
 from typing import Any, TypeVar
@@ -22,16 +23,19 @@ from ...data.names import name_lists
 from ...model.onnx import export_module
 from ...task.check_result import CheckResult, yellow
 from ...task.job import Job
+from ...training.correction import Correction, count_passes
 from ...training.kept import fill_state, storable
 from ...training.own_randomness import own_randomness
-from ..link import AtLoop
+from ..link import AtLoop, Trained
 from ..metrics import metric_name, totals_of
 from .dividing import NOT_DIVIDED
 from .execution import Execution, Position
 from .held_out import HeldOutData
 from .loop_state import LoopState
+from .own_steps import adding
+from .passes import PassPlan
 from .proximal import proximal_term
-from .training_data import count_batches, count_examples, example_at, first_dataset
+from .training_data import batch_size_of, count_batches, count_examples, example_at, first_dataset, parts_of
 
 T = TypeVar("T")
 Running = Generator[None, None, T]
@@ -42,6 +46,16 @@ NOT_TRAINED = yellow(
     "training",
     "the script has left its loop before a round's first step, so this site has sent no change",
     "move its `break` to the end of the loop",
+)
+NOT_CORRECTED = yellow(
+    "training",
+    "no optimizer of torch.optim has taken a step with dense gradients, so the run's strategy could not correct them",
+    'use such an optimizer, or strategy.name = "fedavg"',
+)
+NOT_REPEATED = yellow(
+    "training",
+    "auto can't repeat this script's data, so the model may learn less than on pooled data",
+    "train each epoch in one loop over one DataLoader, or give the script more epochs",
 )
 UNSHARED_PARAMETERS = yellow(
     "model",
@@ -60,6 +74,7 @@ class Requests:
         self._script = script
         self._words = words
         self._examples = 0
+        self._batches = 0
         self._last_place = 0  # of the last epoch that it has begun, among the loop's numbers
         self._has_ended = False  # whether an earlier start has run the code after the loop
 
@@ -104,14 +119,16 @@ class Requests:
             if script.uses.has_restored_own_weights():  # as after validating a moving average
                 script.load_shared_weights()
         reported = script.reported if script.loop.evaluate is None else {}
+        if script.passes.begun > 1:
+            script.findings.add(*_sums_over_passes(reported))
         return script.position is Position.AFTER_LOOP, totals_of(reported, self._examples)
 
     def measure(self, turn: Turn, weights: Tensors | None) -> Totals:
         with self._random_numbers(turn, "test"), self._evaluating(weights or self._script.shared_weights):
             return totals_of(self._metrics(), self._examples)
 
-    def train(self, turn: Turn, seconds: float | None) -> Running[tuple[int, float, int, Tensors]]:
-        """Run a round's epochs. Return its steps, the mean and the number of its losses, and the weights."""
+    def train(self, turn: Turn, seconds: float | None) -> Running[Trained]:
+        """Run a round's epochs."""
         script = self._script
         job = Job.from_json(turn[0])
         per_round = job.train.epochs
@@ -128,17 +145,30 @@ class Requests:
         if seconds is not None:
             deadline = monotonic() + seconds
             script.is_out_of_time = lambda: bool(script.torchrun.training_ranks.sum([monotonic() >= deadline])[0])
-        script.progress.begin_round(expected_steps=len(numbers) * (self._batches() or 1))
+        planned_passes = self._plan_passes(job)
+        script.progress.begin_round(expected_steps=len(numbers) * planned_passes * (self._batches or 1))
 
+        correction = None if job.algorithm == "plain" else Correction(job, script.tensors.parameters())
+        correcting = adding(correction) if correction else nullcontext()
         fedprox = proximal_term(script.model, job.mu) if job.mu else nullcontext()
-        with self._random_numbers(turn, "train"), fedprox, self._test.comparing_inputs():
+        with self._random_numbers(turn, "train"), correcting, fedprox, self._test.comparing_inputs():
             if numbers:
                 yield
         self._last_place = first + len(numbers) - len(script.due) - 1
         script.due.clear()
         if script.position is Position.AFTER_LOOP and script.progress.passes == passes_before:
             script.findings.add(NOT_TRAINED)
-        return script.progress.steps, *script.progress.mean_loss(), script.tensors.current()
+        elif correction and numbers and not correction.was_applied:
+            script.findings.add(NOT_CORRECTED)
+        elif planned_passes > 1 and not script.passes.begun and script.progress.steps > len(numbers):
+            script.findings.add(NOT_REPEATED)
+
+        passes = script.passes.begun or 1
+        script.loader.last_passes = passes if script.position is Position.AFTER_TRAINING else 0
+        script.passes.plan = PassPlan()
+        mean_loss, losses = script.progress.mean_loss()
+        controls = correction.finish() if correction else None
+        return Trained(script.progress.steps, mean_loss, losses, passes, script.tensors.current(), controls)
 
     def state(self) -> dict[str, Any]:
         """Return what a new start needs in order to continue from here."""
@@ -148,6 +178,7 @@ class Requests:
             "paused_in": self._last_place if script.position is Position.AFTER_TRAINING else None,
             "passes": script.uses.passes_so_far or script.uses.passes_per_epoch,
             "has_ended": self._has_ended,
+            "loader_passes": script.loader.last_passes,
         }
 
     def end(self, turn: Turn) -> Running[None]:
@@ -170,6 +201,25 @@ class Requests:
         exported = export_module(*self._test.for_onnx(), Path(to), facts)
         return {"bytes": exported.bytes, "difference": exported.difference, "rows": exported.rows}
 
+    def _plan_passes(self, job: Job) -> int:
+        """Prepare the passes of a round's epochs, and return how many each will probably have."""
+        script = self._script
+        script.passes.begun = 0
+        if job.controls is None or script.loop.unit != "epoch":  # with steps, each site has those of pooled training
+            return 1
+
+        count = cache(partial(count_passes, job, self._examples))
+        script.passes.plan = PassPlan(
+            count=count, schedulers=self._state.schedulers, is_out_of_time=script.is_out_of_time
+        )
+        self._watch_loader()
+        return count(batch_size_of(parts_of(script.loop.data)[0]))
+
+    def _watch_loader(self) -> None:
+        loop = self._script.loop
+        if loop.frame is not None:  # a trainer repeats its epoch instead
+            self._script.loader.watch(loop.data, self._examples)
+
     def _describe(self) -> AtLoop:
         script = self._script
         loop = script.loop
@@ -180,10 +230,11 @@ class Requests:
             script.findings.add(NOT_DIVIDED)
 
         self._examples = count_examples(loop.data)
+        self._batches = count_batches(loop.data) if loop.unit == "epoch" else 1
         self._state = LoopState(loop, script.numbers, script.model, script.ranks.rank)
         self._test = HeldOutData(script, self._words)
         has_several_processes = script.torchrun.training_ranks.world > 1
-        script.uses.watch(script.model, self._batches(), is_trainer=loop.frame is None, is_ddp=has_several_processes)
+        script.uses.watch(script.model, self._batches, is_trainer=loop.frame is None, is_ddp=has_several_processes)
         script.findings.add(*script.values.warnings(), *self._warnings())
 
         dataset = first_dataset(loop.data)
@@ -224,6 +275,9 @@ class Requests:
             script.pauses_after_training = True
             yield
             script.reported = {}
+            if state.get("loader_passes", 1) > 1:  # the restored sums of the epoch are over these
+                self._watch_loader()
+                script.loader.last_passes = state["loader_passes"]
         script.files.are_replaced = not (self._has_ended or script.command.is_rehearsal)
         self._state.load_state_dict(fill_state(state, self._state.state_dict()))
 
@@ -269,6 +323,13 @@ class Requests:
     def _fixed_seed(self) -> AbstractContextManager[None]:
         return seeded(0, self._script.ranks.device)
 
-    def _batches(self) -> int:
-        loop = self._script.loop
-        return count_batches(loop.data) if loop.unit == "epoch" else 1
+
+def _sums_over_passes(reported: Mapping[str, Any]) -> Iterator[CheckResult]:
+    """Yield a warning if a loop reports means that may be about its training batches."""
+    means = [name for name, value in reported.items() if not isinstance(value, tuple)]
+    if names := [name for name in means if not any(word in name.lower() for word in ("val", "test"))]:
+        problem = (
+            f"with auto, an epoch has several passes, so {', '.join(names)} is too high if the script divides a sum "
+            "over its training batches by the data set's length"
+        )
+        yield yellow("metrics", problem, "report a pair (sum, count), with the examples that the loop has counted")

@@ -65,6 +65,11 @@ def count_batches(data: Any) -> int:
     return len(first) if has_length else 0
 
 
+def batch_size_of(loader: Any) -> int:
+    """Return the examples of a batch in one process, or 1 if they are unknown."""
+    return getattr(getattr(loader, "batch_sampler", None), "batch_size", None) or 1
+
+
 def example_at(data: Any, row: int) -> Any:
     """Return a training example for comparing two starts: a single number, or else a hash of each of its values."""
     dataset = first_dataset(data)

@@ -15,7 +15,6 @@ import numpy as np
 import torch
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from ...compute.snapshot import read_state, write_state
@@ -60,6 +59,15 @@ class Variables:
         for name, generator in self._generators().items():
             if name in state["generators"]:
                 write_state(generator, state["generators"][name])
+
+    def rewind_counters(self, most_steps: int) -> None:
+        """Give the counters of a whole run, such as `global_step`, their first values again.
+
+        They are the integers that had counted before, and have grown by at most `most_steps` since.
+        """
+        numbers = self._numbers()
+        counted = {name: first for name, first in self._initial_numbers.items() if type(first) is int and first > 0}
+        self._assign({name: first for name, first in counted.items() if 0 < numbers.get(name, 0) - first <= most_steps})
 
     def results(self, model: nn.Module) -> dict[str, tuple[str, Any]]:
         """Return what the code after the loop needs of earlier epochs: copies of the model, and lists of losses."""
@@ -162,10 +170,12 @@ def _is_history(value: Any) -> bool:
 
 def _is_training_object(value: Any) -> bool:
     kind = type(value)  # `isinstance` would ask proxies and lazy objects for their class
-    if issubclass(kind, Optimizer | LRScheduler | torch.amp.GradScaler):
-        return True
-    is_other_scheduler = any(base.__name__.endswith("Scheduler") for base in kind.__mro__)  # as of timm or Accelerate
-    return is_other_scheduler and is_stateful(value)
+    return issubclass(kind, Optimizer | torch.amp.GradScaler) or is_scheduler(value)
+
+
+def is_scheduler(value: Any) -> bool:
+    """Return whether it is a scheduler of torch, or of a library such as timm or Accelerate."""
+    return any(base.__name__.endswith("Scheduler") for base in type(value).__mro__) and is_stateful(value)
 
 
 def _holds_training_object(value: Any) -> bool:

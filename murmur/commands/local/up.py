@@ -173,8 +173,12 @@ def _train(
         if names_script(entry.reference):
             _print_script_warnings(federation, [*shares])
         if baselines:
+            from murmur.protocol.recipes.auto import advice_after_baselines
+
             values = baselines.show(federation.client.run(run_id).run, model_file, folder.resolve())
             federation.add_baselines(run_id, values)
+            if advice := advice_after_baselines(recipe, values):
+                out.print(advice)
 
         if stay:
             out.print("The dashboard stays up until you press Ctrl-C.")

@@ -116,6 +116,7 @@ def simulate(
         start_fork_server()  # it imports torch while this process does
 
     from murmur.protocol.recipe import parse_recipe
+    from murmur.protocol.recipes.auto import advice_after_baselines
     from murmur.simulation import CentralTest
     from murmur.simulation import simulate as run_simulation
     from murmur.simulation.federation import default_clients, find_source
@@ -230,6 +231,8 @@ def simulate(
     if history.baselines:
         out.print()
         print_section(baselines_section(history.baselines))
+        if advice := advice_after_baselines(history.recipe, history.baselines.main_values()):
+            out.print(advice)
     if history.run:
         stored = f"run [bold]{history.run}[/] is stored in {plain(data)}"
         out.print(f"{stored}: [bold]{serve_command()}[/] shows it", soft_wrap=True)

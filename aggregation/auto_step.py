@@ -1,0 +1,58 @@
+"""The server's step of `auto`: FedAvg for the model, and the sites' mean gradient as the server's state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+
+from murmur.protocol.controls import CONTROL, POOLED_EXAMPLES, controls_file
+from murmur.protocol.recipes.rounds import Strategy
+from murmur.protocol.tensors import DTYPES, Layout, map_file
+
+from .piece_files import PieceWriter
+from .pieces import Piece
+from .server import server_step
+
+EXAMPLE_BITS = 4  # significant ones. From the exact total, two of three sites could tell the size of the third.
+
+
+def auto_step(
+    version: Path,
+    layout: Layout,
+    mean: Iterator[Piece],
+    weight: float,
+    state: Path | None,
+    out_version: Path,
+    out_state: Path,
+) -> None:
+    """Write the next version, and the control variates that sites download with it.
+
+    `mean` has the model's tensors and their control variates, and `weight` is the number of examples behind it.
+    """
+    state_layout = controls_file(layout)
+    dtypes = {spec.name: DTYPES[spec.dtype] for spec in state_layout.tensors}
+    # The number never falls, so it says nothing about a site that drops out.
+    earlier_examples = int(map_file(state, state_layout)[POOLED_EXAMPLES]) if state else 0
+    examples = max(earlier_examples, rounded_examples(int(weight)))
+
+    with ExitStack() as files:
+        new_state = PieceWriter(files, out_state, state_layout)
+        new_state.write(POOLED_EXAMPLES, 0, np.array(examples, dtypes[POOLED_EXAMPLES]))
+
+        def model_pieces() -> Iterator[Piece]:
+            for piece in mean:
+                if piece.name.startswith(CONTROL):
+                    new_state.write(piece.name, piece.first, piece.values.astype(dtypes[piece.name]))
+                else:
+                    yield piece
+
+        server_step(version, layout, model_pieces(), Strategy(), None, out_version, None)
+
+
+def rounded_examples(examples: int) -> int:
+    """Round down by less than a ninth: 1,000 becomes 960."""
+    dropped_bits = max(0, examples.bit_length() - EXAMPLE_BITS)
+    return examples >> dropped_bits << dropped_bits

@@ -1,0 +1,166 @@
+"""Reads the benchmark's public data sets, and divides their rows among sites. The README names their sources."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import re
+from collections import Counter, defaultdict
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+LEAST_ROWS = 10  # of a site with skewed labels
+
+
+@dataclass(frozen=True)
+class Data:
+    """Inputs and targets. `groups` has each row's natural site, if there are any."""
+
+    x: Tensor
+    y: Tensor
+    is_test: Any
+    groups: Any = None
+
+
+def divide(data: Data, division: str, seed: int) -> list[Any]:
+    """Return each site's rows. "0.5-10" has 10 sites, among which each class is divided by Dirichlet(0.5)."""
+    rows = np.flatnonzero(~data.is_test)
+    generator = np.random.default_rng(seed)
+    kind, _, count = division.partition("-")
+    if kind == "natural":
+        site_of_row = data.groups[rows]
+    elif kind == "random":
+        site_of_row = generator.permutation(len(rows)) % int(count)
+    elif kind == "unequal":
+        site_of_row = generator.choice(4, len(rows), p=[0.6, 0.27, 0.12, 0.01])
+    else:
+        sites = int(count)
+        labels = data.y[rows].numpy()
+        site_of_row = np.zeros(len(rows), int)
+        for label in np.unique(labels):
+            shares = generator.dirichlet([float(kind)] * sites)
+            site_of_row[labels == label] = generator.choice(sites, (labels == label).sum(), p=shares)
+        site_of_row[generator.permutation(len(rows))[: LEAST_ROWS * sites]] = np.arange(LEAST_ROWS * sites) % sites
+    return [rows[site_of_row == site] for site in np.unique(site_of_row)]
+
+
+def clothes(folder: Path, rows: int = 4000) -> Data:
+    arrays = np.load(folder / "fashion_mnist/fashion_mnist.npz")
+    images = np.concatenate([arrays["x_train"][:rows], arrays["x_test"][:4000]])
+    labels = np.concatenate([arrays["y_train"][:rows], arrays["y_test"][:4000]])
+    return Data(_halved(images), torch.tensor(labels).long(), np.arange(len(labels)) >= rows)
+
+
+def mislabelled_clothes(folder: Path) -> Data:
+    """Few images, of which a fifth have a random label for training."""
+    data = clothes(folder, rows=1200)
+    is_replaced = torch.tensor(_some(len(data.y), 0.2) & ~data.is_test)
+    random_labels = torch.randint(10, data.y.shape, generator=torch.Generator().manual_seed(0))
+    return replace(data, y=torch.where(is_replaced, random_labels, data.y))
+
+
+def plays(folder: Path) -> Data:
+    """Sixteen letters of ten plays, each with the next letter."""
+    texts = defaultdict[str, str](str)
+    for speech in _json_lines(folder / "shakespeare/shakespeare.jsonl.gz"):
+        texts[speech["play"]] += re.sub("[^a-z]+", "`", speech["text"].lower())
+    beginnings = [text[: len(text) // 400 * 17].encode() for text in texts.values()][:10]
+    letters = torch.tensor([*b"".join(beginnings)]).view(-1, 17) - ord("`")
+    play = np.repeat(range(10), [len(text) // 17 for text in beginnings])
+    return Data(letters[:, :-1], letters[:, 1:], _some(len(letters), 0.2), play)
+
+
+def mammograms(folder: Path) -> Data:
+    arrays = np.load(folder / "rare_outcomes/23_mammography.npz")
+    return Data(torch.tensor(arrays["X"]).float(), torch.tensor(arrays["y"]).long(), _some(len(arrays["y"]), 0.4))
+
+
+def heart(folder: Path) -> Data:
+    tables = [np.genfromtxt(file, delimiter=",") for file in sorted(folder.glob("heart_disease/processed.*.data"))]
+    rows = np.concatenate(tables)
+    values = rows[:, :10]
+    scaled = np.nan_to_num((values - np.nanmean(values, 0)) / np.nanstd(values, 0))
+    hospital = np.repeat(range(4), [*map(len, tables)])
+    return Data(torch.tensor(scaled).float(), torch.tensor(rows[:, 13] > 0).long(), _some(len(rows), 0.33), hospital)
+
+
+def answers(folder: Path) -> Data:
+    """The first words of medical answers, with the kind of their question."""
+    rows = _json_lines(folder / "medquad/medquad.jsonl.gz")
+    texts = [re.findall("[a-z]+", row["answer"].lower())[:32] for row in rows]
+    frequent = Counter(word for text in texts for word in text).most_common(999)
+    number_of = {word: number for number, (word, _) in enumerate(frequent, 1)}
+    words = [[number_of.get(word, 0) for word in text] + [0] * (32 - len(text)) for text in texts]
+    return _with_kinds(torch.tensor(words), rows)
+
+
+@torch.no_grad()
+def encoded_answers(folder: Path) -> Data:
+    """A third of the same answers, as they enter the last layer of a pretrained encoder."""
+    from transformers import AutoModel, AutoTokenizer
+
+    rows = _json_lines(folder / "medquad/medquad.jsonl.gz")[::3]
+    tokenize = AutoTokenizer.from_pretrained(ENCODER)
+    tokens = tokenize(
+        [row["answer"] for row in rows], max_length=12, truncation=True, padding=True, return_tensors="pt"
+    )
+    states = AutoModel.from_pretrained(ENCODER)(**tokens, output_hidden_states=True).hidden_states
+    return _with_kinds(states[-2], rows)
+
+
+def xrays(folder: Path) -> Data:
+    arrays = np.load(folder / "pneumonia/pneumoniamnist.npz")
+    labels = torch.tensor(arrays["train_labels"]).long().flatten()
+    return Data(_halved(arrays["train_images"]), labels, _some(len(labels), 0.25))
+
+
+def glyphs(folder: Path) -> Data:
+    arrays = np.load(folder / "omniglot_writers/omniglot_small.npz")
+    ink = np.unpackbits(arrays["ink"], axis=1)[:, : 105 * 105].reshape(-1, 1, 105, 105)
+    images = functional.avg_pool2d(torch.tensor(ink).float(), 7)
+    labels = torch.tensor(_numbered(arrays["alphabet"].astype(int) * 1000 + arrays["character"]))
+    return Data((images - images.mean()) / images.std(), labels, _some(len(labels), 0.25), arrays["drawer"] % 10)
+
+
+def hippocampus(folder: Path) -> Data:
+    """MRI volumes and their masks, at about half of their resolution."""
+    import nibabel
+
+    def read(kind: str, mode: str) -> Tensor:
+        files = sorted(folder.glob(f"hippocampus/{kind}*/*.nii*"))
+        volumes = (torch.tensor(nibabel.load(file).get_fdata()).float()[None, None] for file in files)
+        return torch.cat([functional.interpolate(volume, (16, 24, 16), mode=mode) for volume in volumes])
+
+    scans = functional.instance_norm(read("images", "area"))
+    return Data(scans, read("labels", "nearest-exact")[:, 0].long(), np.arange(len(scans)) >= 90)
+
+
+def _with_kinds(inputs: Tensor, rows: list[Any]) -> Data:
+    kind, source, document = (_numbered([row[key] for row in rows]) for key in ("kind", "source", "document"))
+    return Data(inputs, torch.tensor(kind), _some(document.max() + 1, 0.25)[document], source)
+
+
+@cache
+def _json_lines(file: Path) -> list[Any]:
+    with gzip.open(file) as lines:
+        return [*map(json.loads, lines)]
+
+
+def _numbered(values: Any) -> Any:
+    return np.unique(values, return_inverse=True)[1]
+
+
+def _some(rows: int, share: float) -> Any:
+    return np.random.default_rng(0).random(rows) < share
+
+
+def _halved(images: Any) -> Tensor:
+    return (functional.avg_pool2d(torch.tensor(images)[:, None] / 255, 2) - 0.4) / 0.3

@@ -1,0 +1,71 @@
+"""Changes the gradients of a loop that calls its optimizers itself. The loop has clipped them by then."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+class Term(Protocol):
+    """A function of the weights that an algorithm adds to the loss."""
+
+    def apply(self, parameters: Sequence[nn.Parameter], loss_scale: Tensor | None, /) -> None:
+        """Add its gradient. A fused optimizer unscales fp16's gradients itself, so they still have `loss_scale`."""
+        ...
+
+    def value(self, parameters: Sequence[nn.Parameter], /) -> Tensor | float: ...
+
+
+@contextmanager
+def adding(term: Term) -> Generator[None]:
+    """Add a term in each optimizer step of the block."""
+    hooks = _Hooks(term)
+    with register_optimizer_step_pre_hook(hooks.before_step), register_optimizer_step_post_hook(hooks.after_step):
+        yield
+
+
+class _Hooks:
+    def __init__(self, term: Term) -> None:
+        self._term = term
+        self._open_steps = 0  # an optimizer such as Lookahead calls another one
+
+    def before_step(self, optimizer: Optimizer, arguments: Any, options: dict[str, Any]) -> Arguments | None:
+        self._open_steps += 1
+        if self._open_steps > 1:
+            return None
+
+        # Lightning and LBFGS compute the gradients within the step. The first argument is the optimizer.
+        if callable(options.get("closure")):
+            return arguments, options | {"closure": self._with_term(options["closure"], optimizer)}
+        if len(arguments) > 1 and callable(arguments[1]):
+            return (optimizer, self._with_term(arguments[1], optimizer), *arguments[2:]), options
+        self._apply(optimizer)
+        return None
+
+    def after_step(self, *_: object) -> None:
+        self._open_steps -= 1
+
+    def _with_term(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
+        def loss_with_term() -> Any:
+            loss = closure()
+            self._apply(optimizer)
+            if loss is None or not isinstance(optimizer, torch.optim.LBFGS):  # only its line search reads the loss
+                return loss
+            return loss + self._term.value(_stepped_weights(optimizer))
+
+        return loss_with_term
+
+    def _apply(self, optimizer: Optimizer) -> None:
+        self._term.apply(_stepped_weights(optimizer), getattr(optimizer, "grad_scale", None))
+
+
+def _stepped_weights(optimizer: Optimizer) -> list[nn.Parameter]:
+    return [weight for group in optimizer.param_groups for weight in group["params"] if weight.grad is not None]
