@@ -1,4 +1,4 @@
-"""Real masked agents train a script, installed and as offered code, with the result of a plain FedAvg loop."""
+"""Real masked agents train a script, installed and as offered code, with the result of a plain loop or a simulation."""
 
 import subprocess
 import sys
@@ -8,7 +8,7 @@ import onnxruntime
 import pytest
 from safetensors.torch import load_file
 
-from murmur import load_shared
+from murmur import Script, load_shared, simulate
 
 from ..bubblewrap import needs_bubblewrap
 from ..command import murmur
@@ -46,10 +46,11 @@ def final_model(sites: Sites) -> dict:
 
 def test_a_site_creates_the_first_model_and_a_killed_agent_continues(tmp_path: Path):
     files = data_files(tmp_path)
-    expected = plain_fedavg(write(tmp_path), [["--data", str(file)] for file in files])
+    clients = {name: Script(write(tmp_path), data=file) for name, file in zip(NAMES, files, strict=True)}
+    expected = simulate(clients, strategy={"name": "auto"}).state_dict()
     script = write(tmp_path, "import time\n" + TRAIN.replace("\n        anchors = ", WAIT))
 
-    with begun(tmp_path, RECIPE) as sites:
+    with begun(tmp_path, RECIPE + 'strategy = {name = "auto"}') as sites:
         for name, file in zip(NAMES, files, strict=True):
             sites.enroll(name, "--task", f"script={script}", "--option", f"script.data={file}")
             sites.join(name, policy="create_models = true")

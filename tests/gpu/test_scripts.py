@@ -21,8 +21,10 @@ pytestmark = [pytest.mark.gpu, pytest.mark.filterwarnings("ignore")]  # other li
 ARGUMENTS = ["--epochs", "2", "--batch-size"]
 
 
-def two_rounds(file: Path, arguments: list[str], processes: int, folder: Path) -> dict[str, torch.Tensor]:
-    """Create the first model at the site, train it twice, and return it."""
+def two_rounds(
+    file: Path, arguments: list[str], processes: int, folder: Path, algorithm: str = "plain"
+) -> dict[str, torch.Tensor]:
+    """Create the first model at the site, train it twice, and return it. With auto, it has half of all data."""
     version = folder / "version"
     settings = {"train": Train(), "mu": 0.0, "metrics": ("accuracy",), "seed": 0, "client": "a", "rounds": 2}
     job = Job(id="first", kind="create", model=version, update=version, round=0, random_only=False, **settings)
@@ -31,8 +33,14 @@ def two_rounds(file: Path, arguments: list[str], processes: int, folder: Path) -
         for round in (1, 2):
             own = job.own_after.replace(folder / "state") if round > 1 else None
             job = replace(job, id=str(round), kind="train", update=folder / "update", round=round, own=own)
-            assert "accuracy" in trainer.run(job).metrics
+            result = trainer.run(replace(job, algorithm=algorithm))
+            assert "accuracy" in result.metrics
             update = load_file(job.update)
+            if algorithm == "auto":
+                assert round == 1 or result.steps >= 3
+                controls = {name: mean / 2 for name, mean in update.items() if name.startswith("control/")}
+                write_tensors(controls | {"pooled_examples": torch.tensor(2 * result.examples)}, folder / "controls")
+                job = replace(job, controls=folder / "controls")
             model = {name: tensor + update.get(name, 0) for name, tensor in load_file(version).items()}
             write_tensors(model, version, read_layout(version).buffers)
     return model
@@ -52,13 +60,13 @@ def test_a_script_for_torchrun_equals_its_plain_loop(tmp_path: Path):
     assert largest_difference(model, expected) < 2e-3
 
 
-@pytest.mark.parametrize("name", ["with_lightning.py", "with_hugging_face.py"])
-def test_a_trainer_gives_the_same_model_on_two_gpus_as_on_one(name: str, tmp_path: Path, monkeypatch):
+@pytest.mark.parametrize("name", ["with_lightning.py", "with_hugging_face.py", "with_torchrun.py"])
+def test_auto_gives_the_same_model_on_two_gpus_as_on_one(name: str, tmp_path: Path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     file = without_shuffling(name, tmp_path)
     processes = min(2, torch.cuda.device_count())
-    on_one = two_rounds(file, [*ARGUMENTS, "128"], 1, tmp_path)
-    on_two = two_rounds(file, [*ARGUMENTS, str(128 // processes)], processes, tmp_path)
+    on_one = two_rounds(file, [*ARGUMENTS, "128"], 1, tmp_path, "auto")
+    on_two = two_rounds(file, [*ARGUMENTS, str(128 // processes)], processes, tmp_path, "auto")
     assert largest_difference(on_two, on_one) < 1e-4
 
 

@@ -8,6 +8,7 @@ from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.evaluation.question import Question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
+from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.refusals import REASONS
 from murmur.protocol.run_kinds import EVALUATION
@@ -93,6 +94,12 @@ def test_the_policy_says_which_algorithms_run_here():
         with pytest.raises(NotAllowed, match=r"does not run the algorithm '\w+' \(allowed: fedavg, fedp\*\)") as no:
             check(other, only)
         assert describe(no.value, share="place")[1] == no.value.detail
+
+
+def test_auto_cannot_repeat_data_under_a_privacy_budget():
+    private = assignment().model_copy(update={"algorithm": "auto", "dp": Dp(mode="local", noise_multiplier=1.0)})
+    with pytest.raises(NotAllowed, match="auto runs neither"):
+        check(private)
 
 
 def evaluation(*, masked=True, **question):

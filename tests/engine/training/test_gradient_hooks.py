@@ -188,13 +188,15 @@ def test_an_evaluation_ignores_control_variates(task, scaffold_job, make_job):
     assert measured == run_job(task(), make_job(kind="evaluate")).metrics
 
 
-@pytest.mark.parametrize(("algorithm", "processes"), [("scaffold", 2), ("distilled", 1)])
+@pytest.mark.parametrize(("algorithm", "processes"), [("scaffold", 2), ("distilled", 1), ("auto", 1)])
 def test_a_training_is_bit_identical_after_a_kill(algorithm, processes, scaffold_job, make_job, tmp_path, monkeypatch):
     mark = tmp_path / "mark"
     monkeypatch.setenv("MURMUR_TEST_MARK", str(mark))
     options, settings = {"fault": "killed late"}, {"batch_size": 16, "epochs": 3}
     if algorithm == "scaffold":
         job, _, _ = scaffold_job("Noisy", options, **settings)
+    elif algorithm == "auto":
+        job = replace(make_job("Noisy", options, **settings), algorithm="auto")
     else:
         job = make_job("Noisy", options, distill={"weight": 2.0}, **settings)
     mark.touch()  # uninterrupted

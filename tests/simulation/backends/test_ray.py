@@ -51,7 +51,7 @@ def trained(backend: Any, kind: Any = tasks.Line, workers: int = 2, on_round: An
 
 @pytest.mark.parametrize(
     ("kind", "values"),
-    [(tasks.Line, {}), (tasks.Normed, {}), (tasks.Line, {"strategy": {"name": "scaffold"}})],
+    [(tasks.Line, {}), (tasks.Normed, {}), (tasks.Line, {"strategy": {"name": "auto"}})],
     ids=["together", "one by one", "what clients keep"],
 )
 def test_actors_give_the_model_of_one_process(kind: Any, values: dict[str, Any]) -> None:

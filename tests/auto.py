@@ -1,0 +1,77 @@
+"""One small training as a task and as a script, and `auto` as a plain loop that uses nothing of Murmur."""
+
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+ROUNDS = 3
+SIZES = (8, 16, 40)
+PASSES = ((1, 1, 1), (11, 5, 1), (12, 6, 2))  # by round and site, for batches of 4
+SCRIPT = """
+import sys
+
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+import murmur
+
+site = int(sys.argv[-1])
+size = (8, 16, 40)[site]
+dataset = TensorDataset(torch.full((size, 1), site + 1.0), torch.full((size, 1), 3.0 - 2 * site))
+loader = DataLoader(dataset, 4)
+model = torch.nn.Linear(1, 1)
+torch.nn.init.zeros_(model.weight)
+torch.nn.init.zeros_(model.bias)
+optimizer = torch.optim.Adam(model.parameters(), 0.02)
+for epoch in murmur.epochs(range(3), model, loader):
+    for x, y in loader:
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(model(x), y).backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 6.0)
+        optimizer.step()
+"""
+TRAIN = {"batch_size": 4, "optimizer": "Adam", "lr": 0.02, "keep_optimizer": True, "clip_norm": 6.0}
+
+
+class Line:
+    """The task for `SCRIPT`. All rows of a site are equal, so their order has no effect."""
+
+    criterion = nn.MSELoss()
+
+    def __init__(self, site: int) -> None:
+        self.site = site
+
+    def model(self) -> nn.Module:
+        model = nn.Linear(1, 1)
+        nn.init.zeros_(model.weight)
+        nn.init.zeros_(model.bias)
+        return model
+
+    def data(self, split: str) -> TensorDataset:
+        shape = (SIZES[self.site], 1)
+        return TensorDataset(torch.full(shape, self.site + 1.0), torch.full(shape, 3.0 - 2 * self.site))
+
+
+def plain_auto(passes_by_round: Sequence[Sequence[int]] = PASSES, strength: float = 0.9) -> dict[str, torch.Tensor]:
+    weights = [torch.zeros(2, requires_grad=True) for _ in SIZES]
+    optimizers = [torch.optim.Adam([weight], 0.02) for weight in weights]
+    shares = torch.tensor(SIZES) / sum(SIZES)
+    gradients = torch.zeros(len(SIZES), 2)
+    for passes in passes_by_round:
+        offsets = strength * (shares @ gradients - gradients)
+        gradients.zero_()
+        for site, weight in enumerate(weights):
+            steps = passes[site] * SIZES[site] // 4
+            for _ in range(steps):
+                weight.grad = None
+                (weight[0] * (site + 1) + weight[1] - (3 - 2 * site)).square().backward()
+                nn.utils.clip_grad_norm_([weight], 6.0)
+                gradients[site] += weight.grad / steps
+                weight.grad += offsets[site]
+                optimizers[site].step()
+        mean = shares @ torch.stack(weights).detach()
+        for weight in weights:
+            weight.data.copy_(mean)
+    return {"weight": mean[0], "bias": mean[1]}

@@ -1,0 +1,102 @@
+"""With `auto`, a script repeats its data, and keeps its schedule and its counters."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from murmur import Script, simulate
+from tests.auto import PASSES, SCRIPT, plain_auto
+from tests.scripts import EXAMPLES, largest_difference, write
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # other libraries' own warnings
+
+ONE_PASS = [(1, 1, 1)] * 3
+LOOP = "    for x, y in loader:"
+# Each start that trains writes the rates of its steps to a file.
+RECORD_RATES = """
+import os
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+def record(optimizer, *_):
+    with open(f"rates-{os.getpid()}", "a") as file:
+        print(optimizer.param_groups[0]["lr"], file=file)
+
+register_optimizer_step_post_hook(record)
+"""
+SCHEDULED_LOOP = """
+scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=3 * len(loader))
+global_step = 0
+log = []
+
+def train(step):
+    rates = []
+    for x, y in loader:
+        optimizer.zero_grad()
+        model(x).sum().backward()
+        optimizer.step()
+        rates.append(optimizer.param_groups[0]["lr"])
+        scheduler.step()
+        step += 1
+    return step, rates
+
+for epoch in murmur.epochs(range(3), model, loader):
+    global_step, rates = train(global_step)
+    model.eval()
+    murmur.report(ones=len(rates) / len(loader), counted=(len(rates), len(rates)))
+    measured = sum(1 for _ in loader)
+    log.append([rates, global_step, measured, len(loader)])
+import json, pathlib
+pathlib.Path(f"log-{site}").write_text(json.dumps(log))
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def run(source: str, strategy: str = "auto"):
+    file = write(Path.cwd(), source)
+    return simulate({f"site-{site}": Script(file, [site]) for site in range(3)}, strategy={"name": strategy})
+
+
+def test_a_loader_that_the_loop_creates_equals_a_plain_loop(caplog):
+    source = SCRIPT.replace("model, loader)", "model, dataset)").replace("in loader:", "in DataLoader(dataset, 4):")
+    assert largest_difference(run(source).state_dict(), plain_auto()) < 1e-5
+    assert not caplog.text
+
+
+def test_a_script_gets_scaffold_with_any_optimizer():
+    assert largest_difference(run(SCRIPT, "scaffold").state_dict(), plain_auto(ONE_PASS, strength=1)) < 1e-5
+
+
+def test_a_loop_without_a_loader_is_only_corrected_and_says_so(caplog):
+    source = SCRIPT.replace(LOOP, "    for x, y in zip(*(tensor.split(4) for tensor in dataset.tensors)):")
+    assert largest_difference(run(source).state_dict(), plain_auto(ONE_PASS)) < 1e-5
+    assert "can't repeat this script's data" in caplog.text
+
+
+def test_each_pass_has_the_rates_of_the_first_and_counters_count_one(caplog):
+    source = SCRIPT.partition("for epoch")[0] + SCHEDULED_LOOP
+    run(source, "fedavg")
+    epochs = json.loads(Path("log-1").read_text())
+    expected = [[rates * passes[1], *rest] for (rates, *rest), passes in zip(epochs, PASSES, strict=True)]
+
+    assert run(source).final["local_ones"] == 1
+    assert json.loads(Path("log-1").read_text()) == expected
+    assert "so ones is too high if" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["with_lightning.py", "with_hugging_face.py"])
+def test_a_trainer_repeats_its_epochs_within_its_schedule(name: str, tmp_path: Path, caplog):
+    file = write(tmp_path, RECORD_RATES + (EXAMPLES / name).read_text())
+
+    def rates_with(strategy: str) -> list[str]:
+        simulate(file, clients=2, options={"epochs": 3, "batch-size": 256}, strategy={"name": strategy})
+        return min(path.replace("read").read_text().split() for path in [*tmp_path.glob("rates-*")])
+
+    rates = rates_with("fedavg")
+    assert len(rates) == 9
+    assert rates_with("auto") == rates[:3] + 2 * rates[3:6] + 2 * rates[6:]
+    assert not [record for record in caplog.records if record.name.startswith("murmur")]

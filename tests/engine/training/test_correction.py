@@ -1,0 +1,86 @@
+"""What the sums of `auto` contain when sites come and go, with the real site's and server's code."""
+
+from collections.abc import Callable, Sequence
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from murmur.aggregation.auto_step import auto_step
+from murmur.aggregation.pieces import Piece
+from murmur.engine.model.files import write_tensors
+from murmur.engine.task.job import Job
+from murmur.engine.training.correction import Correction, count_passes
+from murmur.protocol.recipes.training import Train
+
+SITES = 4
+STEPS = 2
+VALUES = 3 * SITES * STEPS
+EVERYONE = range(SITES)
+
+
+def job_for(folder: Path, **fields) -> Job:
+    files = {"model": folder / "model", "update": folder / "update"}
+    settings = {"train": Train(), "mu": 0.0, "metrics": (), "seed": 0, "client": "a", "algorithm": "auto"}
+    return Job(id="job", kind="train", round=2, rounds=2, **files, **settings, **fields)
+
+
+def sums_of(cohorts: Sequence[Sequence[int]], gradient: Callable, folder: Path, clip_value: float = 0.0) -> np.ndarray:
+    """Return what the coordinator sees: for each round, the mean update and the mean control variate."""
+    layout = write_tensors({"w": torch.zeros(VALUES).double()}, folder / "model")
+    states: dict[int, Path] = {}
+    controls = None
+    seen = []
+    for round, cohort in enumerate(cohorts):
+        uploads = []
+        for site in cohort:
+            weight = nn.Parameter(torch.zeros(VALUES).double())
+            job = job_for(folder, own=states.get(site), controls=controls, clip_value=clip_value)
+            correction = Correction(job, {"w": weight})
+            for step in range(STEPS):
+                weight.grad = gradient(round, site, step).double()
+                correction.apply([weight])
+                weight.data -= weight.grad
+            sent, kept = correction.finish()
+            states[site] = folder / f"own-{site}-{round}"
+            write_tensors(kept, states[site])
+            uploads.append([weight.detach().numpy(), sent["control/w"].numpy()])
+
+        update, control = np.mean(uploads, axis=0)
+        seen += [update, control]
+        mean = iter([Piece("control/w", 0, control), Piece("w", 0, update)])
+        auto_step(folder / "model", layout, mean, 250 * len(cohort), controls, folder / "next", folder / "controls")
+        controls = folder / "controls"
+    return np.array(seen)
+
+
+@pytest.mark.slow
+def test_no_combination_of_rounds_with_changing_sites_gives_one_sites_gradient(tmp_path: Path):
+    # Each gradient is another unit vector, so a sum shows its coefficient for each.
+    units = torch.eye(VALUES).view(3, SITES, STEPS, VALUES)
+    possible_cohorts = [[site for site in EVERYONE if site != absent] for absent in (None, *EVERYONE)]
+    for cohorts in product(possible_cohorts[:2], possible_cohorts[:3], possible_cohorts[:4]):  # all, up to names
+        seen = sums_of(cohorts, lambda *place: units[place], tmp_path)
+        for site in EVERYONE:
+            of_others = seen[:, units[:, site].sum((0, 1)).numpy() == 0]
+            # Whatever combination cancels the other sites also cancels this one.
+            assert np.linalg.matrix_rank(of_others, 1e-9) == np.linalg.matrix_rank(seen, 1e-9), (cohorts, site)
+
+
+def constant(_round: int, site: int, _step: int) -> torch.Tensor:
+    return torch.full((VALUES,), (0.0, 0.0, 0.0, 4.0)[site])
+
+
+def test_a_site_that_has_left_fades_and_the_number_of_examples_stays(tmp_path: Path):
+    seen = sums_of([EVERYONE, EVERYONE, range(3), range(3)], constant, tmp_path)
+    assert seen[1::2, 0] == pytest.approx([1, 1, 0.9, 0.81])
+    assert count_passes(job_for(tmp_path, controls=tmp_path / "controls"), examples=96, batch_size=1) == 19
+
+
+def test_the_offsets_cancel_although_the_masks_limit_a_gradient(tmp_path: Path):
+    seen = sums_of([EVERYONE] * 3, constant, tmp_path, clip_value=2.0)
+    assert seen[1, 0] == 0.5
+    assert seen[::2, 0] == pytest.approx([-STEPS] * 3)
