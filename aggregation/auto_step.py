@@ -16,7 +16,7 @@ from .piece_files import PieceWriter
 from .pieces import Piece
 from .server import server_step
 
-EXAMPLE_BITS = 4  # significant ones. From the exact total, two of three sites could tell the size of the third.
+EXAMPLE_BITS = 4  # significant ones; the passes need no exact number
 
 
 def auto_step(

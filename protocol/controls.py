@@ -10,6 +10,7 @@ from dataclasses import replace
 from .tensors import FLOATS, Layout, TensorSpec
 
 CONTROL = "control/"
+GAINS = CONTROL + ".gains"  # of `auto`: for each control variate, the value that a constant gradient of 1 would give it
 POOLED_EXAMPLES = "pooled_examples"  # in the file of `auto`: the examples of all sites, rounded down
 
 
@@ -27,12 +28,25 @@ def controls_for(model: Layout) -> tuple[TensorSpec, ...]:
     )
 
 
+def auto_controls_for(model: Layout) -> tuple[TensorSpec, ...]:
+    """Return what a site of `auto` sends besides its update."""
+    variates = controls_for(model)
+    return (*variates, TensorSpec(GAINS, "F32", (len(variates),)))
+
+
 def with_controls(layout: Layout) -> Layout:
-    """Return a model's layout with its control variates as buffers."""
-    added = controls_for(layout)
+    """Return a model's layout with SCAFFOLD's control variates."""
+    return _with_buffers(layout, controls_for(layout))
+
+
+def with_auto_controls(layout: Layout) -> Layout:
+    return _with_buffers(layout, auto_controls_for(layout))
+
+
+def _with_buffers(layout: Layout, added: tuple[TensorSpec, ...]) -> Layout:
     return replace(layout, tensors=(*layout.tensors, *added), buffers=layout.buffers | {spec.name for spec in added})
 
 
 def controls_file(model: Layout) -> Layout:
     """Return the layout of the file that the sites of `auto` download with each version after the first."""
-    return Layout((*controls_for(model), TensorSpec(POOLED_EXAMPLES, "I64", ())))
+    return Layout((*auto_controls_for(model), TensorSpec(POOLED_EXAMPLES, "I64", ())))

@@ -14,6 +14,7 @@ from torch import nn
 
 import murmur
 from murmur.aggregation.auto_step import rounded_examples
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.auto import passes_per_epoch
 
 from .data import Data, divide
@@ -37,12 +38,19 @@ def trial(name: str, data: Data, division: str, seed: int) -> dict[str, Any]:
 
         def federated(strategy: str, passes: int = 1) -> dict[str, float]:
             sites = {f"site-{Path(file).stem}": murmur.Script(SCRIPT, [name, file, seed, passes]) for file in files[1:]}
-            history = murmur.simulate(
-                sites, strategy={"name": strategy}, secure=True, seed=seed, backend="sequential", progress=False
-            )
+            has_diverged = False
+            try:
+                history = murmur.simulate(
+                    sites, strategy={"name": strategy}, secure=True, seed=seed, backend="sequential", progress=False
+                )
+            except OperatorError as error:
+                if "NaN" not in error.detail:
+                    raise
+                has_diverged = True
             model = workload.model()
-            model.load_state_dict(load_file(history.model))
-            return measure(model, workload, data)
+            if not has_diverged:  # otherwise the run gets the score of an untrained model
+                model.load_state_dict(load_file(history.model))
+            return measure(model, workload, data) | {"diverged": has_diverged}
 
         pooled, *alone = (measure(train(name, file, seed), workload, data) for file in files)
         return {

@@ -112,6 +112,8 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
         allowed = ", ".join(policy.algorithms) or "none"
         raise NotAllowed(f"this site does not run the algorithm {name!r} (allowed: {allowed})").without_data()
 
+    if assignment.controls and assignment.algorithm != "auto":
+        raise NotAllowed("only auto may ask this site to repeat its data").without_data()
     if assignment.algorithm == "auto" and (custom or assignment.dp.mode != "off"):
         raise NotAllowed("auto runs neither with differential privacy nor with another algorithm").without_data()
     if custom is None:

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from murmur.aggregation.algorithm.files import DTYPE_NAMES, TORCH_DTYPES
 from murmur.aggregation.control_variates import with_extras
-from murmur.protocol.controls import controls_for, with_controls
+from murmur.protocol.controls import auto_controls_for, with_auto_controls
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.reasons import Why
 from murmur.protocol.system.files import whole_file
@@ -414,8 +414,10 @@ def write_update(
     model_layout = read_layout(model)
     incoming = map_tensors(model, model_layout)
     if adds_controls:
-        incoming |= {spec.name: torch.zeros((), device=CPU).expand(spec.shape) for spec in controls_for(model_layout)}
-        model_layout = with_controls(model_layout)
+        incoming |= {
+            spec.name: torch.zeros((), device=CPU).expand(spec.shape) for spec in auto_controls_for(model_layout)
+        }
+        model_layout = with_auto_controls(model_layout)
     layout = model_layout.update()
     differences = deltas(trained, incoming, layout, scale=scale, unscaled=model_layout.buffers)
     with whole_file(path) as file:

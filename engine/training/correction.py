@@ -1,12 +1,15 @@
 """Corrects a site's gradients towards those of all sites, for any optimizer. `auto` and a script's SCAFFOLD use it.
 
-    offset       strength * (the last mean of all sites - this site's last mean gradient)
     each step    uses gradient + offset, after any clipping
-    kept         the mean of this round's gradients
     sent         the mean of gradient + offset
+    next offset  strength * (offset + (the mean of what all sites have sent - what this site has sent) / gain)
 
-The offsets cancel in the sum, which leaves the mean gradient of all sites. After its first round, a site never sends
-its plain mean. With the update, that would give the sum of the offsets, and so the gradient of a site that has left.
+The offsets cancel over the sites. Two rules keep sums from being combined to one site's gradient:
+
+- A site never sends a gradient without its offset. The sum of the offsets would show a site that has left.
+- With SGD, the update is the same mean times the site's own number of steps, so a difference of the two sums would
+  cancel all sites with equally many. There, `auto` sends the update again, which adds nothing. The gain, which is
+  otherwise 1, turns it into a gradient.
 
 Source: Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for Federated Learning", arXiv:1910.06378.
 """
@@ -14,14 +17,15 @@ Source: Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from murmur.protocol.controls import CONTROL, POOLED_EXAMPLES, controls_file, controls_for
+from murmur.protocol.controls import CONTROL, GAINS, POOLED_EXAMPLES, auto_controls_for, controls_file, controls_for
 from murmur.protocol.recipes.auto import passes_per_epoch
-from murmur.protocol.tensors import check_file, read_layout
+from murmur.protocol.tensors import Layout, check_file, read_layout
 
 from ..compute.devices import CPU
 from ..model.files import TORCH_DTYPES, map_tensors
@@ -30,6 +34,9 @@ from ..task.job import Job
 
 # Below 1, whatever keeps the offsets from cancelling fades: a site that has left, a lost state, or rounding.
 AUTO_STRENGTH = 0.9
+LEAST_GAIN = 1e-5  # below it, as at the end of a schedule, an update is mostly rounding
+_OFFSET = "/offset"  # after the name of a control variate, in a site's local state
+_ROUND = CONTROL + ".round"
 
 
 class Controls(NamedTuple):
@@ -44,47 +51,51 @@ class Correction:
 
     def __init__(self, job: Job, parameters: Mapping[str, nn.Parameter]) -> None:
         """Prepare for those of these parameters that are sent."""
+        self._job = job
         self._is_auto = job.algorithm == "auto"
-        self._limit = job.clip_value if self._is_auto else 0.0
-        self._shared = _shared_controls(job)
+        self._layout = read_layout(job.model)
+        self._places = {spec.name: place for place, spec in enumerate(controls_for(self._layout))}
+        self._shared = _shared_controls(job, self._layout)
         stored = read_local_state(job.own, CONTROL) if job.own else {}
-        self._own = {CONTROL + name: tensor for name, tensor in stored.items()}
+        self._stored = {CONTROL + name: tensor for name, tensor in stored.items()}
 
         self._names = {
             parameter: CONTROL + name
             for name, parameter in parameters.items()
-            if CONTROL + name in self._shared and parameter.is_floating_point()
+            if CONTROL + name in self._places and parameter.is_floating_point()
         }
         self._offsets = {name: self._offset(name).to(parameter.device) for parameter, name in self._names.items()}
         self._sums = {name: torch.zeros_like(offset) for name, offset in self._offsets.items()}
-        self._steps = {name: torch.zeros((), dtype=torch.int64, device=CPU) for name in self._sums}
+        self._steps = np.zeros(len(self._places))
+        self._distances = np.zeros(len(self._places))  # how far SGD moves each parameter for a gradient of 1
 
     @property
     def state(self) -> dict[str, Tensor]:
         """What a checkpoint stores, and restores in place."""
-        return self._sums | {f"steps/{name}": steps for name, steps in self._steps.items()}
+        return self._sums | {"steps": torch.from_numpy(self._steps), "distances": torch.from_numpy(self._distances)}
 
     @property
     def was_applied(self) -> bool:
-        return any(self._steps.values())
+        return bool(self._steps.any() or self._distances.any())
 
     @torch.no_grad()
-    def apply(self, parameters: Iterable[nn.Parameter], loss_scale: Tensor | None = None) -> None:
-        """Record and correct the dense gradients of a step. `loss_scale` is a factor that they still have."""
-        for parameter in parameters:
+    def apply(self, group: Mapping[str, Any], loss_scale: Tensor | None = None) -> None:
+        """Record and correct the dense gradients of an optimizer's group. They may still have a `loss_scale`."""
+        distance = _distance_of_sgd(group) if self._is_auto else None
+        for parameter in group["params"]:
             name = self._names.get(parameter)
             gradient = parameter.grad
             if name is None or gradient is None or gradient.is_sparse:
                 continue
 
-            measured = gradient.nan_to_num(0.0, 0.0, 0.0)  # fp16 may have overflowed
-            offset = self._offsets[name]
-            if loss_scale is not None:
-                measured /= loss_scale.to(gradient.device)
-                offset = offset * loss_scale.to(gradient.device)
-            self._sums[name] += measured
-            self._steps[name] += 1
-            gradient += offset
+            scale = None if loss_scale is None else loss_scale.to(gradient.device)
+            gradient += self._offsets[name] if scale is None else self._offsets[name] * scale
+            if distance is None:
+                finite = gradient.nan_to_num(0.0, 0.0, 0.0)  # fp16 may have overflowed
+                self._sums[name] += finite if scale is None else finite / scale
+                self._steps[self._places[name]] += 1
+            else:
+                self._distances[self._places[name]] += distance
 
     @torch.no_grad()
     def value(self, parameters: Iterable[nn.Parameter]) -> Tensor | float:
@@ -93,23 +104,49 @@ class Correction:
         return sum((parameter * self._offsets[self._names[parameter]]).sum() for parameter in corrected)
 
     def finish(self) -> Controls:
-        """Return the new control variates. Those of a parameter without gradients stay as they are."""
+        """Return the new control variates. For a parameter without gradients, the site sends those that it got."""
+        version = map_tensors(self._job.model, self._layout)
         sent = dict(self._shared)
-        kept = dict(self._own)
-        for name, offset in self._offsets.items():
-            if steps := int(self._steps[name]):
-                corrected = self._sums[name] / steps + offset
-                if self._limit:  # if the masks clipped it unnoticed, the offsets would not cancel
-                    corrected.clamp_(-self._limit, self._limit)
-                sent[name] = corrected.cpu()
-                kept[name] = (corrected - offset).cpu()
+        kept = {_ROUND: torch.tensor(self._job.round)}
+        for parameter, name in self._names.items():
+            place = self._places[name]
+            if self._distances[place]:
+                dtype = self._shared[name].dtype
+                sent[name] = version[name.removeprefix(CONTROL)].to(dtype) - parameter.detach().to(CPU, dtype)
+            elif self._steps[place]:
+                sent[name] = self._sums[name].cpu() / self._steps[place]
+            else:
+                continue
+
+            if self._is_auto:
+                sent[GAINS][place] = float(self._distances[place]) or 1.0
+                if limit := self._job.clip_value:  # if the masks clipped it unnoticed, the offsets would not cancel
+                    sent[name].clamp_(-limit, limit)
+            kept |= {name: sent[name], name + _OFFSET: self._offsets[name].cpu()}
         return Controls(sent, kept)
 
     def _offset(self, name: str) -> Tensor:
         shared = self._shared[name]
-        if self._is_auto:  # a site's first round has none
-            return AUTO_STRENGTH * (shared - self._own.get(name, shared))
-        return shared - self._own.get(name, 0.0)
+        if name not in self._stored:
+            return torch.zeros_like(shared) if self._is_auto else shared
+
+        offset = self._stored[name + _OFFSET]
+        difference = shared - self._stored[name]
+        if not self._is_auto:
+            return offset + difference
+
+        gain = float(self._shared[GAINS][self._places[name]])
+        was_in_last_sum = int(self._stored[_ROUND]) == self._job.round - 1
+        if was_in_last_sum and gain > LEAST_GAIN:
+            offset = offset + difference / gain
+        return AUTO_STRENGTH * offset
+
+
+def _distance_of_sgd(group: Mapping[str, Any]) -> float | None:
+    """Return how far a gradient of 1 moves a parameter in the end; None unless the group is one of SGD or ASGD."""
+    if "dampening" not in group and "lambd" not in group:
+        return None
+    return float(group["lr"]) / max(1 - group.get("momentum", 0), 1e-3)
 
 
 def count_passes(job: Job, examples: int, batch_size: int) -> int:
@@ -133,13 +170,16 @@ def count_batches_once(model: nn.Module, job: Job, passes: int) -> None:
             counter.fill_(before + (int(counter) - before) // passes)
 
 
-def _shared_controls(job: Job) -> dict[str, Tensor]:
-    layout = read_layout(job.model)
-    specs = controls_for(layout)
-    if job.algorithm == "auto" and job.controls is None:
+def _shared_controls(job: Job, layout: Layout) -> dict[str, Tensor]:
+    if job.algorithm != "auto":
+        version = map_tensors(job.model, layout)
+        return {spec.name: version[spec.name] for spec in controls_for(layout)}
+
+    specs = auto_controls_for(layout)
+    if job.controls is None:
         return {spec.name: torch.zeros(spec.shape, dtype=TORCH_DTYPES[spec.dtype], device=CPU) for spec in specs}
-    tensors = _read_controls_file(job) if job.controls else map_tensors(job.model, layout)
-    return {spec.name: tensors[spec.name] for spec in specs}
+    tensors = _read_controls_file(job)
+    return {spec.name: tensors[spec.name] for spec in specs} | {GAINS: tensors[GAINS].clone()}
 
 
 def _read_controls_file(job: Job) -> dict[str, Tensor]:

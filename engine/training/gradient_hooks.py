@@ -66,7 +66,7 @@ class FedAvg:
 
     def before_step(self) -> None: ...
 
-    def after_clipping(self) -> None: ...
+    def after_clipping(self, optimizer: torch.optim.Optimizer) -> None: ...
 
     def gradients(self) -> list[Tensor]:
         """Return each parameter's gradient. One that the batch did not use gets zeros, so that a hook can move it."""
@@ -154,8 +154,9 @@ class Auto(FedAvg):
         self._correction = Correction(job, named if has_common_steps(job) else {})
         self.state = self._correction.state
 
-    def after_clipping(self) -> None:
-        self._correction.apply(self.named.values())
+    def after_clipping(self, optimizer: torch.optim.Optimizer) -> None:
+        for group in optimizer.param_groups:
+            self._correction.apply(group)
 
     def finish(self, steps: int) -> LocalOutcome:
         sent, kept = self._correction.finish()

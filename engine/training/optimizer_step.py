@@ -131,7 +131,7 @@ class Stepper:
                 self._parts.clip(self.clip_norm)
             else:
                 nn.utils.clip_grad_norm_(self.parameters, self.clip_norm)
-        self.local.after_clipping()
+        self.local.after_clipping(self.optimizer)
 
         self.scaler.step(self.optimizer)  # skips the step on all ranks if fp16 overflowed
         self.scaler.update()

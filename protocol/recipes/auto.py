@@ -64,6 +64,7 @@ def why_not_auto(recipe: Recipe, kind: InputKind, sites: int) -> str:
         "the run has its own server step": has_own_server or bool(strategy.flower),
         "equal weights hide the number of examples": strategy.weight_cap == 1,
         "secure.ring_bits is too small for gradients": has_small_ring,
+        "train.standardize rescales the steps of SGD": recipe.train.standardize and recipe.train.optimizer == "SGD",
         "[parallel] gives processes different weights": recipe.parallel.model > 1 or recipe.parallel.local,
     }
     return next((why for why, applies in obstacles.items() if applies), "")

@@ -179,6 +179,10 @@ class Execution:
         if isinstance(error, LookupError | ValueError):
             for finding in self.values.lacking_names():
                 error.add_note(str(finding))
+        if isinstance(error, IndexError) and self.passes.begun > 1:
+            error.add_note(
+                "With auto, the training loader repeats its batches: index by `i % len(loader)`, not by `i`."
+            )
         run_exit_handlers()
         with suppress(OSError):
             send(self._link, "error", describe_error(error))

@@ -26,12 +26,14 @@ class LongerLoader:
     """Repeats the DataLoader over which a script trains an epoch. A pass that only measures is not repeated.
 
     Attributes:
-        last_passes: Those of the loader's last use, or 0 before an epoch's first. Its length follows them, so that
-            `total / len(loader)` stays a mean.
+        last_passes: Those of the loader's last use, once that has ended. Its length follows them, so that
+            `total / len(loader)` stays a mean. Until then, a schedule may read the length of one pass.
+        stops_early: Whether the last epoch's loop has not asked for the loader's end, and so would take no more.
     """
 
     def __init__(self, passes: Passes, progress: Progress, uses: ModelUses, stack: ExitStack) -> None:
-        self.last_passes = 0
+        self.last_passes = 1
+        self.stops_early = False
         self._passes = passes
         self._progress = progress
         self._uses = uses
@@ -52,7 +54,7 @@ class LongerLoader:
         self._stack.enter_context(replacing(loader_class, "__len__", self._length))
 
     def end_epoch(self) -> None:
-        self.last_passes = 0
+        self.last_passes = 1
         self._epochs += 1
 
     def _is_for_training(self, loader: Any) -> bool:
@@ -65,28 +67,31 @@ class LongerLoader:
     def _length(self, length: Callable[[Any], int], loader: Any) -> int:
         if not self._is_for_training(loader):
             return length(loader)
-        return length(loader) * (self.last_passes or self._passes.plan.count(batch_size_of(loader)))
+        return length(loader) * self.last_passes
 
     def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         if not self._is_for_training(loader):
             return iterate(loader)
+        self.last_passes = 1
         if self._uses.passes_so_far:  # the epoch has trained already
-            self.last_passes = 1
             return iterate(loader)
-        return self._batches(iterate, loader)
+        return self._one_pass(iterate(loader)) if self.stops_early else self._all_passes(iterate, loader)
 
-    def _batches(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+    def _all_passes(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         epoch = self._epochs
         variables = [*_variables_of_callers()]
+        steps_before = 0
 
         def rewind() -> None:
+            steps = self._progress.steps - steps_before
+            accumulates = 2 * steps <= self._uses.passes_so_far + 1  # then a counter of batches may time the steps
             for of_caller in variables:
-                of_caller.rewind_counters(most_steps=self._uses.passes_so_far)
+                of_caller.rewind_counters(most_steps=steps if accumulates else self._uses.passes_so_far)
             self._uses.end_epoch()
 
-        self.last_passes = 0
         for _ in self._passes.each(batch_size_of(loader), rewind):
-            yield from iterate(loader)
+            steps_before = self._progress.steps
+            yield from self._one_pass(iterate(loader))
             if epoch != self._epochs:  # an endless iterator, of which each epoch takes a part
                 return
             # A prefetcher ends a pass before its last batch has trained.
@@ -95,6 +100,12 @@ class LongerLoader:
                 self._passes.begun = 0
                 break
         self.last_passes = self._passes.begun or 1
+
+    def _one_pass(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for batch in batches:
+            self.stops_early |= self._uses.passes_so_far > 0
+            yield batch
+        self.stops_early = False
 
 
 def _variables_of_callers() -> Iterator[Variables]:

@@ -17,8 +17,8 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 class Term(Protocol):
     """A function of the weights that an algorithm adds to the loss."""
 
-    def apply(self, parameters: Sequence[nn.Parameter], loss_scale: Tensor | None, /) -> None:
-        """Add its gradient. A fused optimizer unscales fp16's gradients itself, so they still have `loss_scale`."""
+    def apply(self, group: dict[str, Any], loss_scale: Tensor | None, /) -> None:
+        """Add its gradient in an optimizer's group. Those of a fused optimizer still have fp16's `loss_scale`."""
         ...
 
     def value(self, parameters: Sequence[nn.Parameter], /) -> Tensor | float: ...
@@ -64,7 +64,8 @@ class _Hooks:
         return loss_with_term
 
     def _apply(self, optimizer: Optimizer) -> None:
-        self._term.apply(_stepped_weights(optimizer), getattr(optimizer, "grad_scale", None))
+        for group in optimizer.param_groups:
+            self._term.apply(group, getattr(optimizer, "grad_scale", None))
 
 
 def _stepped_weights(optimizer: Optimizer) -> list[nn.Parameter]:

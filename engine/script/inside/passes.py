@@ -19,7 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ...task.replacing import replacing
 
-SCHEDULED = ("lr", "momentum", "betas")  # the keys of a parameter group that schedulers change
+SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # the keys of a parameter group that schedulers change
 Rates = list[dict[str, Any]]
 
 

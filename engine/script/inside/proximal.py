@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -41,8 +42,8 @@ class _Term:
         return not all(weight.equal(anchor) for weight, anchor in self._anchors.items())
 
     @torch.no_grad()
-    def apply(self, parameters: Sequence[nn.Parameter], loss_scale: Tensor | None) -> None:
-        for weight in parameters:
+    def apply(self, group: dict[str, Any], loss_scale: Tensor | None) -> None:
+        for weight in group["params"]:
             if weight not in self._parameters or weight.grad is None:
                 continue
             if weight not in self._anchors:

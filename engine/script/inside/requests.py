@@ -109,6 +109,9 @@ class Requests:
         """
         script = self._script
         script.shared_weights = weights
+        is_auto = Job.from_json(turn[0]).algorithm == "auto"
+        if is_auto and script.loop.frame is not None and script.loop.unit == "epoch":  # a trainer repeats its epoch
+            script.loader.watch(script.loop.data, self._examples)
         if state is not None:
             yield from self._restore(state)
         script.load_shared_weights()
@@ -119,9 +122,15 @@ class Requests:
             if script.uses.has_restored_own_weights():  # as after validating a moving average
                 script.load_shared_weights()
         reported = script.reported if script.loop.evaluate is None else {}
+        totals = totals_of(reported, self._examples)
         if script.passes.begun > 1:
             script.findings.add(*_sums_over_passes(reported))
-        return script.position is Position.AFTER_LOOP, totals_of(reported, self._examples)
+        if is_auto:  # counts that change with the passes would show the sites' sizes
+            means = {
+                name: total / count for name, (total, count) in totals.items() if count and _may_be_of_training(name)
+            }
+            totals |= totals_of(means, self._examples)
+        return script.position is Position.AFTER_LOOP, totals
 
     def measure(self, turn: Turn, weights: Tensors | None) -> Totals:
         with self._random_numbers(turn, "test"), self._evaluating(weights or self._script.shared_weights):
@@ -164,7 +173,7 @@ class Requests:
             script.findings.add(NOT_REPEATED)
 
         passes = script.passes.begun or 1
-        script.loader.last_passes = passes if script.position is Position.AFTER_TRAINING else 0
+        script.loader.last_passes = passes if script.position is Position.AFTER_TRAINING else 1
         script.passes.plan = PassPlan()
         mean_loss, losses = script.progress.mean_loss()
         controls = correction.finish() if correction else None
@@ -205,20 +214,14 @@ class Requests:
         """Prepare the passes of a round's epochs, and return how many each will probably have."""
         script = self._script
         script.passes.begun = 0
-        if job.controls is None or script.loop.unit != "epoch":  # with steps, each site has those of pooled training
+        if job.algorithm != "auto" or script.loop.unit != "epoch":  # with steps, a site has those of pooled training
             return 1
 
         count = cache(partial(count_passes, job, self._examples))
         script.passes.plan = PassPlan(
             count=count, schedulers=self._state.schedulers, is_out_of_time=script.is_out_of_time
         )
-        self._watch_loader()
         return count(batch_size_of(parts_of(script.loop.data)[0]))
-
-    def _watch_loader(self) -> None:
-        loop = self._script.loop
-        if loop.frame is not None:  # a trainer repeats its epoch instead
-            self._script.loader.watch(loop.data, self._examples)
 
     def _describe(self) -> AtLoop:
         script = self._script
@@ -275,9 +278,7 @@ class Requests:
             script.pauses_after_training = True
             yield
             script.reported = {}
-            if state.get("loader_passes", 1) > 1:  # the restored sums of the epoch are over these
-                self._watch_loader()
-                script.loader.last_passes = state["loader_passes"]
+            script.loader.last_passes = state.get("loader_passes", 1)  # the restored sums are over these
         script.files.are_replaced = not (self._has_ended or script.command.is_rehearsal)
         self._state.load_state_dict(fill_state(state, self._state.state_dict()))
 
@@ -324,10 +325,14 @@ class Requests:
         return seeded(0, self._script.ranks.device)
 
 
+def _may_be_of_training(metric: str) -> bool:
+    return not any(word in metric.lower() for word in ("val", "test"))
+
+
 def _sums_over_passes(reported: Mapping[str, Any]) -> Iterator[CheckResult]:
     """Yield a warning if a loop reports means that may be about its training batches."""
     means = [name for name, value in reported.items() if not isinstance(value, tuple)]
-    if names := [name for name in means if not any(word in name.lower() for word in ("val", "test"))]:
+    if names := [*filter(_may_be_of_training, means)]:
         problem = (
             f"with auto, an epoch has several passes, so {', '.join(names)} is too high if the script divides a sum "
             "over its training batches by the data set's length"

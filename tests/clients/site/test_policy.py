@@ -100,6 +100,8 @@ def test_auto_cannot_repeat_data_under_a_privacy_budget():
     private = assignment().model_copy(update={"algorithm": "auto", "dp": Dp(mode="local", noise_multiplier=1.0)})
     with pytest.raises(NotAllowed, match="auto runs neither"):
         check(private)
+    with pytest.raises(NotAllowed, match="only auto"):
+        check(assignment().model_copy(update={"controls": "0" * 64}))
 
 
 def evaluation(*, masked=True, **question):

@@ -88,6 +88,35 @@ def test_each_pass_has_the_rates_of_the_first_and_counters_count_one(caplog):
     assert "so ones is too high if" in caplog.text
 
 
+BY_HAND = """
+table = [0.1 / (1 + step) for step in range(3 * len(loader))]
+batches = 0
+for epoch in murmur.epochs(range(3), model, loader):
+    for i, (x, y) in enumerate(loader):
+        optimizer.param_groups[0]["lr"] = table[epoch * len(loader) + i % len(loader)]
+        model(x).sum().backward()
+        batches += 1
+        if batches % 8 == 0:
+            optimizer.step()
+assert batches == (48, 48, 40)[site]
+"""
+
+
+def test_a_schedule_by_hand_sees_one_pass_and_accumulation_continues_over_passes(caplog):
+    source = SCRIPT.partition("for epoch")[0] + BY_HAND
+    run(source)
+    assert "after the script's loop has failed" not in caplog.text
+    with pytest.raises(Exception, match="index by `i % len"):
+        run(source.replace("i % len(loader)", "i"))
+
+
+def test_a_loop_that_counts_its_batches_is_not_repeated_and_validates_the_shared_model(caplog):
+    source = SCRIPT.replace(LOOP, "    batches = iter(loader)\n    for _, (x, y) in zip(range(size // 4), batches):")
+    history = run(source + "    model.eval()\n    murmur.report(square=model.bias.square())")
+    assert history.final["local_square"] == pytest.approx(float(plain_auto(ONE_PASS)["bias"]) ** 2, rel=1e-4)
+    assert "can't repeat this script's data" in caplog.text
+
+
 @pytest.mark.parametrize("name", ["with_lightning.py", "with_hugging_face.py"])
 def test_a_trainer_repeats_its_epochs_within_its_schedule(name: str, tmp_path: Path, caplog):
     file = write(tmp_path, RECORD_RATES + (EXAMPLES / name).read_text())

@@ -14,6 +14,7 @@ from murmur.aggregation.pieces import Piece
 from murmur.engine.model.files import write_tensors
 from murmur.engine.task.job import Job
 from murmur.engine.training.correction import Correction, count_passes
+from murmur.protocol.controls import GAINS
 from murmur.protocol.recipes.training import Train
 
 SITES = 4
@@ -25,10 +26,17 @@ EVERYONE = range(SITES)
 def job_for(folder: Path, **fields) -> Job:
     files = {"model": folder / "model", "update": folder / "update"}
     settings = {"train": Train(), "mu": 0.0, "metrics": (), "seed": 0, "client": "a", "algorithm": "auto"}
-    return Job(id="job", kind="train", round=2, rounds=2, **files, **settings, **fields)
+    return Job(id="job", kind="train", rounds=2, **files, **settings, **{"round": 2} | fields)
 
 
-def sums_of(cohorts: Sequence[Sequence[int]], gradient: Callable, folder: Path, clip_value: float = 0.0) -> np.ndarray:
+def sums_of(
+    cohorts: Sequence[Sequence[int]],
+    gradient: Callable,
+    folder: Path,
+    clip_value: float = 0.0,
+    steps: Sequence[int] = (STEPS,) * SITES,
+    momentum: float = 0.0,
+) -> np.ndarray:
     """Return what the coordinator sees: for each round, the mean update and the mean control variate."""
     layout = write_tensors({"w": torch.zeros(VALUES).double()}, folder / "model")
     states: dict[int, Path] = {}
@@ -36,34 +44,38 @@ def sums_of(cohorts: Sequence[Sequence[int]], gradient: Callable, folder: Path, 
     seen = []
     for round, cohort in enumerate(cohorts):
         uploads = []
+        gains = []
         for site in cohort:
             weight = nn.Parameter(torch.zeros(VALUES).double())
-            job = job_for(folder, own=states.get(site), controls=controls, clip_value=clip_value)
+            job = job_for(folder, round=round + 1, own=states.get(site), controls=controls, clip_value=clip_value)
             correction = Correction(job, {"w": weight})
-            for step in range(STEPS):
+            optimizer = torch.optim.SGD([weight], 1 / STEPS, momentum)
+            for step in range(steps[site]):
                 weight.grad = gradient(round, site, step).double()
-                correction.apply([weight])
-                weight.data -= weight.grad
+                correction.apply(optimizer.param_groups[0])
+                optimizer.step()
             sent, kept = correction.finish()
             states[site] = folder / f"own-{site}-{round}"
             write_tensors(kept, states[site])
+            gains.append(sent[GAINS].numpy())
             uploads.append([weight.detach().numpy(), sent["control/w"].numpy()])
 
         update, control = np.mean(uploads, axis=0)
         seen += [update, control]
-        mean = iter([Piece("control/w", 0, control), Piece("w", 0, update)])
+        mean = iter([Piece(GAINS, 0, np.mean(gains, axis=0)), Piece("control/w", 0, control), Piece("w", 0, update)])
         auto_step(folder / "model", layout, mean, 250 * len(cohort), controls, folder / "next", folder / "controls")
         controls = folder / "controls"
     return np.array(seen)
 
 
 @pytest.mark.slow
-def test_no_combination_of_rounds_with_changing_sites_gives_one_sites_gradient(tmp_path: Path):
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+def test_no_combination_of_rounds_with_changing_sites_gives_one_sites_gradient(momentum: float, tmp_path: Path):
     # Each gradient is another unit vector, so a sum shows its coefficient for each.
     units = torch.eye(VALUES).view(3, SITES, STEPS, VALUES)
     possible_cohorts = [[site for site in EVERYONE if site != absent] for absent in (None, *EVERYONE)]
-    for cohorts in product(possible_cohorts[:2], possible_cohorts[:3], possible_cohorts[:4]):  # all, up to names
-        seen = sums_of(cohorts, lambda *place: units[place], tmp_path)
+    for cohorts in product(possible_cohorts[:2], possible_cohorts[:3], possible_cohorts[:4]):
+        seen = sums_of(cohorts, lambda *place: units[place], tmp_path, steps=(2, 1, 1, 1), momentum=momentum)
         for site in EVERYONE:
             of_others = seen[:, units[:, site].sum((0, 1)).numpy() == 0]
             # Whatever combination cancels the other sites also cancels this one.
@@ -83,4 +95,4 @@ def test_a_site_that_has_left_fades_and_the_number_of_examples_stays(tmp_path: P
 def test_the_offsets_cancel_although_the_masks_limit_a_gradient(tmp_path: Path):
     seen = sums_of([EVERYONE] * 3, constant, tmp_path, clip_value=2.0)
     assert seen[1, 0] == 0.5
-    assert seen[::2, 0] == pytest.approx([-STEPS] * 3)
+    assert seen[::2, 0] == pytest.approx([-1] * 3)
