@@ -1,4 +1,4 @@
-"""Reads the benchmark's public data sets, and divides their rows among sites. The README names their sources."""
+"""Reads the benchmark's public data sets, and divides their rows among sites. benchmarks/README.md has the sources."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from .workloads import WORKLOADS
 
 NAMES = ("dense", "batch-norm", "high-rate", "words")
 SEEDS = (10, 11, 12)
-ROUNDS = 20
+ROUNDS = 12
 
 
 class Site:

@@ -93,7 +93,8 @@ class Fits:
         with self.paused():
             result = method(estimator, *arguments, **options)
 
-        data, *other_arguments = (*arguments, *options.values())
+        named = [options[name] for name in ("X", "raw_documents", "y") if name in options]
+        data, *other_arguments = (*arguments, *named) or options.values()
         target = other_arguments[0] if other_arguments else None
         caller = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]: documented
         fit = OwnFit(data=data, target=target, place=place_of(caller))
