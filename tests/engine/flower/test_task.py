@@ -91,7 +91,7 @@ def test_a_data_contract_is_refused_instead_of_ignored(job: Job):
     [{"algorithm": "scaffold"}, {"algorithm": "fednova"}, {"custom": CustomAlgorithm(name="feddyn", sha256="0" * 64)}],
 )
 def test_algorithms_that_change_local_training_are_refused(job: Job, asked: dict[str, Any]):
-    with pytest.raises(OperatorError, match=r"does not support SCAFFOLD|needs Murmur's own training loop"):
+    with pytest.raises(OperatorError, match=r"does not support (SCAFFOLD|FedNova)|needs Murmur's own training loop"):
         run_job(load_task(APP, {}), replace(job, **asked))
 
 

@@ -27,7 +27,12 @@ def settings(model, table=()):
 def test_a_new_recipe_trains_with_adam_and_has_every_other_setting_at_its_default(tmp_path: Path):
     path = tmp_path / "recipe.toml"
     assert murmur("recipe", "new", path, "--task", "xray").code == 0
-    expected = Recipe(name="xray", task="xray", fallback={"optimizer": "Adam", "lr": 0.001, "precision": "auto"})
+    expected = Recipe(
+        name="xray",
+        task="xray",
+        strategy={"name": "auto"},
+        fallback={"optimizer": "Adam", "lr": 0.001, "precision": "auto"},
+    )
     assert load_recipe(path) == expected
     spelled = re.sub(r"^# (\w+ = )", r"\1", path.read_text(), flags=re.MULTILINE)  # all settings uncommented
     values = tomllib.loads(spelled)
