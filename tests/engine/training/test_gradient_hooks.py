@@ -214,7 +214,7 @@ def test_a_training_is_bit_identical_after_a_kill(algorithm, processes, scaffold
         trainer.run(job)
     assert "training continues from a checkpoint" in output.read_text()
     assert [path.read_bytes() for path in (job.update, job.own_after) if path.exists()] == wanted
-    assert len(wanted) == (2 if algorithm == "scaffold" else 1)
+    assert len(wanted) == (1 if algorithm == "distilled" else 2)
 
 
 # FedNova
