@@ -61,7 +61,11 @@ def test_a_run_and_its_clone_say_where_each_setting_came_from(world: World):
 
 def test_a_new_recipe_chooses_nothing_and_names_its_fallback(world: World):
     run = start(world, **tomllib.loads(template("t", "t")))
-    assert {key for key, source in run.provenance.sources.items() if source == "user"} == {"name", "task"}
+    assert {key for key, source in run.provenance.sources.items() if source == "user"} == {
+        "name",
+        "task",
+        "strategy.name",
+    }
     assert RunSettings.of(run).text("train.optimizer") == "the task's own, or Adam"
 
 
