@@ -34,7 +34,7 @@ def main() -> None:
     done = {tuple(result["trial"]) for result in _read(arguments.results)}
     for name in arguments.workloads:
         read_data = cache(partial(WORKLOADS[name].read, arguments.data))
-        for division, seed in product(WORKLOADS[name].divisions, arguments.seeds):
+        for division, seed in product(WORKLOADS[name].divisions, map(int, arguments.seeds)):
             if (name, division, seed) not in done:
                 result = {"trial": (name, division, seed), **trial(name, read_data(), division, seed)}
                 with arguments.results.open("a") as file:

@@ -132,11 +132,11 @@ def glyphs(folder: Path) -> Data:
 
 def hippocampus(folder: Path) -> Data:
     """MRI volumes and their masks, at about half of their resolution."""
-    import nibabel
+    from nibabel.nifti1 import load
 
     def read(kind: str, mode: str) -> Tensor:
         files = sorted(folder.glob(f"hippocampus/{kind}*/*.nii*"))
-        volumes = (torch.tensor(nibabel.load(file).get_fdata()).float()[None, None] for file in files)
+        volumes = (torch.tensor(load(file).get_fdata()).float()[None, None] for file in files)
         return torch.cat([functional.interpolate(volume, (16, 24, 16), mode=mode) for volume in volumes])
 
     scans = functional.instance_norm(read("images", "area"))

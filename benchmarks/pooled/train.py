@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import torch
 from safetensors.torch import load_file
@@ -18,7 +19,8 @@ def train(name: str, file: str, seed: int, passes: int = 1) -> nn.Module:
     """Return the trained model. Several `passes` in an epoch give FedAvg more computation."""
     workload = WORKLOADS[name]
     tensors = load_file(file)
-    loader = DataLoader(range(len(tensors["y"])), workload.batch_size, shuffle=True)
+    row_numbers: Any = range(len(tensors["y"]))
+    loader = DataLoader(row_numbers, workload.batch_size, shuffle=True)
     torch.manual_seed(seed)
     model = workload.model()
     optimizer = workload.optimizer(model.parameters())
@@ -42,4 +44,4 @@ def train(name: str, file: str, seed: int, passes: int = 1) -> nn.Module:
 
 
 if __name__ == "__main__":
-    train(*sys.argv[1:3], *map(int, sys.argv[3:]))
+    train(sys.argv[1], sys.argv[2], *map(int, sys.argv[3:]))

@@ -38,7 +38,7 @@ def trial(name: str, data: Data, division: str, seed: int) -> dict[str, Any]:
 
         def federated(strategy: str, passes: int = 1) -> dict[str, float]:
             sites = {f"site-{Path(file).stem}": murmur.Script(SCRIPT, [name, file, seed, passes]) for file in files[1:]}
-            has_diverged = False
+            model = workload.model()
             try:
                 history = murmur.simulate(
                     sites, strategy={"name": strategy}, secure=True, seed=seed, backend="sequential", progress=False
@@ -46,11 +46,9 @@ def trial(name: str, data: Data, division: str, seed: int) -> dict[str, Any]:
             except OperatorError as error:
                 if "NaN" not in error.detail:
                     raise
-                has_diverged = True
-            model = workload.model()
-            if not has_diverged:  # otherwise the run gets the score of an untrained model
-                model.load_state_dict(load_file(history.model))
-            return measure(model, workload, data) | {"diverged": has_diverged}
+                return measure(model, workload, data) | {"diverged": True}  # it counts as an untrained model
+            model.load_state_dict(load_file(history.model))
+            return measure(model, workload, data)
 
         pooled, *alone = (measure(train(name, file, seed), workload, data) for file in files)
         return {
