@@ -116,6 +116,8 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
         raise NotAllowed("only auto may ask this site to repeat its data").without_data()
     if assignment.algorithm == "auto" and (custom or assignment.dp.mode != "off"):
         raise NotAllowed("auto runs neither with differential privacy nor with another algorithm").without_data()
+    if assignment.algorithm == "scaffold" and assignment.dp.of_clients:
+        raise NotAllowed("SCAFFOLD does not run with client-level differential privacy").without_data()
     if custom is None:
         return
     if name not in files:

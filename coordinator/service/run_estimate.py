@@ -11,7 +11,7 @@ from murmur.privacy.fixed_point import SCALED_BITS
 from murmur.privacy.scaled import fits_scaled_ring, may_scale
 from murmur.privacy.terms import with_tensors
 from murmur.protocol.algorithms import CustomAlgorithm
-from murmur.protocol.controls import with_controls
+from murmur.protocol.controls import with_auto_controls, with_controls
 from murmur.protocol.memory import worker_bytes
 from murmur.protocol.messages import OF_TRAINING, TRAIN_LOSS
 from murmur.protocol.recipe import Recipe
@@ -32,7 +32,11 @@ def estimate(
         custom: The recipe's custom algorithm, if it runs at the sites.
     """
     # Control variates travel with the model, in both directions.
-    version = with_controls(model) if recipe.strategy.algorithm in ("scaffold", "auto") else model
+    version = model
+    if recipe.strategy.is_auto:
+        version = with_auto_controls(model)
+    elif recipe.strategy.algorithm == "scaffold":
+        version = with_controls(model)
 
     cohort_size = min(recipe.asked or len(online), len(online))  # 0 asks all that are online
     min_clients = max(recipe.cohort.min, 1)

@@ -91,6 +91,8 @@ def resolve(
     warnings = [*_ignored_choices(choices, profile.kind)] if trains else []
     if "train.lr" in choices.stored and "train.lr" in filled_in:
         warnings.append("[train] lists every default, so the task's own rate replaces it: keep only what you choose")
+    if trains and completed.strategy.name == "scaffold" and completed.secure.on and not completed.train.steps:
+        warnings.append("SCAFFOLD's sums can reveal a site that takes more or fewer steps than the others: prefer auto")
     provenance = Provenance(
         sources=sources,
         profile=profile.model_copy(update={"app": None, "messages": {}}),  # the recipe has all that it took from them

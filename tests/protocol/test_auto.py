@@ -87,3 +87,10 @@ def test_a_stored_algorithm_of_the_same_name_stays_what_it_was():
 def test_baselines_name_it_if_fedavg_is_well_behind(settings: dict, metric: str, federated: float, is_named: bool):
     values = BaselineValues(metric=metric, by_site={}, federated=federated, pooled=0.8)
     assert ("--strategy auto" in advice_after_baselines(parse_recipe(settings), values)) == is_named
+
+
+@pytest.mark.parametrize(("settings", "warns"), [({}, True), ({"train": {"steps": 5}}, False), (AUTO, False)])
+def test_scaffold_warns_if_the_sites_steps_may_differ(settings: dict, warns: bool):
+    recipe = parse_recipe(FEDAVG | {"strategy": {"name": "scaffold"}} | settings)
+    warnings = resolve(Choices.of(recipe), TaskProfile(), sites=4).provenance.warnings
+    assert any("can reveal a site" in warning for warning in warnings) == warns

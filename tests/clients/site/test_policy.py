@@ -104,6 +104,12 @@ def test_auto_cannot_repeat_data_under_a_privacy_budget():
         check(assignment().model_copy(update={"controls": "0" * 64}))
 
 
+def test_scaffold_sends_no_gradient_beside_a_noisy_update():
+    private = assignment().model_copy(update={"algorithm": "scaffold", "dp": Dp(mode="central", noise_multiplier=1.0)})
+    with pytest.raises(NotAllowed, match="SCAFFOLD does not run"):
+        check(private)
+
+
 def evaluation(*, masked=True, **question):
     options = {"question": Question(model="a" * 64, **question).model_dump_json()}
     custom = CustomAlgorithm(name=EVALUATION, sha256=digest(installed({})[EVALUATION]), options=options)
