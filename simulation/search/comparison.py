@@ -188,6 +188,8 @@ class AlgorithmComparison:
 
         for name, settings in self.settings.items():
             stated = re.findall(r"([\w.]+)\s*=", name)
+            if settings.get("name") == name:
+                stated.append("name")
             unstated = [f"{key} = {value}" for key, value in settings.items() if key not in stated]
             if unstated:
                 yield f"{name} has {', '.join(unstated)}."
