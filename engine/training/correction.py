@@ -9,7 +9,7 @@ The offsets cancel over the sites. Two rules keep sums from being combined to on
 - A site never sends a gradient without its offset. The sum of the offsets would show a site that has left.
 - With SGD, the update is the same mean times the site's own number of steps, so a difference of the two sums would
   cancel all sites with equally many. There, `auto` sends the update again, which adds nothing. The gain, which is
-  otherwise 1, turns it into a gradient.
+  otherwise 1, turns it into a gradient. An unknown optimizer may be such an SGD, so `auto` does not correct it.
 
 Source: Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for Federated Learning", arXiv:1910.06378.
 """
@@ -35,6 +35,10 @@ from ..task.job import Job
 # Below 1, whatever keeps the offsets from cancelling fades: a site that has left, a lost state, or rounding.
 AUTO_STRENGTH = 0.9
 LEAST_GAIN = 1e-5  # below it, as at the end of a schedule, an update is mostly rounding
+# Optimizers are recognized by a setting of their groups, which subclasses and wrappers have too.
+_PROPORTIONAL = {"dampening", "lambd", "rho"}  # SGD, ASGD, and Adadelta, which is SGD for small gradients
+# Adam and its kin, RMSprop, Adagrad, Rprop, Muon, L-BFGS, and the Adafactor of torch and of transformers
+_NORMALIZING = {"betas", "centered", "lr_decay", "etas", "ns_steps", "history_size", "beta2_decay", "decay_rate"}
 _OFFSET = "/offset"  # after the name of a control variate, in a site's local state
 _ROUND = CONTROL + ".round"
 
@@ -82,6 +86,9 @@ class Correction:
     def apply(self, group: Mapping[str, Any], loss_scale: Tensor | None = None) -> None:
         """Record and correct the dense gradients of an optimizer's group. They may still have a `loss_scale`."""
         distance = _distance_of_sgd(group) if self._is_auto else None
+        if self._is_auto and distance is None and _NORMALIZING.isdisjoint(group):
+            return
+
         for parameter in group["params"]:
             name = self._names.get(parameter)
             gradient = parameter.grad
@@ -143,8 +150,8 @@ class Correction:
 
 
 def _distance_of_sgd(group: Mapping[str, Any]) -> float | None:
-    """Return how far a gradient of 1 moves a parameter in the end; None unless the group is one of SGD or ASGD."""
-    if "dampening" not in group and "lambd" not in group:
+    """Return how far a gradient of 1 moves a parameter in the end; None unless steps are proportional to it."""
+    if _PROPORTIONAL.isdisjoint(group) or not _NORMALIZING.isdisjoint(group):
         return None
     return float(group["lr"]) / max(1 - group.get("momentum", 0), 1e-3)
 

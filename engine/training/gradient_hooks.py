@@ -151,6 +151,11 @@ class Auto(FedAvg):
 
     def __init__(self, named: Mapping[str, nn.Parameter], job: Job) -> None:
         super().__init__(named)
+        if job.clip_value and not has_common_steps(job):  # the sum of the control variates would lack only this site
+            raise OperatorError(
+                "auto would reveal the update of a site that splits its model or averages locally: remove [parallel] "
+                "from this site's client.toml, or train with --strategy fedavg"
+            ).without_data()
         self._correction = Correction(job, named if has_common_steps(job) else {})
         self.state = self._correction.state
 

@@ -14,8 +14,10 @@ from murmur.aggregation.pieces import Piece
 from murmur.engine.model.files import write_tensors
 from murmur.engine.task.job import Job
 from murmur.engine.training.correction import Correction, count_passes
+from murmur.engine.training.gradient_hooks import Auto
 from murmur.protocol.controls import GAINS
-from murmur.protocol.recipes.training import Train
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipes.training import Parallel, Train
 
 SITES = 4
 STEPS = 2
@@ -80,6 +82,24 @@ def test_no_combination_of_rounds_with_changing_sites_gives_one_sites_gradient(m
             of_others = seen[:, units[:, site].sum((0, 1)).numpy() == 0]
             # Whatever combination cancels the other sites also cancels this one.
             assert np.linalg.matrix_rank(of_others, 1e-9) == np.linalg.matrix_rank(seen, 1e-9), (cohorts, site)
+
+
+@pytest.mark.parametrize("kind", ["Adadelta", "unknown"])
+def test_no_mean_gradient_is_sent_beside_an_update_that_may_be_its_multiple(kind: str, tmp_path: Path):
+    write_tensors({"w": torch.zeros(2)}, tmp_path / "model")
+    weight = nn.Parameter(torch.zeros(2))
+    optimizer = torch.optim.Adadelta([weight])
+    correction = Correction(job_for(tmp_path), {"w": weight})
+    for _ in range(3):
+        weight.grad = torch.full((2,), 1e-4)
+        correction.apply(optimizer.param_groups[0] if kind == "Adadelta" else {"params": [weight], "lr": 1.0})
+        optimizer.step()
+    assert torch.equal(correction.finish().sent["control/w"], -weight if kind == "Adadelta" else torch.zeros(2))
+
+
+def test_a_site_that_cannot_correct_its_gradients_refuses_a_masked_round(tmp_path: Path):
+    with pytest.raises(OperatorError, match=r"remove \[parallel\]"):
+        Auto({}, job_for(tmp_path, clip_value=8.0, parallel=Parallel(shard=2)))
 
 
 def constant(_round: int, site: int, _step: int) -> torch.Tensor:
