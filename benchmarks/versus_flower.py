@@ -74,10 +74,10 @@ def main() -> None:
 
 
 def _rounds(system: str, size: str) -> int:
-    """Murmur's rounds are short enough for more, and it downloads changes only from the third on."""
+    """Murmur's rounds are short enough for more, and it downloads changes only from the fourth on."""
     is_murmur = system.startswith("murmur")
     if size == "12m":
-        return 6 if is_murmur else 2
+        return 8 if is_murmur else 2
     return 21 if is_murmur and size == "tiny" else 3
 
 

@@ -20,8 +20,8 @@ def test_a_tensor_that_has_not_moved_or_is_small_by_chance_follows_the_others() 
     assert shifts(0, 0, 0) == []
 
 
-def test_a_scale_grows_at_once_and_shrinks_by_one_bit() -> None:
-    assert shifts(2**-7, 2**-7, 2**-7, a=2, b=20, bias=6) == [3, 8, 6]
+def test_a_scale_grows_at_once_and_shrinks_by_one_bit_beyond_its_reserve() -> None:
+    assert shifts(2**-7, 2**-7, 2**-7, a=0, b=20, bias=0) == [1, 8, 0]
 
 
 def test_shifts_stay_within_what_sites_accept() -> None:

@@ -25,6 +25,8 @@ from murmur.protocol.errors import NotAllowed, NotFound, PrivacyRefusal
 from murmur.protocol.messages import SCALED
 from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
+from murmur.rounds import fixed_point_mean
+from murmur.rounds.shifts import FIRST_SCALED_ROUND
 
 from .. import s3_server
 from ..harness import SQLITE_IN_CI, Agent, World, masked_up_to, new_site, service, start
@@ -42,6 +44,12 @@ LARGE = Layout(
 SIZES = {"w": 1e-3, "slow": 1e-6, "running_mean": 30.0}
 WEIGHTS = {"a": 10, "b": 20, "c": 70, "d": 5}
 Tensors = dict[str, np.ndarray[Any, Any]]
+
+
+@pytest.fixture(autouse=True)
+def scaled_from_round_two(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Saves a round in each test."""
+    monkeypatch.setattr(fixed_point_mean, "FIRST_SCALED_ROUND", 2)
 
 
 @pytest.fixture
@@ -134,13 +142,16 @@ def test_a_round_that_outgrows_its_scales_is_repeated_without_using_an_attempt(
     assert bits(sites[0]) == 16
 
 
-def test_after_a_sudden_fall_one_round_keeps_all_bits(world: World, sites: list[Agent]) -> None:
-    begin(world)
+def test_neither_a_warm_up_nor_a_warm_restart_repeats_a_round(
+    world: World, sites: list[Agent], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fixed_point_mean, "FIRST_SCALED_ROUND", FIRST_SCALED_ROUND)
+    run = begin(world)
     bits_by_round = []
-    for growth in (100, 0.1, 0.1, 0.1):
-        train(world, sites, growth)
+    for rate in (0.001, 0.5, 1, 0.25, 0.02, 0.004, 1):
+        assert errors_of_round(world, run, sites, rate)["w"] * rate < 0.003
         bits_by_round.append(bits(sites[0]))
-    assert bits_by_round == [48, 16, 32, 16]
+    assert bits_by_round == [48, 32, 16, 16, 16, 16, 16]
 
 
 def test_the_round_after_a_drop_out_keeps_all_bits(world: World, sites: list[Agent]) -> None:
