@@ -96,7 +96,8 @@ class CoordinatorTrials:
             if event.kind == "model" or is_commit:
                 self._report_progress(attempt, self._client.run(run))
             elif event.why.code in _NEEDS_OTHER_SITES and self._replaces_model_of(attempt, run):
-                self._client.stop_run(run)
+                if not self._client.run(run, rounds=0).run.over:
+                    self._client.stop_run(run)
                 return self._start(attempt)
         return ""
 

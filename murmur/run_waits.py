@@ -33,14 +33,22 @@ def watch_aloud(client: Runs, run: str, *, timeout_s: float | None = None) -> It
 
 def _wait_lines(detail: RunDetail) -> Iterator[str]:
     from murmur.web.run.attention import describe_run_state
-    from murmur.web.text.reasons import translate_reason
-    from murmur.web.text.waits import wait_lines
 
     run = detail.run
-    current = detail.current
     if run.state == "paused":
         yield f"{run.id} is {describe_run_state(run)}"
-    elif not run.over and current and current.state in ("selecting", "revealing") and current.reason:
-        yield f"{run.id} waits: {translate_reason(current.why)}"
-    for line in wait_lines(detail.waits):
+    yield from outlook_lines(detail)
+
+
+def outlook_lines(detail: RunDetail, *, with_cause: bool = True) -> Iterator[str]:
+    """Yield what a run waits for, and who can act."""
+    from murmur.web.run.outlook import outlook
+    from murmur.web.text.waits import wait_lines
+
+    ahead = outlook(detail)
+    if ahead.cause and with_cause:
+        yield f"{detail.run.id} waits: {ahead.cause}"
+    for line in wait_lines(ahead.sites):
         yield f"waiting for {line}"
+    if ahead.who:
+        yield ahead.who

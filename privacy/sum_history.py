@@ -232,6 +232,12 @@ def client_of(update_name: str) -> str:
     return update_name.partition(" ")[0]
 
 
+def late_updates_in(names: Iterable[str]) -> dict[str, LateUpdate]:
+    """Return the late updates among these `update_names`, by client."""
+    late_names = (name.split(" ") for name in names if " " in name)
+    return {client: LateUpdate(age=int(age), computation=computation) for client, age, computation in late_names}
+
+
 def _round_key(assignment: Assignment) -> str:
     """Return the key of an update by its round, even if another attempt has another model or other settings."""
     return f"{assignment.run}/{assignment.round}/{assignment.kind}"

@@ -17,7 +17,7 @@ from enum import IntEnum
 
 from pydantic import Field
 
-from .messages import Assignment, Count, Message, Ref
+from .messages import Assignment, Count, LateUpdate, Message, Ref
 from .recipes.base import Name
 
 ROUTE = "/v1/catch-up"
@@ -42,6 +42,7 @@ class Entry(Message):
         id: The id of its assignment.
         noisy: Whether the attempt's sum spends client-level differential privacy.
         members: The clients in the masked sum that the site helped to unmask; otherwise empty.
+        late: The late updates in that sum, by client.
     """
 
     id: Ref
@@ -51,6 +52,7 @@ class Entry(Message):
     stage: Stage
     noisy: bool = False
     members: tuple[Name, ...] = Field(default=(), max_length=MOST_MEMBERS)
+    late: dict[Name, LateUpdate] = Field(default={}, max_length=MOST_MEMBERS, exclude_if=lambda late: not late)
 
 
 class SiteMemory(Message):

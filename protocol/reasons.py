@@ -65,7 +65,7 @@ class Why(Enum):
     USE_OTHER_MODEL = "start from another model: the newest version of {run}, or new random weights from another seed"
     STOP_OTHER_RUN = "stop the run {run}, which will also train from this model"
     USE_NEW_SEED = "start the run with another seed"
-    CONTINUE_FROM = "stop the run, and start one from its version {version} with another seed"
+    CONTINUE_FROM = "start a run from its version {version} with another seed"
     SKIP_MEASURING = "do without these metrics; a run that is stopped keeps its versions"
     NOISE_UNKNOWN = (
         "the privacy spent is unknown until {clients} report after the restore. If you suspend them, the run "
@@ -111,6 +111,7 @@ class Why(Enum):
     # why a client is not in a round's result
     NO_CONTACT = "no contact for {s} s while {state}"
     NO_PROGRESS = "no progress for {s} s while {state}"
+    AGENT_RESTARTED = "the agent was restarted and lost the secrets of its masks"
     LATE = "the round had enough updates before this one arrived"
     STILL_TRAINING = "it was still training, so its update can count in a later round"
     SENT_LATE = "its update was late, and round {n} asked for it"
@@ -136,6 +137,7 @@ class Why(Enum):
     CLIENTS_LEFT = "too few sites remained while {state}: {n} of the {needed} needed"
     SHARES_LEFT = "too few shares of {clients} left while {state}, {threshold} needed: the sum cannot be unmasked"
     OTHERS_READY = "it waited for {clients}, and other sites are ready"
+    SITES_RETURNED = "{clients} came back, so the round gets new masks; all sites keep their training"
     DENIED_BY_SITES = "the run was denied at {clients}, and {needed} sites are needed"
     SUM_NOT_ACCEPTED = "the sum of the remaining sites could be subtracted from one of run {run}"
     SUM_REFUSED = (
@@ -330,6 +332,8 @@ EXCUSES = frozenset(
     | {Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING, Why.SITE_BEHIND, Why.KEY_TO_CONFIRM}
     | {Why.AWAITS_CODE, Why.CODE_DENIED, Why.LATE_UPDATE_LOST}
 )
+# A client that leaves a round for one of these reasons may come back with its training.
+INTERRUPTIONS = frozenset({Why.NO_CONTACT, Why.AGENT_RESTARTED, Why.AGENT_SHUT_DOWN})
 # A client that misses a round for one of these reasons was only slower than the others.
 SLOWNESS = frozenset({Why.LATE, Why.STILL_TRAINING, Why.COUNTED_LATE, Why.UPDATE_TOO_OLD, Why.LATE_UPDATE_UNUSED})
 # Why a site can't run a run's offered code.
@@ -351,6 +355,7 @@ WITHOUT_VALUES = {
 }
 # Wordings of earlier releases, which databases and older agents still have.
 EARLIER = {
+    "stop the run, and start one from its version {version} with another seed": Why.CONTINUE_FROM,
     "no run {run!r} has asked for this site's consent": Why.NO_CONSENT_ASKED,
     "{n} groups left while {state}, {needed} needed": Why.GROUPS_LEFT,
     "{n} clients left while {state}, {needed} needed": Why.CLIENTS_LEFT,

@@ -3,8 +3,8 @@
     python -m murmur.clients.agent.agent --dir DIR
 
 It imports no torch and accepts no connections from the coordinator. SIGTERM and SIGINT end it and its trainers within
-seconds; it reports current work as failed, so that the round does not wait for it. After a kill, a restarted agent gets
-its assignments again and resumes plain rounds (see `work_folders`).
+seconds; it reports current work as failed, so that the round does not wait for it. A restarted agent continues the
+trainings of rounds that are still open (see `trainings`).
 """
 
 from __future__ import annotations
@@ -65,6 +65,8 @@ from .first_start import enrol_once
 from .last_rounds import LastRounds
 from .studies import table_options
 from .totals_answers import OwnAnswer
+from .trainings import Trainings
+from .work_folders import work_digest
 from .workdir import claim_workdir
 
 __all__ = ["Agent", "enrol", "main"]
@@ -117,6 +119,7 @@ class Agent:
         self._lock = _lock(settings.directory / "agent.lock")
         self._workdir_lock = claim_workdir(settings)
         self._site = AgentState(settings, identity)
+        self._trainings = Trainings(self._site)
         remove_workplaces(settings)
 
         self._link = link or Link(
@@ -173,6 +176,8 @@ class Agent:
             threading.Thread(target=self._enforce_switch_and_hours, name="switch", daemon=True).start()
             self._site.reporter.send(self._link)  # before the first poll, so that no round asks a site that can't work
             threading.Thread(target=self._keep_reporting, name="availability", daemon=True).start()
+            self._continue_late_work()  # before the first poll, which would otherwise end it
+            threading.Thread(target=self._keep_asking_about_rounds, name="rounds", daemon=True).start()
             # The steward's thread describes new runs and notifies the site's data steward.
             steward = self._site.steward
             threading.Thread(target=steward.run, args=(self._link, self._stopped), name="steward", daemon=True).start()
@@ -229,8 +234,10 @@ class Agent:
                 conversation.cancel_if_code_is_denied()
                 if code == "stopped":
                     conversation.cancel(refusal())
-                elif wait:
-                    conversation.pause()
+            with suppress(OSError, MurmurError):  # such as a full disk; the next check tries again
+                self._trainings.enforce_permission()
+            for kept in self._trainings.all() if wait else ():
+                kept.training.pause()
 
             for task, trainer in self._trainers.items():
                 if wait or self._site.turns.unused_s(task) > self._idle_s(task):
@@ -244,9 +251,20 @@ class Agent:
     def _review_last_rounds(self) -> None:
         """Act on `murmur client stop --after-round`. No conversation may start or end meanwhile."""
         try:
-            self._last_rounds.review([active.conversation for active in self._conversations.values()])
+            self._last_rounds.review(self._trainings.all())
         except (OSError, MurmurError) as error:  # such as a full disk; the next check tries again
             log.error("the site cannot stop after its round", extra={"why": str(error)})
+
+    def _continue_late_work(self) -> None:
+        for kept in self._trainings.all():
+            late = kept.training.work.facts.left_behind
+            if late is not None and work_digest(late, self.settings) == kept.training.work.digest:
+                self._start_conversation(late)
+
+    def _keep_asking_about_rounds(self) -> None:
+        while not self._stopped.wait(SWITCH_S):
+            with suppress(OSError, MurmurError):
+                self._trainings.ask_about_rounds(self._link)
 
     def _keep_reporting(self) -> None:
         own_answer = OwnAnswer(self.settings.name, self._site.identity, self._site.memory)
@@ -345,8 +363,9 @@ class Agent:
             return
 
         trainer = self._trainers.get(assignment.task)
-        # Created before the earlier one ends, so that it can take over its files.
-        conversation = Conversation(assignment, site=self._site, link=self._link, trainer=trainer)
+        conversation = Conversation(
+            assignment, site=self._site, trainings=self._trainings, link=self._link, trainer=trainer
+        )
         if earlier is not None:
             earlier.conversation.cancel(TooLate("it was assigned again"))
             earlier.thread.join(FAREWELL_S)
@@ -389,6 +408,7 @@ class Agent:
 
     def _close(self) -> None:
         self._stopped.set()
+        self._trainings.close()
         for trainer in self._trainers.values():
             trainer.close()
         for _, thread in list(self._conversations.values()):

@@ -33,12 +33,10 @@ from ..site.steward import Steward
 from ..site.stop_switch import Switch, refusal
 from .availability import Reporter
 from .coordinator_api import Link
-from .late_updates import LateUpdates
 from .model_cache import ModelCache
 from .peer_journal import PeerJournal
 from .studies import SiteStudies
 from .turns import Turns
-from .work_folders import WorkStore
 from .workdir import recover_workdir
 
 log = logging.getLogger(__name__)
@@ -82,8 +80,6 @@ class AgentState:
         self.identity = identity
         self.journal = PeerJournal(settings.workdir, settings.policy.min_clients, settings.policy.totals_agreed)
         self.models = ModelCache(settings.workdir / "models")
-        self.work_store = WorkStore(settings.workdir, resume=settings.policy.resume)
-        self.late_updates = LateUpdates()
         self.local_state = LocalState(settings.workdir / "own", spare_bytes=SPARE_BYTES)
         self.local_state.delete_expired()
         self.ledger = SiteLedger(settings.directory / LEDGER)

@@ -12,7 +12,7 @@ from murmur.protocol import catch_up
 from murmur.protocol.algorithms import ALGORITHMS_HEADER
 from murmur.protocol.catch_up import CoordinatorMemory, Forgotten, LostState, PastAssignment, SiteMemory
 from murmur.protocol.data_names import FoundNames
-from murmur.protocol.errors import NotFound, PeerError, Unavailable
+from murmur.protocol.errors import BadRequest, NotFound, PeerError, Unavailable
 from murmur.protocol.evaluation.results import RunResults
 from murmur.protocol.messages import (
     AGREED_HEADER,
@@ -30,6 +30,7 @@ from murmur.protocol.messages import (
     Enrol,
     Enrolled,
     Failure,
+    OpenRound,
     Poll,
     Progress,
     Step,
@@ -91,6 +92,14 @@ class Link(Transfers):
         """
         return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/request", RunRequest, tries=1)
 
+    def open_round(self, run: str) -> OpenRound:
+        """Return the attempt that a run is at.
+
+        Raises:
+            NotFound: The run can't select this client, or the coordinator is of an earlier release.
+        """
+        return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/round", OpenRound, tries=1)
+
     def run_results(self, run: str) -> RunResults:
         """Return the federation's results of a run.
 
@@ -116,7 +125,11 @@ class Link(Transfers):
 
     def tell_memory(self, memory: SiteMemory) -> Forgotten:
         """Send a page of what this site has worked on, and return which of it the coordinator has lost."""
-        return self.bearer("POST", catch_up.ROUTE, Forgotten, body=message_json(memory))
+        try:
+            return self.bearer("POST", catch_up.ROUTE, Forgotten, body=message_json(memory))
+        except BadRequest:  # a coordinator of release 0.4.0 rejects the late updates
+            body = memory.model_dump_json(exclude={"entries": {"__all__": {"late"}}}).encode()
+            return self.bearer("POST", catch_up.ROUTE, Forgotten, body=body)
 
     def return_assignment(self, past: PastAssignment) -> None:
         """Send an assignment that the coordinator has lost."""

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from ..site.stop_switch import AFTER_ROUND, Switch
 from .availability import Reporter
-from .conversation import Conversation
+from .trainings import Kept
 
 
 class LastRounds:
@@ -15,24 +15,26 @@ class LastRounds:
     def __init__(self, switch: Switch, reporter: Reporter) -> None:
         self._switch = switch
         self._reporter = reporter
-        self._last_assignments: set[str] | None = None  # those in progress at the request; None without a request
+        self._last_trainings: list[Kept] | None = None  # those in progress at the request; None without a request
 
-    def review(self, conversations: Collection[Conversation]) -> None:
-        """Stop the site once its last conversations have ended. Until then, leave each run that needs no update."""
+    def review(self, trainings: Collection[Kept]) -> None:
+        """Stop the site once its last rounds have committed. Until then, leave each run that needs no update.
+
+        A delivered update is needed again if its attempt fails, so the site then returns to that run.
+        """
         if not self._switch.accept_request():
-            self._last_assignments = None
+            self._last_trainings = None
             self._reporter.left_runs = frozenset()
             return
 
-        if self._last_assignments is None:
-            self._last_assignments = {conversation.assignment.id for conversation in conversations}
-        unfinished = [
-            conversation for conversation in conversations if conversation.assignment.id in self._last_assignments
-        ]
+        current = [kept for kept in trainings if kept.users or not kept.has_closed]
+        if self._last_trainings is None:
+            self._last_trainings = current
+        unfinished = [kept for kept in current if kept in self._last_trainings]
         if not unfinished:
             self._switch.stop(AFTER_ROUND)
             return
 
-        known_runs = self._reporter.left_runs | {conversation.assignment.run for conversation in conversations}
-        training_runs = {conversation.assignment.run for conversation in unfinished if not conversation.delivered}
+        known_runs = self._reporter.left_runs | {kept.assignment.run for kept in current}
+        training_runs = {kept.assignment.run for kept in unfinished if not kept.is_delivered}
         self._reporter.left_runs = known_runs - training_runs

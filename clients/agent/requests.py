@@ -51,6 +51,7 @@ HEADER = "Murmur-Protocol"
 jitter = random.Random()  # a separate generator, because training in this process must not depend on it
 BACKOFF_S = 0.5  # the first pause is random below this; the limit doubles each time
 BACKOFF_MAX_S = 30.0
+LEAST_PAUSE_S = 2.0  # of a longer pause that ends early, because another request has got through
 MAX_FAULTS = 5  # consecutive 500 responses before a request fails, because the coordinator has a bug
 ANSWER_BYTES = 16 << 20  # a roster with 10,000 clients has 4 MB
 SMALL_BYTES = 16 << 10  # no proxy has a lower limit, so a 413 to a smaller request has another, perhaps temporary cause
@@ -110,7 +111,8 @@ class Channel:
         self._identity = identity
         self.before_sending: Callable[[httpx.Request], None] = lambda request: None  # an exception prevents the request
         self._stopped = threading.Event()
-        self._sleep = sleep or self._stopped.wait
+        self._sleep = sleep
+        self._connection_changed = threading.Condition()  # a request got through, or the channel was aborted
         self._draw = draw
         self._clock = clock
         self._monotonic = monotonic
@@ -121,6 +123,7 @@ class Channel:
         self._last_error_and_expiry: tuple[MurmurError | None, float] = None, 0.0
         self.interruptions = 0  # outages and refused tokens so far; the coordinator may have been restored in one
         self._has_logged_outage = False
+        self._is_disconnected = False
 
         self._connections = Connections()
         self._http = httpx.Client(
@@ -240,16 +243,33 @@ class Channel:
         log.log(level, "coordinator not available", extra=fields)
         self._has_logged_outage = True
         self.interruptions += 1
+        self._is_disconnected = "lost" in error.facts or "gateway" in error.facts
         self._last_error_and_expiry = error, self._monotonic() + delay_s + CONNECTED_S
 
-        self._sleep(delay_s)
+        if self._sleep:
+            self._sleep(delay_s)
+        elif self._is_disconnected:  # after a long outage, an upload must not lag behind the heartbeats
+            least_s = min(delay_s, LEAST_PAUSE_S)
+            self._stopped.wait(least_s)
+            with self._connection_changed:
+                self._connection_changed.wait_for(
+                    lambda: self._stopped.is_set() or not self._is_disconnected, delay_s - least_s
+                )
+        else:
+            self._stopped.wait(delay_s)
         if self._stopped.is_set():
             raise Unavailable("this agent is stopping")
 
     def abort(self) -> None:
         """Abort all current requests in all threads; these and all later ones raise Unavailable."""
         self._stopped.set()
+        self._end_pauses()
         self._connections.shut_down()
+
+    def _end_pauses(self) -> None:
+        with self._connection_changed:
+            self._is_disconnected = False
+            self._connection_changed.notify_all()
 
     def close(self) -> None:
         self.abort()
@@ -358,6 +378,7 @@ class Channel:
             )
         if response.is_success:
             self._last_error_and_expiry = None, 0.0
+            self._end_pauses()
             return
 
         error = _error_of(response)

@@ -1,4 +1,4 @@
-"""Runs an assignment's job: in its turn, within the site's hours, and charged to the site's privacy ledger."""
+"""Runs a round's job: in its turn, within the site's hours, and charged to the site's privacy ledger."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import MurmurError
-from murmur.protocol.messages import Assignment, Kind, Progress
+from murmur.protocol.messages import Kind, Progress
 from murmur.protocol.omitted import Omitted
 
 from ..site.policy import withholds_unprotected
@@ -21,7 +22,6 @@ from ..trainer.trainer import TrainerFailed
 from .agent_state import AgentState, JobRunner, coarse_progress
 from .availability import RETRY_S
 from .failure_report import full_error_text
-from .heartbeat import Heartbeat
 from .jobs import make_job
 from .work_folders import ResumableWork
 
@@ -32,89 +32,149 @@ TURN_S = 0.2  # between two checks whether the site's hours have begun
 JobEvent = Result | FoundNames | Omitted | Exception
 
 
+class Follower(NamedTuple):
+    """The callbacks of a conversation that waits for a job. `on_event` gets the job's reports, then its outcome."""
+
+    on_event: Callable[[JobEvent], None]
+    on_progress: Callable[[Progress], None]
+
+
 class Training:
-    """The job of one assignment. Call `run` in its own thread, `pause` and `cancel` from any other.
+    """The job of one round, in its own thread. It needs no connection, and any number of attempts may follow it.
 
     Attributes:
+        assignment: The first that asked for it.
+        outcome: The job's result or error; None until it has one.
         ledger_charge: The training's number in the site's privacy ledger, once it has been charged.
-        contents: What its update has, in words, if the job says so.
+        downloading: Held while a file is downloaded to its folder.
     """
 
-    def __init__(
-        self,
-        assignment: Assignment,
-        *,
-        site: AgentState,
-        work: ResumableWork,
-        heartbeat: Heartbeat,
-        ended: threading.Event,
-        on_event: Callable[[JobEvent], None],
-    ) -> None:
-        """Prepare the job, which stops waiting when `ended` is set. `on_event` gets its reports, then its outcome."""
+    def __init__(self, site: AgentState, work: ResumableWork) -> None:
+        self.work = work
+        self.assignment = work.facts.assignment
+        self.outcome: Result | Exception | None = None
+        self.progress = Progress(phase="waiting")
         self.ledger_charge: int | None = None
-        self.contents = ""
-        self._assignment = assignment
+        self.downloading = threading.Lock()
         self._site = site
-        self._work = work
-        self._heartbeat = heartbeat
-        self._ended = ended
-        self._on_event = on_event
-        self._has_local_dp = assignment.dp.mode == "local"
+        self._spends_privacy = self.assignment.dp.mode == "local" and self.assignment.kind is Kind.TRAIN
 
-        self._running_lock = threading.Lock()
+        self._lock = threading.Lock()
+        self._followers: list[Follower] = []
+        self._thread: threading.Thread | None = None
+        self._ended = threading.Event()
         self._running_trainer: JobRunner | None = None
-        self._paused_for_hours = False
+        self._is_paused = False
         self._job_began_at = 0.0
+        self._progress_at = time.monotonic()
         self._reported_step = 0
 
-    def run(self, trainer: JobRunner, model: Path) -> None:
-        """Get the job's result, and pass it or its error to `on_event`. `model` is as for `make_job`.
+    @property
+    def is_running(self) -> bool:
+        return self._thread is not None and self.outcome is None
 
-        A result that an earlier conversation left on disk is reused. With local differential privacy, metrics are
-        withheld unless the site's policy shares them, because no noise protects them.
-        """
-        assignment = self._assignment
-        withholds_metrics = withholds_unprotected(assignment, self._site.settings.policy)
-        try:
-            job = make_job(assignment, self._site, self._work, model)
-            if withholds_metrics and assignment.kind is Kind.EVALUATE:
-                result = Result(update=None, examples=0, steps=0, metrics={}, seconds=0.0)
-            else:
-                result = self._work.result() or self._run_when_possible(trainer, job)
-            if result is None:  # the conversation has ended
-                return
+    @property
+    def may_be_stalled(self) -> bool:
+        """Whether the job has been without progress for so long that the coordinator may have given up on it."""
+        return self.is_running and time.monotonic() - self._progress_at > self.assignment.patience_s
 
-            if self._has_local_dp and assignment.kind is Kind.TRAIN and self.ledger_charge is None:
-                # The result is reused from an earlier attempt, so look up its charge.
-                earlier_charge = self._site.ledger.newest_charge(assignment)
-                self.ledger_charge = earlier_charge or self._reserve_privacy(result.examples)
-            if withholds_metrics:
-                result = replace(result, metrics={})
-            self.contents = result.contents
-            self._on_event(result)
-        except Exception as error:
-            self._on_event(error)
+    def follow(self, follower: Follower) -> None:
+        """Pass on what the job has reported so far, and from now on all that follows."""
+        with self._lock:
+            self._followers.append(follower)
+            follower.on_progress(self.progress)
+            for event in (self.work.facts.names, self.work.facts.omitted, self.outcome):
+                if event is not None:
+                    follower.on_event(event)
+
+    def unfollow(self, follower: Follower) -> None:
+        with self._lock:
+            self._followers = [other for other in self._followers if other is not follower]
+
+    def start(self, trainer: JobRunner, model: Path) -> None:
+        """Start the job, unless it has started before. `model` is as for `make_job`."""
+        self.start_with(lambda: self._train(trainer, model))
+
+    def start_with(self, compute: Callable[[], Result | None]) -> None:
+        """Start a function in the job's place. It is not called if an earlier agent has left a result on disk."""
+        with self._lock:
+            if self._thread is None and not self._ended.is_set():
+                name = f"train {self.assignment.id}"
+                self._thread = threading.Thread(target=self._run, args=(compute,), name=name, daemon=True)
+                self._thread.start()
 
     def pause(self) -> None:
-        """Stop the job if it runs. It continues from its last checkpoint when the site works again."""
-        with self._running_lock:
+        """Stop the job if it runs. It continues from its last checkpoint as soon as the site may work."""
+        with self._lock:
             if self._running_trainer is not None:
-                self._paused_for_hours = True
+                self._is_paused = True
                 self._running_trainer.cancel()
 
-    def cancel(self) -> None:
-        """Stop the job if it runs. Set `ended` first, so that it does not start afterwards."""
-        with self._running_lock:
-            if self._running_trainer is not None:
-                self._running_trainer.cancel()
+    def stop(self) -> None:
+        """End the job, and wait for that. Its files stay."""
+        with self._lock:
+            self._ended.set()
+        while self._thread is not None and self._thread.is_alive():
+            self.pause()
+            self._thread.join(1.0)
+
+    def discard(self) -> None:
+        """End the job and delete its files. If its update was never sent, it has cost no privacy."""
+        self.stop()
+        self.work.delete()
+        if self._spends_privacy:
+            charge = self.ledger_charge if self._thread else self._site.ledger.newest_charge(self.assignment)
+            if charge is not None:
+                self._site.ledger.release(charge)
+
+    def _run(self, compute: Callable[[], Result | None]) -> None:
+        try:
+            with self._site.models.holding(self.assignment):
+                result = self.work.result() or compute()
+            if result is None:  # it was stopped
+                return
+            if self._spends_privacy and self.ledger_charge is None:  # an earlier agent has trained it
+                earlier_charge = self._site.ledger.newest_charge(self.assignment)
+                self.ledger_charge = earlier_charge or self._reserve_privacy(result.examples)
+            self._announce(result)
+        except Exception as error:
+            self._announce(error)
+
+    def _train(self, trainer: JobRunner, model: Path) -> Result | None:
+        assignment = self.assignment
+        job = make_job(assignment, self._site, self.work, model)
+        if assignment.kind is Kind.EVALUATE and withholds_unprotected(assignment, self._site.settings.policy):
+            return Result(update=None, examples=0, steps=0, metrics={}, seconds=0.0)
+        self.work.local_state.unlink(missing_ok=True)  # it may be a link to an adopted state
+        return self._run_when_possible(trainer, job)
+
+    def _announce(self, event: JobEvent) -> None:
+        with self._lock:
+            match event:
+                case FoundNames():
+                    self.work.facts.names = event
+                case Omitted():
+                    self.work.facts.omitted = event
+                case _:
+                    self.outcome = event
+            for follower in self._followers:
+                follower.on_event(event)
+
+    def _show(self, progress: Progress) -> None:
+        with self._lock:
+            if progress != self.progress:
+                self._progress_at = time.monotonic()
+            self.progress = progress
+            for follower in self._followers:
+                follower.on_progress(progress)
 
     def _run_when_possible(self, trainer: JobRunner, job: Job) -> Result | None:
-        """Queue the job and return its result, or None if the conversation ends first.
+        """Queue the job and return its result, or None if it is stopped first.
 
         The job is queued again after a pause outside the site's hours, and after an error in the site's data that
         its staff can fix. Other errors are raised.
         """
-        assignment = self._assignment
+        assignment = self.assignment
         site = self._site
         while not self._ended.is_set():
             if assignment.run in site.reporter.left_runs:  # outside the queue, which the last rounds still need
@@ -124,10 +184,12 @@ class Training:
                 with site.turns.queued(assignment) as is_first:
                     return self._run_in_turn(trainer, job, is_first)
             except MurmurError as error:
-                self._heartbeat.progress = Progress(phase="waiting")
-                if isinstance(error, Cancelled) and self._paused_for_hours:
+                if self._ended.is_set():
+                    return None
+                self._show(Progress(phase="waiting"))
+                if isinstance(error, Cancelled) and self._is_paused:
                     log.info(
-                        "training paused", extra={"assignment": assignment.id, "checkpoint": self._work.has_checkpoint}
+                        "training paused", extra={"assignment": assignment.id, "checkpoint": self.work.has_checkpoint}
                     )
                     continue
                 if not site.reporter.waits_after(assignment.run, error):
@@ -140,26 +202,22 @@ class Training:
         return None
 
     def _run_in_turn(self, trainer: JobRunner, job: Job, is_first: Callable[[], bool]) -> Result | None:
-        """Wait for the job's turn, run it, and store its result. Return None if the conversation ends first.
+        """Wait for the job's turn, run it, and store its result. Return None if it is stopped first.
 
         `is_first` waits briefly, and returns whether the job is at the head of its queue.
 
         With local differential privacy, the training is charged to the site's ledger before it starts.
         """
-        assignment = self._assignment
+        assignment = self.assignment
         if not self._wait_for_turn(is_first):
             return None
         try:
             self._site.current_progress = Progress(phase="waiting")
-            with self._running_lock:
+            with self._lock:
                 if self._ended.is_set():
                     return None
                 self._running_trainer = trainer
-                self._paused_for_hours = False
-
-            # An earlier conversation about this assignment may just have finished the job.
-            if (result := self._work.result()) is not None:
-                return result
+                self._is_paused = False
 
             if assignment.task not in self._site.settings.studies:  # a study's sums run alongside a training
                 if self._site.last_trainer not in (None, trainer):
@@ -168,7 +226,7 @@ class Training:
 
             self._job_began_at = time.monotonic()
             # The privacy cost depends on the number of examples.
-            if self._has_local_dp and assignment.kind is Kind.TRAIN:
+            if self._spends_privacy:
                 # An "inspect" job only counts them. The training then refuses any other number than `expected`.
                 examples = trainer.run(replace(job, kind="inspect"), self._on_progress).examples
                 self.ledger_charge = self._reserve_privacy(examples)
@@ -178,15 +236,15 @@ class Training:
             took_s = round(time.monotonic() - self._job_began_at, 2)
             log.info("training done", extra={"assignment": job.id, "steps": result.steps, "took_s": took_s})
             self._site.reporter.clear_wait(assignment.run)
-            self._work.keep(result)
+            self.work.keep(result)
             self._site.record.add_measurement(assignment, result)
             return result
         finally:
-            with self._running_lock:
+            with self._lock:
                 self._running_trainer = None
 
     def _wait_for_turn(self, is_first: Callable[[], bool]) -> bool:
-        """Wait until the job is first in its queue and the site may work. Return False if the conversation ends."""
+        """Wait until the job is first in its queue and the site may work. Return False if it is stopped."""
         while True:
             is_behind = not is_first()  # waits briefly itself
             if not is_behind and not self._site.reporter.site_wait():
@@ -194,11 +252,11 @@ class Training:
             if self._ended.wait(0 if is_behind else TURN_S):
                 return False
             current_job = self._site.current_progress
-            self._heartbeat.progress = Progress(phase="waiting", step=current_job.step, steps=current_job.steps)
+            self._show(Progress(phase="waiting", step=current_job.step, steps=current_job.steps))
 
     def _reserve_privacy(self, examples: int) -> int:
         """Charge a training to the site's ledger and return the charge's number, or raise PrivacyRefusal."""
-        assignment = self._assignment
+        assignment = self.assignment
         settings = self._site.settings
         dataset = settings.tasks[assignment.task].dataset
         self._site.ledger.note_examples(assignment.task, dataset, examples)
@@ -215,29 +273,30 @@ class Training:
             try:
                 return trainer.run(job, self._on_progress)
             except TrainerFailed as error:
-                can_restart = self._work.has_checkpoint or self._is_launched
+                can_restart = self.work.has_checkpoint or self._is_launched
                 if not error.killed or not can_restart or self._reported_step <= furthest_step or self._ended.is_set():
                     raise
                 furthest_step = self._reported_step
-                log.warning("a rank was killed", extra={"assignment": self._assignment.id, "why": error.detail})
+                log.warning("a rank was killed", extra={"assignment": self.assignment.id, "why": error.detail})
 
     @property
     def _is_launched(self) -> bool:
         """Whether the trainer starts through a command: the site's launcher, or the sandbox of offered code."""
         settings = self._site.settings
-        return bool(settings.trainer.launcher) or self._assignment.task in settings.open_tasks
+        return bool(settings.trainer.launcher) or self.assignment.task in settings.open_tasks
 
     def _on_progress(self, progress: JobProgress) -> None:
         if progress.names is not None:
-            self._on_event(FoundNames.model_validate(progress.names))  # before the result, and so before the update
+            self._announce(FoundNames.model_validate(progress.names))  # before the result, and so before the update
             return
         if progress.omitted is not None:
-            self._on_event(Omitted.model_validate(progress.omitted))
+            self._announce(Omitted.model_validate(progress.omitted))
             return
 
         self._reported_step = step = progress.step
         steps = progress.steps
-        self._site.reporter.clear_wait(self._assignment.run)
-        if self._assignment.secure is not None:  # exact steps would reveal the number of examples
+        self._site.reporter.clear_wait(self.assignment.run)
+        if self.assignment.secure is not None:  # exact steps would reveal the number of examples
             step, steps = coarse_progress(step, steps, time.monotonic() - self._job_began_at)
-        self._site.current_progress = self._heartbeat.progress = Progress(phase="training", step=step, steps=steps)
+        self._site.current_progress = Progress(phase="training", step=step, steps=steps)
+        self._show(self._site.current_progress)

@@ -91,7 +91,13 @@ class Transfers(Channel):
             raise Unavailable(f"a download ended after {received_bytes} of {size} bytes")
 
     def upload(
-        self, assignment: Assignment, path: Path, *, on_bytes: OnBytes | None = None, sha256: str | None = None
+        self,
+        assignment: Assignment,
+        path: Path,
+        *,
+        on_bytes: OnBytes | None = None,
+        sha256: str | None = None,
+        before_first_byte: Callable[[], None] = lambda: None,
     ) -> str:
         """Upload an update, continuing from what the coordinator already has, and return its SHA-256.
 
@@ -114,6 +120,7 @@ class Transfers(Channel):
                 return self._post_signed(upload_route, message_json(offer), UploadState)
 
             offset = _checked_offset(self.persist(send_offer), size)
+            before_first_byte()
             self._send_pieces(f"{upload_route}?fence={assignment.fence}", file, offset, size, on_bytes)
         return sha256
 

@@ -1,12 +1,14 @@
-"""An agent's files for each assignment, with which it resumes plain rounds after a kill.
+"""The files of a site's work on a round. They outlive the round's attempts, and the agent.
 
-kept/<assignment>/             of a plain round: until the coordinator has the update or no longer wants it
-updates/<assignment>.<fence>/  of a masked one, whose keys are lost with the agent: deleted at its next start
-    checkpoint/                the trainer's state during training
-    update, upload             the trained update, and the file to upload
-    own                        the client's local state of the run, if any (see `local_state`); moved after delivery
-    controls                   for `auto`, the downloaded mean gradient of all sites
-    result.json                written after training; has the SHA-256 of the update
+kept/<first assignment>.<fence>.d/   only the agent's user can read it; under updates/ if a restart must delete it
+    work.json                        what is trained, and which round may have the update
+    checkpoint/                      the trainer's state during training
+    update                           the trained update, without masks
+    own                              the client's local state after it, if any (see `local_state`)
+    controls                         for `auto`, the downloaded mean gradient of all sites
+    result.json                      written after training; has the SHA-256 of the update
+    upload.<attempt>.<fence>         the update with one attempt's masks
+    sent                             exists once the update may have left the site
 """
 
 from __future__ import annotations
@@ -18,49 +20,80 @@ import os
 import shutil
 import threading
 import time
-from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from pydantic import BaseModel
+
 from murmur.engine.task.job import Result
 from murmur.engine.task.task_code import code_digest
+from murmur.protocol.data_names import FoundNames
 from murmur.protocol.encoding import sha256_hex
-from murmur.protocol.messages import Assignment, Progress
-from murmur.protocol.system.files import write_json
+from murmur.protocol.messages import Assignment, Kind, Progress
+from murmur.protocol.omitted import Omitted
+from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.system.files import whole_file, write_json
 
 from ..settings import Settings
 
 log = logging.getLogger(__name__)
 
 PROGRESS = "progress.json"
-SPARE = 4  # unused folders to keep: a killed agent may get its assignments again
-SPARE_S = 7 * 86_400.0  # how long they are kept
+DURABLE_S = 1.0  # a shorter job is not worth waiting for the disk
 STALE_S = 60.0  # older progress is not of current work, which writes it about once a second
+_FACTS = "work.json"
 _FOLDERS = "*.d"  # of assignments; the working folder may also have the user's own files
 
 
-class ResumableWork:
-    """The folder of one assignment. The conversation that opened it must `release` it.
+class WorkFacts(BaseModel):
+    """The content of work.json.
 
     Attributes:
-        digest: Identifies the work, so that files of other settings are not reused.
+        digest: See `work_digest`.
+        assignment: The first that asked for the work. The site's privacy ledger has its charge.
+        left_behind: The assignment whose attempt has closed without this site, if the update is late.
+        later_round: The only round that may have the late update; None until one asks.
+        names: What the job has reported of the site's data, as is `omitted`.
+    """
+
+    digest: str
+    assignment: Assignment
+    left_behind: Assignment | None = None
+    later_round: int | None = None
+    names: FoundNames | None = None
+    omitted: Omitted | None = None
+
+
+class ResumableWork:
+    """The folder of one training.
+
+    Attributes:
         lasting: Whether the folder outlives the agent.
         update_sha256: The hash of `update`, once `keep` has computed it.
     """
 
-    def __init__(self, store: WorkStore, folder: Path, digest: str, *, lasting: bool) -> None:
-        self.digest = digest
+    def __init__(self, folder: Path, facts: WorkFacts, *, lasting: bool) -> None:
+        self.facts = facts
+        self.digest = facts.digest
         self.lasting = lasting
         self.folder = folder
         self.update = folder / "update"
         self.update_sha256: str | None = None
-        self.upload = folder / "upload"
         self.checkpoint = folder / "checkpoint"
         self.local_state = folder / "own"
         self.controls = folder / "controls"
+        self.sent_marker = folder / "sent"
         self._result_file = folder / "result.json"
-        self._store = store
+        self._saving = threading.Lock()
+
+    def upload(self, assignment: Assignment) -> Path:
+        return self.folder / f"upload.{assignment.attempt}.{assignment.fence}"
+
+    def save_facts(self, *, durable: bool = True) -> None:
+        if self.lasting:
+            with self._saving:
+                _write(self.folder / _FACTS, self.facts.model_dump(mode="json"), durable=durable)
 
     @property
     def has_checkpoint(self) -> bool:
@@ -75,6 +108,21 @@ class ResumableWork:
             activity = {"run": assignment.run, "task": assignment.task, "round": assignment.round}
             self.folder.joinpath(PROGRESS).write_text(json.dumps(activity | progress.model_dump(mode="json")))
 
+    def clear_progress(self) -> None:
+        with suppress(OSError):
+            self.folder.joinpath(PROGRESS).unlink()
+
+    def copy_local_state(self) -> Path:
+        """Return a copy of the local state that the caller may move away."""
+        copy = self.folder / "own.copy"
+        copy.unlink(missing_ok=True)
+        try:
+            os.link(self.local_state, copy)
+        except OSError:  # not every file system has hard links
+            with self.local_state.open("rb") as source, whole_file(copy) as target:
+                shutil.copyfileobj(source, target)
+        return copy
+
     def keep(self, result: Result) -> None:
         """Record the result after its update is on disk. A disk error is ignored."""
         if not self.lasting:
@@ -82,7 +130,10 @@ class ResumableWork:
         sha256 = _sha256(result.update) if result.update is not None else None
         self.update_sha256 = sha256
         try:
-            write_json(self._result_file, {"digest": self.digest, "sha256": sha256, "result": result.to_json()})
+            is_long = result.seconds >= DURABLE_S
+            self.save_facts(durable=is_long)
+            stored = {"digest": self.digest, "sha256": sha256, "result": result.to_json()}
+            _write(self._result_file, stored, durable=is_long)
             shutil.rmtree(self.checkpoint, ignore_errors=True)
         except OSError as error:
             log.warning("result not kept", extra={"folder": self.folder.name, "why": str(error)})
@@ -110,12 +161,8 @@ class ResumableWork:
         log.info("trained already", extra={"folder": self.folder.name, "steps": result.steps})
         return result
 
-    def release(self, *, discard: bool) -> bool:
-        """End the use of the folder, and return whether it was deleted.
-
-        It is deleted if `discard` is set or it is not lasting, unless another conversation still uses it.
-        """
-        return self._store.release(self, discard=discard or not self.lasting)
+    def delete(self) -> None:
+        _delete(self.folder)
 
 
 def current_work(workdir: Path) -> list[dict[str, Any]]:
@@ -129,15 +176,13 @@ def current_work(workdir: Path) -> list[dict[str, Any]]:
 
 
 class WorkStore:
-    """The folders of all assignments of an agent; thread-safe."""
+    """The folders of all trainings of an agent."""
 
     def __init__(self, workdir: Path, *, resume: bool) -> None:
-        """Delete what an earlier agent left of masked rounds, and unless `resume` is set, also of plain ones."""
+        """Delete what an earlier agent left of temporary work, and unless `resume` is set, of all work."""
         self._lasting_root = workdir / "kept"
         self._temporary_root = workdir / "updates"
         self._resume = resume
-        self._in_use: Counter[Path] = Counter()
-        self._lock = threading.Lock()
 
         for folder in (self._lasting_root, self._temporary_root):
             folder.mkdir(mode=0o700, exist_ok=True)
@@ -147,55 +192,52 @@ class WorkStore:
             leftovers += self._lasting_root.glob(_FOLDERS)
         for path in leftovers:
             _delete(path)
-        self._prune()
 
-    def open(self, assignment: Assignment, digest: str) -> ResumableWork:
-        """Return the folder of an assignment, with its earlier files if the same work is assigned again."""
-        lasting = self._resume and assignment.secure is None
-        if lasting:
-            folder = self._lasting_root / f"{assignment.id}.d"
-        else:
-            folder = self._temporary_root / f"{assignment.id}.{assignment.fence}.d"
-
-        with self._lock:
-            self._in_use[folder] += 1
-            with suppress(OSError):  # the conversation will get the same error and report it
-                folder.mkdir(mode=0o700, exist_ok=True)
-                os.utime(folder)
-                self._prune()
-        return ResumableWork(self, folder, digest, lasting=lasting)
-
-    def release(self, work: ResumableWork, *, discard: bool) -> bool:
-        """End one use of a folder. If it was the last and `discard` is set, delete the folder and return True."""
-        with self._lock:
-            self._in_use[work.folder] -= 1
-            if self._in_use[work.folder] <= 0:
-                del self._in_use[work.folder]
-                if discard:
-                    _delete(work.folder)
-                    return True
-        return False
-
-    def _prune(self) -> None:
-        """Delete unused folders, except for a few recent ones."""
-        unused = [path for path in self._lasting_root.glob(_FOLDERS) if path not in self._in_use]
-        # Folders of jobs that only waited for their turn come last, so they are the first to be deleted.
-        unused.sort(key=lambda folder: (_has_trained(folder), folder.stat().st_mtime), reverse=True)
-        for rank, path in enumerate(unused):
-            if rank >= SPARE or time.time() - path.stat().st_mtime > SPARE_S:
+    def load(self) -> list[ResumableWork]:
+        """Return the work that an earlier agent has left, and delete the folders that don't say what they are for."""
+        found: list[ResumableWork] = []
+        for folder in self._lasting_root.glob(_FOLDERS):
+            try:
+                facts = WorkFacts.model_validate_json(folder.joinpath(_FACTS).read_bytes())
+            except (OSError, ValueError):
+                _delete(folder)
+                continue
+            for path in (*folder.glob("upload.*"), *folder.glob(PROGRESS)):
                 _delete(path)
+            found.append(ResumableWork(folder, facts, lasting=True))
+        return sorted(found, key=lambda work: work.facts.assignment.round)
+
+    def create(self, assignment: Assignment, digest: str) -> ResumableWork:
+        lasting = self._resume and belongs_to_round(assignment)
+        root = self._lasting_root if lasting else self._temporary_root
+        folder = root / f"{assignment.id}.{assignment.fence}.d"
+        work = ResumableWork(folder, WorkFacts(digest=digest, assignment=assignment), lasting=lasting)
+        _delete(folder)  # a restored coordinator may use an id again
+        with suppress(OSError):  # the conversation will get the same error and report it
+            folder.mkdir(mode=0o700)
+            work.save_facts(durable=False)
+        return work
+
+
+def belongs_to_round(assignment: Assignment) -> bool:
+    """Return whether further attempts get the same result. Statistics must follow the site's current policy instead."""
+    is_statistic = assignment.custom is not None and assignment.custom.is_statistic
+    return assignment.run_kind is RunKind.TRAINING and assignment.kind is not Kind.CREATE and not is_statistic
 
 
 def work_digest(assignment: Assignment, settings: Settings) -> str:
-    """Return a digest of everything that affects the result: the model, the run's settings, and the site's task."""
+    """Return a digest that is equal for the assignments that get the same result."""
+    if late_update := assignment.late.get(settings.name):
+        # After a restore, masked rounds have the same sites again, but a GPU does not repeat a version bit for bit.
+        model = None if assignment.secure else assignment.model
+        place = assignment.model_dump(mode="json", include={"run", "round", "task"})
+        return _digest(place | {"model": model, "late": late_update.model_dump(), "allowed": assignment.may_be_late})
+
     inputs = {
-        "assignment": assignment.id,
         "client": settings.name,
-        "kind": assignment.kind,
-        "round": assignment.round,
-        "model": assignment.model,
-        "settings": assignment.settings_sha256(),
-        **_installed_task(assignment, settings),
+        "training": training_digest(assignment.model_copy(update={"model_change": None}), settings),
+        "clip_value": assignment.secure.clip_value if assignment.secure else None,
+        "holder": None if belongs_to_round(assignment) else (assignment.id, assignment.fence),
     }
     return _digest(inputs)
 
@@ -222,8 +264,11 @@ def _digest(inputs: dict[str, Any]) -> str:
     return sha256_hex(json.dumps(inputs, sort_keys=True, default=str).encode())
 
 
-def _has_trained(folder: Path) -> bool:
-    return any(folder.glob("checkpoint")) or any(folder.glob("update"))
+def _write(path: Path, values: Any, *, durable: bool) -> None:
+    if durable:
+        write_json(path, values)
+    else:
+        path.write_text(json.dumps(values))
 
 
 def _sha256(path: Path) -> str:

@@ -47,8 +47,9 @@ class Memory:
             "ORDER BY coalesce(ended_at, at) DESC, asked.rowid DESC LIMIT ? OFFSET ?"
         )
         entries: list[Entry] = []
-        for about, stage, members in self._record.file.read(query, PAGE_ENTRIES, skip):
+        for about, stage, members_json in self._record.file.read(query, PAGE_ENTRIES, skip):
             assignment = self._record.file.parse_assignment(about)
+            members = tuple(json.loads(members_json))
             entry = Entry(
                 id=assignment.id,
                 run=assignment.run,
@@ -56,7 +57,8 @@ class Memory:
                 attempt=assignment.attempt,
                 stage=Stage(stage),
                 noisy=assignment.kind is Kind.TRAIN and assignment.dp.of_clients,
-                members=tuple(json.loads(members)),
+                members=members,
+                late={name: update for name, update in assignment.late.items() if name in members},
             )
             entries.append(entry)
         return tuple(entries)

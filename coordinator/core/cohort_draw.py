@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from murmur.protocol.messages import LateUpdate
+from murmur.protocol.messages import KEPT_WORK, LateUpdate
 from murmur.protocol.reasons import Reason, Why, read
 from murmur.protocol.thresholds import min_remaining_clients
 from murmur.rounds.steps import select
@@ -241,12 +241,26 @@ class CohortDraw:
         recipe = self._attempt.recipe
         key = self._attempt.key
         size = recipe.asked if self._attempt.plan.clients is None else len(eligible)  # all that an algorithm chose
-        drawn = select(recipe, eligible, self._groups, size=size, round=key.round, attempt=key.attempt + redraw)
+        trained = [] if redraw else self._trained_in_sample(eligible, size)
+        others = sorted(set(eligible).difference(trained))
+        drawn = dict.fromkeys(trained, 0)
+        if not trained or len(trained) < size:
+            drawn |= select(
+                recipe, others, self._groups, size=size - len(trained), round=key.round, attempt=key.attempt + redraw
+            )
 
         asked = {name: group for name, group in drawn.items() if group not in repeated_groups}
         for group, members in repeated_groups.items():
             asked |= dict.fromkeys(sorted(members), group)
         return asked
+
+    def _trained_in_sample(self, eligible: Sequence[str], size: int) -> list[str]:
+        """Return the sites that stay in the sample of a further attempt, because they have trained for the round."""
+        if not 0 < size < len(eligible) or self._attempt.recipe.secure.groups:
+            return []
+        assigned_at = self._store.rounds.with_training(self._attempt.key)
+        trained = self._store.clients.with_feature([name for name in eligible if name in assigned_at], KEPT_WORK)
+        return sorted(trained, key=assigned_at.__getitem__)[:size]
 
 
 def _with_revealed(refusal: Refusal, cohort: Cohort) -> Refusal:

@@ -17,6 +17,7 @@ from .cleanup import Janitor
 from .cohort_draw import Cohort, listed
 from .cohorts import Candidates
 from .earlier_sums import EarlierSums
+from .interruptions import may_drop_silent, may_readmit, returned_sites, silent_trainers, waits_only_for
 from .rounds import (
     Abandoned,
     Event,
@@ -89,6 +90,8 @@ class DeliveryWatch:
             return False
         if counts.uploaded and allows_late_updates(attempt):
             return False
+        if (counts.dropped or key.attempt > 1) and may_readmit(attempt):
+            return False
         self._hub.expect(min(counts.missing, goal - counts.uploaded) if goal else counts.missing)
 
         # An attempt that can't succeed ends now if a client left with an excuse. After a failure, it keeps waiting,
@@ -114,16 +117,20 @@ class DeliveryWatch:
         Clients that are no longer waited for are dropped on the way. With groups, a group that can't continue is
         dropped, too. The attempt moves on when all other groups are ready, and is abandoned if too few are left.
         """
+        if returned := returned_sites(self._store, attempt, self._now):
+            return Abandoned(Why.SITES_RETURNED(clients=listed(returned)))
+
+        spared = self._spared_clients(attempt)
         if attempt.kind == Kind.CREATE:  # round 0, in which one client creates the first model
-            event = self._detect_event_of_sum(attempt)
+            event = self._detect_event_of_sum(attempt, spared)
             return Abandoned(Why.NOT_CREATED()) if isinstance(event, Abandoned) else event
         if not attempt.recipe.secure.groups:
-            return self._detect_event_of_sum(attempt)
+            return self._detect_event_of_sum(attempt, spared)
 
         group_events: list[Event | None] = []  # of the groups that continue
         summed: list[list[str]] = []
         for group in attempt.groups():
-            event = self._detect_event_of_sum(group)
+            event = self._detect_event_of_sum(group, spared)
             if isinstance(event, Abandoned):
                 self._drop_group(group, event.reason)
             else:
@@ -140,13 +147,27 @@ class DeliveryWatch:
             return Abandoned(why_refused)
         return group_events[0]  # all groups are in the same state, so their events are the same
 
+    def _spared_clients(self, attempt: Attempt) -> set[str]:
+        """Return the silent clients that an attempt keeps, because it could not close without them yet anyway."""
+        silent = set(silent_trainers(attempt, self._now))
+        excused = _excusable(during_round(attempt, self._reporting_sites))
+        return set() if may_drop_silent(attempt, silent | excused.keys(), self._now) else silent - excused.keys()
+
     def drop_excused_if_faster(self, attempt: Attempt) -> Reason | None:
         """Drop the sites with an excuse for not working, if the attempt depends on them and others could start now.
+
+        If no site works or has delivered, silence is such an excuse, unless the coordinator's own network was away.
 
         Returns:
             The reason with which the caller must then fail the attempt; None if it continues.
         """
         excused = _excusable(during_round(attempt, self._reporting_sites))
+        silent = silent_trainers(attempt, self._now)
+        patience_s = attempt.recipe.cohort.patience_s
+        is_idle = silent and not attempt.uploaded and waits_only_for(attempt, [*silent, *excused])
+        if is_idle and self._store.sites.is_any_online_since(self._now - patience_s, but=silent):
+            no_contact = Why.NO_CONTACT(s=patience_s, state=attempt.state.value)
+            excused = dict.fromkeys(silent, no_contact) | excused
         if not excused:
             return None
 
@@ -179,11 +200,12 @@ class DeliveryWatch:
         self._hub.wake(group.cohort)
         log.warning("group dropped", extra={"run": group.key.run, "group": number, "why": reason})
 
-    def _detect_event_of_sum(self, attempt: Attempt) -> Event | None:
+    def _detect_event_of_sum(self, attempt: Attempt, spared: set[str]) -> Event | None:
         """Drop the clients that are no longer waited for, and decide whether the others have completed the state.
 
         Args:
             attempt: Clients that are summed together: a whole attempt, or one of its groups.
+            spared: The clients that stay although they are silent.
 
         Returns:
             The state's event if it is complete; `Abandoned` if the remaining clients are too few, or hold too few
@@ -196,7 +218,7 @@ class DeliveryWatch:
         if can_close_early and not why_sums_refused(self._store, attempt, delivered):
             return completion
 
-        lost = self._clients_to_drop(attempt, missing, delivered)
+        lost = self._clients_to_drop(attempt, [part for part in missing if part.client not in spared], delivered)
         still_expected = [part.client for part in missing if part.client not in lost]
         remaining = [*delivered, *still_expected]
         # If unmasking needs the lost clients, keep waiting and record why: a new attempt would need them, too.

@@ -1,4 +1,4 @@
-"""Waits that can't end by themselves: a run with one is refused at its start, and says so if one arises later."""
+"""Waits that can't end by themselves: a run with one is refused at its start, and ends if one arises later."""
 
 from __future__ import annotations
 
@@ -30,6 +30,12 @@ def refuse_endless_run(store: Store, start: Start) -> None:
         raise OperatorError(why, key="cohort.clients")
     if why := draw.why_never([site.name for site in sites_for(store, start)]):
         raise OperatorError(why, reason_data=why.data)
+
+
+def is_endless(why: Reason) -> bool:
+    """Return whether a round that waits for this reason can never start. Stopping another run may still let it."""
+    causes = {reason.code for reason in why.with_nested()}
+    return why.code in (Why.NO_SUM_ACCEPTED, Why.NO_STATISTIC_ACCEPTED) and Why.STOP_OTHER_RUN not in causes
 
 
 def first_attempt(start: Start) -> Attempt | None:

@@ -39,6 +39,8 @@ def draw_with_late_updates(
     """
     if not allows_late_updates(attempt):
         return None
+    if repeated := _late_updates_to_repeat(store, attempt):
+        return CohortDraw(store, replace(attempt, late=repeated)).among(ready, possible)
     work_by_site = store.rounds.late_work(attempt.key, attempt.recipe.cohort.max_late)
     if not work_by_site:
         return None
@@ -54,10 +56,19 @@ def draw_with_late_updates(
     available = [site for site in ready if site in late or site not in work_by_site]
     cohort = CohortDraw(store, replace(attempt, late=late)).among(available, possible)
     if not isinstance(cohort, Cohort):
-        return cohort if late and cohort.code is Why.REPEATERS_OFFLINE else None
+        return None
     if cohort.late and not store.clients.all_have_feature([*cohort.asked], LATE_UPDATES):
         return None
     return cohort
+
+
+def _late_updates_to_repeat(store: Store, attempt: Attempt) -> dict[str, LateUpdate]:
+    """Return the late updates in this round's earlier sums, such as those that a restore has lost. Sites keep them."""
+    late: dict[str, LateUpdate] = {}
+    for earlier in EarlierSums(store, attempt).of_this_round:
+        late |= {site: update for site, update in earlier.attempt.late.items() if site in earlier.members}
+    is_one_lost = bool(late) and not store.rounds.without_late_update(attempt.key).isdisjoint(late)
+    return {} if is_one_lost else late
 
 
 def close_or_explain(store: Store, attempt: Attempt, slow: Sequence[str], now: float) -> bool:

@@ -24,7 +24,7 @@ def why_lost(
 ) -> str:
     """Return why an attempt stops waiting for a client; empty if it keeps waiting.
 
-    A client without heartbeats is dropped after the recipe's patience. One with heartbeats but no progress gets more
+    A client without heartbeats is lost after the recipe's patience. One with heartbeats but no progress gets more
     time, based on its earlier gaps between two steps, because compiling or a large batch can take minutes. No time
     counts from before the attempt's current state began.
 
@@ -37,8 +37,7 @@ def why_lost(
             silent and the reason is one of `EXCUSES`, that reason is returned, so that the drop is no failure.
     """
     patience_s = attempt.recipe.cohort.patience_s
-    silent_s = now - max(part.heard_at, attempt.state_at)
-    if silent_s > patience_s:
+    if is_silent(attempt, part, now):
         if wait and wait.code in EXCUSES:
             return wait
         return Why.NO_CONTACT(s=patience_s, state=attempt.state.value)
@@ -56,6 +55,10 @@ def why_lost(
     if stalled_s > allowed_s:
         return Why.NO_PROGRESS(s=round(allowed_s, 1), state=attempt.state.value)
     return ""
+
+
+def is_silent(attempt: Attempt, part: Participation, now: float) -> bool:
+    return now - max(part.heard_at, attempt.state_at) > attempt.recipe.cohort.patience_s
 
 
 def pace_s(patience_s: float, gaps_s: Sequence[float]) -> float:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from murmur.privacy.dp.plan import view_of
 from murmur.protocol.catch_up import CoordinatorMemory, Forgotten, LostState, PastAssignment, SiteMemory
 from murmur.protocol.errors import NotFound
-from murmur.protocol.messages import AnswerKind, Kind
+from murmur.protocol.messages import AnswerKind, Kind, OpenRound
 from murmur.protocol.reasons import Why
 
 from ..core import masked_round
@@ -55,6 +55,13 @@ class CatchingUp:
     def take_back_assignment(self, client: str, past: PastAssignment) -> None:
         """Keep a lost assignment for its site. Raises NotFound unless it is the site's part of a lost attempt."""
         self._store.site_memories.take_back(client, past)
+
+    def open_round(self, client: str, run: str) -> OpenRound:
+        """Return the attempt that a run is at. Raises NotFound unless the run can select the client."""
+        recipe = self._store.runs.recipe(run)
+        if recipe.task not in self._store.clients.tasks_of(client) or not recipe.cohort.among([client]):
+            raise NotFound(Why.NO_RUN(run=run))
+        return self._store.rounds.open_round(run)
 
     def report_lost_state(self, client: str, lost: LostState) -> None:
         """Record that a site continues a run without its local state. Raises NotFound unless it took part."""

@@ -10,11 +10,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from sqlalchemy import bindparam, delete, or_, select, update
+from sqlalchemy import bindparam, delete, func, or_, select, update
 
 from murmur.protocol.errors import MurmurError, NotFound
 from murmur.protocol.messages import Progress
+from murmur.protocol.recipes.rounds import Cohort
 
+from . import tables
 from .attempts import HELD, phases_with, refusal, same_attempt
 from .late_work import LATE, TRAINED, is_late
 from .sql.database import Database, Transaction
@@ -85,16 +87,19 @@ class HeartbeatStore:
             if row.state == "uploaded":  # the complete update was already counted
                 position = position._replace(sent_bytes=row.bytes)
             values = {"_id": row.id, "_fence": row.fence, "_now": transaction.now}
-            if position == (row.phase, row.step, row.steps, row.bytes):
+            # An outage is no lack of progress, and says nothing about the client's pace.
+            was_away = transaction.now - row.heard_at > row.patience_s
+            if position == (row.phase, row.step, row.steps, row.bytes) and not was_away:
                 only_alive.append(values)
                 continue
 
+            gap_s = 0.0 if was_away else transaction.now - row.progress_at
             values |= {
                 "_phase": position.phase,
                 "_step": position.step,
                 "_steps": position.steps,
                 "_bytes": position.sent_bytes,
-                "_gap_s": max(row.gap_s, transaction.now - row.progress_at),  # its longest time without progress
+                "_gap_s": max(row.gap_s, gap_s),  # its longest time without progress
             }
             if position.phase == row.phase:
                 progressed.append(values)
@@ -123,12 +128,15 @@ class HeartbeatStore:
         self._last_event[run] = (transaction.now, transaction.newest_event)
 
 
+_PATIENCE_S = tables.run.c.recipe["cohort"]["patience_s"].as_float()
 _ASSIGNMENTS_BY_ID = (
     select(
         *(assignment.c[name] for name in ("id", "run", "client", "state", "fence", "phase", "step", "steps", "bytes"))
     )
     .add_columns(assignment.c.progress_at, assignment.c.gap_s, assignment.c.reason, assignment.c.phases)
-    .add_columns(attempt.c.closed_at)
+    .add_columns(assignment.c.heard_at, attempt.c.closed_at)
+    .add_columns(func.coalesce(_PATIENCE_S, Cohort().patience_s).label("patience_s"))
+    .join(tables.run, tables.run.c.id == assignment.c.run)
     .join(attempt, same_attempt())
     .where(assignment.c.id.in_(bindparam("ids", expanding=True)))
 )

@@ -14,6 +14,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Row, delete, exists, func, insert, select, update
 
+from murmur.privacy.sum_history import client_of, update_names
 from murmur.protocol.catch_up import Entry, SiteMemory, Stage, has_next_page
 from murmur.protocol.reasons import Why, read
 from murmur.protocol.recipe import Recipe
@@ -166,9 +167,12 @@ def _add_lost_entry(transaction: Transaction, entry: Entry) -> None:
         transaction.execute(this_attempt.values(noisy=True))
 
     known_sums: list[list[str]] = row.sums if row else []
-    members = sorted(entry.members)
-    is_new_sum = bool(members) and members not in known_sums
+    members = sorted(update_names(entry.members, entry.late))
+    # An agent of release 0.4.0 names only the clients, without their late updates.
+    known_clients = [[*map(client_of, names)] for names in known_sums]
+    is_new_sum = bool(members) and members not in (*known_sums, *known_clients)
     if is_new_sum:
+        known_sums = [names for names in known_sums if names != sorted(entry.members)]
         transaction.execute(this_attempt.values(sums=[*known_sums, members]))
 
     current = _open_attempt(transaction, key.run)

@@ -176,6 +176,11 @@ class Sites:
                 raise Conflict(f"{name!r} is {row.state}: only approved clients can be suspended or reinstated")
             set_suspended(transaction, name, suspended, by=by)
 
+    def is_any_online_since(self, since: float, *, but: Collection[str]) -> bool:
+        """Return whether another site than these has been online from that time until now."""
+        is_steady = (client.c.online_at <= since, client.c.expected_at > self._db.clock())
+        return bool(self._db.ask(select(client.c.id).where(*is_steady, client.c.id.not_in(but)).limit(1), {}))
+
     def open_attempts(self) -> list[Key]:
         """Return the current attempts of all real runs, including paused ones."""
         query = select(attempt.c.run, attempt.c.round, attempt.c.n).join(run, run.c.id == attempt.c.run)
@@ -240,7 +245,8 @@ def _drop_if_unable(transaction: Transaction, name: str, availability: Availabil
     """Drop a client from the open rounds that it has given up, by its own report."""
     if availability.site and availability.takes_no_work:
         _drop_from_open_rounds(transaction, name, availability.site.why)
-        end_late_work(transaction, availability.site.why, assignment.c.client == name)
+        if availability.site.why.code is not Why.AGENT_SHUT_DOWN:  # the next agent continues it
+            end_late_work(transaction, availability.site.why, assignment.c.client == name)
     if availability.unconfirmed:
         _drop_from_rounds_with_new_keys(transaction, name, availability)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from itertools import count
+from itertools import chain, count
 
 from sqlalchemy import Connection, Select, and_, exists, or_, select
 
-from murmur.privacy.sum_history import SUMMED_BEFORE
+from murmur.privacy.sum_history import SUMMED_BEFORE, client_of, late_updates_in
 from murmur.protocol.messages import AnswerKind, Kind
 from murmur.protocol.reasons import read
 
@@ -137,8 +137,10 @@ def _lost_sums(connection: Connection, current: Attempt) -> list[UnmaskedSum]:
     query = select(lost_attempt.c.attempt, lost_attempt.c.sums).filter_by(run=run_id, round=round_n)
 
     sums: list[UnmaskedSum] = []
-    for number, member_lists in connection.execute(query).all():
-        head = replace(current, key=Key(run_id, round_n, number), parts=())
+    for number, update_lists in connection.execute(query).all():
+        member_lists = [[*map(client_of, names)] for names in update_lists]
+        late = late_updates_in(chain.from_iterable(update_lists))
+        head = replace(current, key=Key(run_id, round_n, number), parts=(), late=late)
         for members, group in zip(member_lists, _group_numbers(connection, current, member_lists), strict=True):
             sums.append(UnmaskedSum(attempt=head, group=group, members=frozenset(members)))
     return sums

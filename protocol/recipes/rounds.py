@@ -56,7 +56,7 @@ class Cohort(Section):
         description="Slow sites keep training, and their updates count up to this many rounds late; 0: wait for them",
     )
     patience_s: float = Field(
-        default=60.0, gt=0, le=86_400, description="Sites are dropped after this many seconds without contact"
+        default=60.0, gt=0, le=86_400, description="Seconds that a round waits for a silent site after the others"
     )
     attempts: int = Field(default=3, ge=1, le=20, description="Attempts at a round before the run fails")
     clients: tuple[Name, ...] = Field(

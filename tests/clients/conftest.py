@@ -3,7 +3,7 @@ from __future__ import annotations
 import threading
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,9 +14,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from murmur.clients.agent.agent_state import AgentState
 from murmur.clients.agent.conversation import Conversation
 from murmur.clients.agent.coordinator_api import Link
+from murmur.clients.agent.trainings import Trainings
 from murmur.clients.identity import Identity
 from murmur.clients.settings import Settings, parse_settings
 from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
+from murmur.protocol.errors import Unavailable
 from murmur.protocol.tensors import DTYPES, read_layout, write_file
 
 from .coordinator_double import CoordinatorDouble
@@ -112,12 +114,21 @@ def identities() -> dict[str, Identity]:
     return {name: Identity(Ed25519PrivateKey.generate()) for name in NAMES}
 
 
+def converse(conversation: Conversation, trainings: Trainings, link: Link) -> None:
+    """Do what an agent's threads do with one assignment."""
+    conversation.run()
+    with suppress(Unavailable):  # the test has "killed" this agent
+        trainings.enforce_permission()
+        trainings.ask_about_rounds(link)
+
+
 class Party:
     """Clients in one process, each with its own site, connected to a `CoordinatorDouble`."""
 
     def __init__(self, folder: Path, identities: dict[str, Identity]) -> None:
         self.folder, self.identities = folder, identities
         self.sites: dict[str, AgentState] = {}
+        self.trainings: dict[str, Trainings] = {}
         self.trainers = {name: FakeTrainer() for name in NAMES}
         self.policies: dict[str, dict] = {}
         self._started: list[tuple[CoordinatorDouble, str, threading.Thread]] = []
@@ -134,6 +145,7 @@ class Party:
     def site(self, name: str) -> AgentState:
         if name not in self.sites:
             self.sites[name] = AgentState(self.settings(name), self.identities[name])
+            self.trainings[name] = Trainings(self.sites[name])
         return self.sites[name]
 
     def restart(self, name: str) -> None:
@@ -145,6 +157,7 @@ class Party:
         return Conversation(
             coordinator.assignments[name],
             site=self.site(name),
+            trainings=self.trainings[name],
             link=link or coordinator.link(name),
             trainer=self.trainers[name],
         )
@@ -153,7 +166,11 @@ class Party:
         """Start the conversations of these clients, or of all, in threads."""
         threads = {}
         for name in names or coordinator.assignments:
-            threads[name] = threading.Thread(target=self.conversation(coordinator, name).run, daemon=True)
+            threads[name] = threading.Thread(
+                target=converse,
+                args=(self.conversation(coordinator, name), self.trainings[name], coordinator.link(name)),
+                daemon=True,
+            )
             threads[name].start()
             self._started.append((coordinator, name, threads[name]))
         return threads
@@ -171,6 +188,8 @@ class Party:
                 coordinator.end(name, "the test is over")
                 thread.join(60)
                 assert not thread.is_alive(), f"{name} still talks"
+        for trainings in self.trainings.values():
+            trainings.close()
         for site in self.sites.values():
             site.record.close()
 

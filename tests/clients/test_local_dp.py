@@ -142,6 +142,7 @@ def test_a_stopped_agent_keeps_its_reservation_and_the_same_work_is_charged_once
     conversation._link.fail = _unreachable
     conversation.cancel(Unavailable("the agent is stopping"))
     thread.join(60)
+    party.trainings["alpha"].close()
     assert charges(party) == [("reserved", 4)]
     trainer.hold.set()
     del trainer.run
@@ -165,4 +166,6 @@ def test_a_round_that_went_on_without_a_trained_update_costs_nothing(double, par
         time.sleep(0.01)
     conversation.cancel(TooLate("the others did not come"))
     thread.join(60)
+    assert charges(party) == [("reserved", 4)]  # another attempt may want it
+    party.trainings["alpha"].ask_about_rounds(coordinator.link("alpha"))
     assert charges(party) == [("void", 4)]

@@ -14,9 +14,7 @@ import pytest
 
 from murmur.clients.agent import conversation as conversation_module
 from murmur.clients.agent import training, transfers
-from murmur.clients.agent.agent_state import AgentState
-from murmur.clients.agent.conversation import Conversation
-from murmur.clients.agent.work_folders import SPARE, SPARE_S, WorkStore, work_digest
+from murmur.clients.agent.work_folders import work_digest
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import parse_settings, write_settings
 from murmur.clients.trainer.trainer import TrainerFailed
@@ -117,7 +115,7 @@ def test_an_agent_killed_during_training_resumes_from_its_checkpoint(tmp_path):
             "tasks": {"digits": {"reference": reference, "options": {"seen": str(seen), "pause_s": 0.04}}},
         }
         write_settings(parse_settings(values, home))
-        checkpoint = home / "work" / "kept" / "run1.1.1.alpha.d" / "checkpoint"
+        checkpoint = home / "work" / "kept" / "run1.1.1.alpha.1.d" / "checkpoint"
         first = begin(home)
         try:
             until(lambda: len(rows(seen)) >= 20 and any(checkpoint.glob("*.safetensors")), "a checkpoint")
@@ -222,7 +220,7 @@ def test_a_finished_update_is_sent_on_from_the_byte_where_it_was(killed_in_mid_u
 
 
 def kept_folder(party):
-    return party.folder / "alpha" / "work" / "kept" / "run1.1.1.alpha.d"
+    return party.folder / "alpha" / "work" / "kept" / "run1.1.1.alpha.1.d"
 
 
 def damage(party, coordinator):
@@ -248,7 +246,7 @@ def test_a_kept_update_that_does_not_fit_is_trained_again(change, killed_in_mid_
         coordinator.parts["alpha"].received = b""
     plain.talk(coordinator, "alpha")
     assert len(plain.trainers["alpha"].jobs) == 2 and coordinator.counted() == ["alpha"]
-    assert any(r.message == "kept result ignored" for r in caplog.records)
+    assert change is other_lr or "kept result ignored" in caplog.messages
 
 
 def test_a_site_without_a_checkpoint_starts_over(killed_in_mid_upload, plain, coordinator):
@@ -261,19 +259,6 @@ def test_a_site_without_a_checkpoint_starts_over(killed_in_mid_upload, plain, co
     assert not kept_folder(plain).exists()
 
 
-def test_a_masked_round_keeps_nothing_over_a_death(tmp_path, identities, party):
-    coordinator = CoordinatorDouble(tmp_path / "coordinator", identities)
-    party.trainers["alpha"].hold.clear()
-    party.start(coordinator, "alpha")
-    assert party.trainers["alpha"].started.wait(60)
-    work = party.folder / "alpha" / "work"
-    assert [*(work / "kept").iterdir()] == [] and len([*(work / "updates").iterdir()]) == 1
-    AgentState(party.settings("alpha"), identities["alpha"])
-    assert [*(work / "updates").iterdir()] == []
-    party.trainers["alpha"].cancelled.set()
-    coordinator.end("alpha", "over")
-
-
 def test_an_agent_that_could_not_say_goodbye_keeps_its_work(plain, coordinator):
     plain.trainers["alpha"].hold.clear()
     talk = plain.conversation(coordinator, "alpha")
@@ -283,6 +268,7 @@ def test_an_agent_that_could_not_say_goodbye_keeps_its_work(plain, coordinator):
     coordinator.faults, coordinator.random.random = 1.0, lambda: 0.1  # connections are refused from now on
     talk.cancel(Unavailable("the agent is stopping"))
     thread.join(60)
+    plain.trainings["alpha"].close()
     assert kept_folder(plain).exists()
     coordinator.faults = 0
     again(plain, coordinator)
@@ -338,8 +324,8 @@ KILLED = TrainerFailed(1, "died", "it was ended by SIGKILL", killed=True)
 )
 def test_a_killed_rank_costs_one_start_from_the_checkpoint(errors, checkpoint, runs, code, plain, coordinator):
     fragile = Fragile(plain.trainers["alpha"], *errors, checkpoint=checkpoint)
-    link = coordinator.link("alpha")
-    Conversation(coordinator.assignments["alpha"], site=plain.site("alpha"), link=link, trainer=fragile).run()
+    plain.trainers["alpha"] = fragile
+    plain.talk(coordinator, "alpha")
     assert fragile.jobs == fragile.jobs[:1] * runs
     failure = coordinator.parts["alpha"].failure
     assert (failure and failure.code) == code
@@ -352,6 +338,7 @@ def test_a_killed_rank_costs_one_start_from_the_checkpoint(errors, checkpoint, r
 @pytest.mark.slow
 def test_who_waits_for_its_turn_shows_how_far_the_job_in_front_is(plain, coordinator, tmp_path, identities):
     second = CoordinatorDouble(tmp_path / "second", identities, masked=False, attempt=2)
+    second.assignments["alpha"] = second.assignments["alpha"].model_copy(update={"run": "run2"})
     trainer = plain.trainers["alpha"]
     trainer.hold.clear()
     (one,) = plain.start(coordinator, "alpha").values()
@@ -390,47 +377,12 @@ def test_half_a_model_survives_the_download_of_another(plain, coordinator):
 # The folders
 
 
-@pytest.fixture
-def work_store(tmp_path):
-    return lambda **options: WorkStore(tmp_path, **({"resume": True} | options))
-
-
-def handed(coordinator, number=1, fence=1):
-    return coordinator.assignments["alpha"].model_copy(update={"id": f"run1.{number}.1.alpha", "fence": fence})
-
-
-def test_abandoned_files_are_deleted(work_store, coordinator, tmp_path):
-    first = work_store()
-    for number in range(1, SPARE + 4):
-        kept = first.open(handed(coordinator, number), "d")
-        os.utime(kept.folder, (time.time() - 100 + number,) * 2)
-    assert len([*(tmp_path / "kept").iterdir()]) == SPARE + 3  # these are all in use
-    work_store()
-    assert sorted(p.name for p in (tmp_path / "kept").iterdir()) == [
-        f"run1.{number}.1.alpha.d" for number in range(4, SPARE + 4)
-    ]
-    for path in (tmp_path / "kept").iterdir():
-        os.utime(path, (time.time() - SPARE_S - 1,) * 2)
-    work_store()
-    assert [*(tmp_path / "kept").iterdir()] == []
-
-
-def test_an_assignment_that_is_served_again_reuses_the_first_ones_files(work_store, coordinator):
-    both = work_store()
-    old, new = both.open(handed(coordinator), "d"), both.open(handed(coordinator, fence=2), "d")
-    old.keep(Result(update=None, examples=3, steps=0, metrics={"loss": (1.0, 3.0)}, seconds=1.0))
-    old.release(discard=True)
-    assert new.result().examples == 3
-    new.release(discard=True)
-    assert not new.folder.exists()
-
-
 def test_a_fixed_task_is_another_task(tmp_path, coordinator):
     (tmp_path / "task.py").write_text("a")
     values = {"name": "alpha", "coordinator": "http://127.0.0.1:1", "tasks": {"digits": {"reference": "task.py:T"}}}
     settings = parse_settings(values, tmp_path)
     a = coordinator.assignments["alpha"]
-    found = {work_digest(a, settings), work_digest(a.model_copy(update={"fence": 9}), settings)}
+    found = {work_digest(a, settings), work_digest(a.model_copy(update={"fence": 9, "attempt": 2}), settings)}
     assert len(found) == 1
     (tmp_path / "task.py").write_text("b")
     found.add(work_digest(a, settings))

@@ -212,7 +212,7 @@ def test_the_smallest_file_has_the_given_settings_and_no_defaults(tmp_path):
 def test_the_file_lists_each_setting_with_its_default(tmp_path):
     text = write_settings(parse_settings(SMALLEST, tmp_path)).read_text()
     assert "\n# checkpoint_s = 60.0    # Seconds between checkpoints" in text
-    assert "\n# resume = true    # Keep checkpoints on disk" in text
+    assert "\n# resume = true    # Keep checkpoints and updates" in text
     live = re.sub(r"^# (?=\[policy\]|\w+ = )", "", text, flags=re.MULTILINE)
     (tmp_path / "client.toml").write_text(live)
     assert load_settings(tmp_path) == parse_settings(SMALLEST, tmp_path)

@@ -89,10 +89,10 @@ class Consortium:
 
     # The coordinator
 
-    def serve(self) -> None:
+    def serve(self, **settings: Any) -> None:
         listening = socket.create_server(("127.0.0.1", self._port))
         self._port = listening.getsockname()[1]
-        app = create_app(Settings(data=self.data, insecure_http=True, port=self._port))
+        app = create_app(Settings(data=self.data, insecure_http=True, port=self._port).model_copy(update=settings))
         self.parts = app.state.parts
         self.service: Service = self.parts.service
         self.service.address = ("127.0.0.1", self._port, None)
@@ -149,7 +149,8 @@ class Consortium:
     def join(self, name: str) -> None:
         """Start a site's agent, and wait until it has compared its memory with the coordinator's."""
         settings = load_settings(self.folder / name)
-        link = Link(settings.coordinator, name=name, identity=load_identity(settings.key_file), draw=lambda: 0.1)
+        identity = load_identity(settings.key_file)
+        link = Link(settings.coordinator, name=name, identity=identity, **self.link_options(name))
         trainer = self.trainers.setdefault(name, Trainer())
         trainer.keeps = True
         agent = Agent(settings, link=link, make_trainer=lambda *_: trainer)
@@ -157,6 +158,9 @@ class Consortium:
         self.agents[name] = agent, thread
         thread.start()
         until(lambda: agent._catching_up._told_at >= 0 or self._has_stopped(agent), f"the comparison of {name}")
+
+    def link_options(self, name: str) -> dict[str, Any]:
+        return {"draw": lambda: 0.1}
 
     def _has_stopped(self, agent: Agent) -> bool:
         return agent._catching_up._learned_at >= 0 and agent._site.switch.stopped() is not None

@@ -70,7 +70,7 @@ def test_every_command_in_a_message_exists_with_its_options():
         words = [word.value if isinstance(word, ast.Constant) else "VALUE" for word in call.args]
         is_command = ast.unparse(call.func) in ("command_line", "shell_command") and words[:1] == ["murmur"]
         if is_command and "VALUE" not in words[1:3]:
-            options = {option.arg: ast.unparse(option.value) == "True" or "VALUE" for option in call.keywords}
+            options = {option.arg: ast.unparse(option.value) == "True" or "1" for option in call.keywords}
             parse(shlex.split(command_line(*words[1:], **options)))
             checked += 1
     assert checked > 40

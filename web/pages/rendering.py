@@ -24,6 +24,7 @@ from ..console import Console
 from ..run import attention, summary
 from ..run.fairness import fairness
 from ..run.late_sites import late_lines
+from ..run.outlook import outlook
 from ..run.participation import participation_table
 from ..run.settings import RunSettings
 from ..run.site_warnings import site_warnings
@@ -129,6 +130,7 @@ def environment() -> Environment:
         attention=attention,
         site_warnings=site_warnings,
         late_lines=late_lines,
+        outlook=outlook,
         client_reason_text=client_reason_text,
         wait_lines=wait_lines,
         brief_wait_lines=brief_wait_lines,

@@ -69,15 +69,19 @@ def waiting(run: RunView, round: RoundView | None, now: datetime) -> Wait | None
         times = (assignment.heard_at, assignment.updated_at, assignment.started_at)
         return max((time for time in times if time), default=round.opened_at)
 
-    # A client is dropped after `patience_s` without contact.
+    # A client that owes an answer is dropped after `patience_s` without contact.
     patience_s = run.recipe.cohort.patience_s
     quiet_s = patience_s * QUIET_SHARE
     silent = [assignment for assignment in unfinished if (now - last_contact(assignment)).total_seconds() > quiet_s]
     if silent:
         silent.sort(key=last_contact)
         silent_since = last_contact(silent[0])
+        who = refusals.names([assignment.client for assignment in silent])
+        if round.n and round.state == "collecting":
+            then = _("Sites keep training without a connection. They are dropped only once the others have finished.")
+            return Wait(who=who, then=then, since=silent_since)
         return Wait(
-            who=refusals.names([assignment.client for assignment in silent]),
+            who=who,
             then=_describe_consequence(round, len(silent)),
             since=silent_since,
             until=silent_since + timedelta(seconds=patience_s),

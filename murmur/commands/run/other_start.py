@@ -27,14 +27,23 @@ def suggesting_other_start(context: typer.Context) -> Generator[None]:
 
 
 def instead_of_waiting(detail: RunDetail, data: Path | None) -> str:
-    """Return a line with the command that repeats a waiting run from a version that needs no absent site, or ""."""
+    """Return a line with the command that continues a stuck run from a version that needs no absent site, or ""."""
+    run = detail.run
     current = detail.current
-    if detail.run.over or current is None or current.state != "selecting":
+    if run.state == "failed":
+        why = run.why
+    elif not run.over and current is not None and current.state == "selecting":
+        why = current.why
+    else:
         return ""
-    version = _suggested_version(current.why)
+
+    version = _suggested_version(why)
     if not version:
         return ""
-    return f"to continue now: {command_line('murmur', 'run', 'clone', detail.run.id, init=version, data=data)}"
+    # From its own version, only the rounds that are left.
+    rounds = run.rounds - run.round if version.startswith(f"{run.id}@") else None
+    command = command_line("murmur", "run", "clone", run.id, init=version, rounds=rounds, data=data)
+    return f"to continue now: {command}"
 
 
 def _suggested_version(why: Reason) -> str:

@@ -22,6 +22,7 @@ from murmur.protocol.run_length import describe_progress
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, RunView, VersionView
 from murmur.protocol.views.registry import LineageView
+from murmur.run_waits import outlook_lines
 from murmur.web.run.attention import describe_failure
 from murmur.web.run.late_sites import late_lines
 from murmur.web.run.settings import RunSettings
@@ -29,7 +30,6 @@ from murmur.web.run.site_warnings import site_warnings
 from murmur.web.text.labels import format_duration, headline, many, size
 from murmur.web.text.reasons import translate_reason
 from murmur.web.text.refusals import client_reason_text
-from murmur.web.text.waits import wait_lines
 
 if TYPE_CHECKING:
     from murmur.web.pages.compare import Cost
@@ -111,8 +111,8 @@ def show(detail: RunDetail, newest: VersionView | None, data: Path | None = None
     if run.provenance:
         print_settings(RunSettings.of(run), out)
     warn(detail)
-    for line in wait_lines(detail.waits):
-        out.print(f"waiting for {plain(line)}", soft_wrap=True)
+    for line in outlook_lines(detail):
+        out.print(plain(line), soft_wrap=True)
     if line := instead_of_waiting(detail, data):
         out.print(plain(line), soft_wrap=True)
 

@@ -24,12 +24,12 @@ from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.recipes.privacy import CLIPPED, clipped_tensors, coarse_tensors
 from murmur.protocol.run_length import describe_progress, expected_rounds, remaining_s
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
+from murmur.run_waits import outlook_lines
 from murmur.web.run.attention import REASONS_NAMING_STATE, describe_failure, describe_run_state
 from murmur.web.run.site_warnings import name_warning
 from murmur.web.text.events import describe_event
 from murmur.web.text.reasons import translate_reason
 from murmur.web.text.refusals import client_reason_text
-from murmur.web.text.waits import wait_lines
 
 REFRESH_INTERVAL_S = (
     1.0  # between two updates of the clients' progress, and between two attempts to reach the coordinator
@@ -82,6 +82,8 @@ def watch(
         # For a failed run, name the first client that was lost, and why.
         if cause := describe_failure(detail.run):
             out.print(plain(cause), soft_wrap=True)
+        if suggestion := instead_of_waiting(detail, data):
+            out.print(plain(suggestion), soft_wrap=True)
     return 0 if state == "finished" else FAILED
 
 
@@ -238,22 +240,39 @@ def _live_view(client: Client, detail: RunDetail, screen: Console, data: Path | 
     printed_warnings = set[str]()
     live = Live(board(detail, datetime.now(UTC)), console=screen, auto_refresh=False) if screen.is_terminal else None
 
+    is_away = False
+
+    def fetch() -> RunDetail:
+        nonlocal is_away
+        try:
+            latest = client.run(detail.run.id, rounds=PACE_ROUNDS if live else 1)
+        except Unavailable:
+            if not is_away:
+                screen.print("[yellow]the coordinator does not answer[/]: waiting for it; sites keep training")
+            is_away = True
+            raise
+        if is_away:
+            screen.print("the coordinator is back")
+        is_away = False
+        return latest
+
     def refresh() -> None:
         with suppress(MurmurError):  # the coordinator may be unavailable for a while, as for the events
-            latest = client.run(detail.run.id, rounds=PACE_ROUNDS if live else 1)
+            latest = fetch()
             for warning in map(name_warning, latest.run.other_names):
                 if warning not in printed_warnings:
                     printed_warnings.add(warning)
                     screen.print(f"[yellow]warning[/]: {plain(warning)}", soft_wrap=True)
-            if (suggestion := instead_of_waiting(latest, data)) and suggestion not in printed_warnings:
+            suggestion = "" if latest.run.over else instead_of_waiting(latest, data)  # `watch` ends with it
+            if suggestion and suggestion not in printed_warnings:
                 printed_warnings.add(suggestion)
                 screen.print(plain(suggestion), soft_wrap=True)
             if live:
                 return live.update(board(latest, datetime.now(UTC)), refresh=True)
-            for line in wait_lines(latest.waits):
+            for line in outlook_lines(latest, with_cause=False):  # an event has the cause
                 if (latest.run.round, line) not in printed_waits:
                     printed_waits.add((latest.run.round, line))
-                    screen.print(f"waiting for {plain(line)}", soft_wrap=True)
+                    screen.print(plain(line), soft_wrap=True)
 
     def refresh_until_ended() -> None:
         while not ended.wait(REFRESH_INTERVAL_S):
@@ -296,7 +315,7 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
     if current and current.n and current.assignments and not run.over:
         rows.append(_client_table(current, secure=secure))
     # A line for each site that is not working, with the reason.
-    rows += [f"[yellow]{plain(line)}[/]" for line in wait_lines(detail.waits)]
+    rows += [f"[yellow]{plain(line)}[/]" for line in outlook_lines(detail, with_cause=False)]
     return Group(*rows)
 
 

@@ -111,7 +111,7 @@ def test_what_the_coordinator_calls_void_is_dropped(running, coordinator, monkey
     assert running.trainers["alpha"].started.wait(60)
     coordinator.end("alpha", "the run was stopped")
     until(lambda: not running.agents["alpha"]._conversations, "the end of the conversation")
-    assert running.trainers["alpha"].cancelled.is_set() and coordinator.parts["alpha"].failure is None
+    assert running.trainers["alpha"].cancelled.wait(60) and coordinator.parts["alpha"].failure is None
 
 
 def test_an_agent_that_is_stopped_reports_what_is_left_undone(running, coordinator):
@@ -164,10 +164,12 @@ def test_an_assignment_that_is_served_again_replaces_the_first(running, tmp_path
         coordinator.parts["alpha"].fence = 2
         coordinator.assignments["alpha"] = coordinator.assignments["alpha"].model_copy(update={"fence": 2})
         coordinator.handed.discard("alpha")
-    until(lambda: len(running.trainers["alpha"].jobs) == 2, "a second job")
+    conversations = running.agents["alpha"]._conversations
+    until(lambda: any(each.assignment.fence == 2 for each, _ in [*conversations.values()]), "a second conversation")
     running.trainers["alpha"].hold.set()
     until(lambda: coordinator.parts["alpha"].complete is not None, "the update")
     assert coordinator.parts["alpha"].complete.fence == 2 and coordinator.parts["alpha"].failure is None
+    assert len(running.trainers["alpha"].jobs) == 1
 
 
 def test_two_agents_never_run_from_one_directory(running, coordinator):

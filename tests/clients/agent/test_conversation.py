@@ -13,11 +13,13 @@ from murmur.clients.agent.agent_state import coarse_progress
 from murmur.clients.trainer.trainer import TrainerFailed
 from murmur.protocol.errors import OperatorError, TooLate, Unavailable
 from murmur.protocol.messages import AnswerKind, Kind, Total
+from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import FLOATS, Layout, check_file, map_file
 
 from ...waiting import wait_until
 from ..conftest import NAMES, FakeTrainer, examples_of, update_of
 from ..coordinator_double import MODEL, CoordinatorDouble
+from ..running import until
 
 pytestmark = pytest.mark.slow
 
@@ -359,6 +361,7 @@ def test_an_agent_that_stops_says_so(double, party):
     thread.join(60)
     assert not thread.is_alive()
     assert failure(coordinator, "alpha").code == "unavailable"
+    party.trainings["alpha"].close()
     assert party.trainers["alpha"].cancelled.is_set()
 
 
@@ -442,6 +445,7 @@ def test_one_site_trains_one_job_at_a_time(double, party, tmp_path, identities):
     trainer.hold.clear()
     first = double(masked=False)
     second = CoordinatorDouble(tmp_path / "second", identities, masked=False, attempt=2)
+    second.assignments["alpha"] = second.assignments["alpha"].model_copy(update={"run": "run2"})
     threads = [*party.start(first, "alpha").values(), *party.start(second, "alpha").values()]
     assert trainer.started.wait(60)
     time.sleep(0.3)
@@ -451,6 +455,26 @@ def test_one_site_trains_one_job_at_a_time(double, party, tmp_path, identities):
         thread.join(60)
     assert (len(trainer.jobs), trainer.most_at_once) == (2, 1)
     assert first.counted() == second.counted() == ["alpha"]
+
+
+@pytest.mark.parametrize(("why", "jobs"), [(Why.NO_PROGRESS, 2), (Why.NO_CONTACT, 1)])
+def test_the_next_attempt_gets_the_same_job_unless_it_hangs(double, party, monkeypatch, why, jobs):
+    monkeypatch.setattr("murmur.clients.agent.training.Training.may_be_stalled", True)
+    party.policies["alpha"] = {"require_secure": False}
+    trainer = party.trainers["alpha"]
+    trainer.hold.clear()
+    first = double(masked=False)
+    thread = threading.Thread(target=party.conversation(first, "alpha").run)
+    thread.start()
+    assert trainer.started.wait(60)
+    first.end("alpha", why(s=60, state="collecting"))
+    thread.join(60)
+    until(lambda: len(trainer.jobs) == jobs, "the job")
+
+    trainer.hold.set()
+    second = CoordinatorDouble(party.folder / "second", party.identities, masked=False, attempt=2)
+    party.talk(second, "alpha")
+    assert second.counted() == ["alpha"] and len(trainer.jobs) == jobs
 
 
 def test_a_coordinator_that_goes_back_is_not_followed(double, party, monkeypatch):

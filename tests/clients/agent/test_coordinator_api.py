@@ -41,7 +41,7 @@ def test_addresses_and_headers_are_those_of_the_protocol():
     assert poll.headers["Authorization"] == "Bearer token1" and "Signature" not in poll.headers
     assert poll.headers["Murmur-Knows"] == (
         "task_terms,model,rounds,total_weight,wide_ring,long_block,flower_messages,totals_answers,task_defaults,scaled,"
-        "late_updates,run_lr,auto_strategy"
+        "late_updates,run_lr,auto_strategy,kept_work"
     )
     assert answer.content == b'{"a":1}' and "Authorization" not in answer.headers
     target = answer.url.raw_path.decode()

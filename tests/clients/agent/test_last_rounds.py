@@ -40,17 +40,18 @@ def test_the_site_stops_once_it_has_helped_to_unmask_its_round(tmp_path, monkeyp
 
 
 def test_a_run_gets_no_new_round_while_another_finishes(tmp_path):
-    def conversation(run, round, delivered=False):
-        return SimpleNamespace(assignment=SimpleNamespace(id=f"{run}.{round}", run=run), delivered=delivered)
+    def training(run, round):
+        assignment = SimpleNamespace(run=run, round=round)
+        return SimpleNamespace(assignment=assignment, users=1, has_closed=False, is_delivered=False)
 
     switch, reporter = Switch(tmp_path), SimpleNamespace(left_runs=frozenset())
     last_rounds = LastRounds(switch, reporter)
     switch.request_stop()
-    last_rounds.review([conversation("slow", 1), conversation("fast", 1)])
+    last_rounds.review([training("slow", 1), training("fast", 1)])
     assert reporter.left_runs == set()
-    last_rounds.review([conversation("slow", 1), conversation("fast", 2)])
+    last_rounds.review([training("slow", 1), training("fast", 2)])
     assert reporter.left_runs == {"fast"} and not switch.stopped()
-    last_rounds.review([conversation("fast", 2)])
+    last_rounds.review([training("fast", 2)])
     assert switch.stopped()
 
     switch.resume()

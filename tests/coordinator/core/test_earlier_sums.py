@@ -13,7 +13,7 @@ from murmur.coordinator.blobs.disk import Disk
 from murmur.coordinator.core import cleanup
 from murmur.coordinator.store.unmasked_sums import UnmaskedSums
 from murmur.protocol.errors import OperatorError, StorageDenied
-from murmur.protocol.messages import CREATE, TOTALS_AGREED
+from murmur.protocol.messages import CREATE, TOTALS_AGREED, Progress
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec
@@ -325,7 +325,9 @@ def test_denied_uploads_pause_a_run(world: World, number: int, monkeypatch: pyte
         patch.setattr(Disk, "open", deny)
         with pytest.raises(StorageDenied):
             agent.upload_plain(1.0, 1)
-        world.tick(3600)
+        for _ in range(7):  # it stays in contact, without progress
+            world.conversation.progress("a", agent.assignment.id, 1, Progress(phase="uploading"))
+            world.tick(50)
         assert world.store.runs.view(run).why.code is Why.STORAGE_DENIED
     world.tick()
     agent.upload_plain(1.0, 1)

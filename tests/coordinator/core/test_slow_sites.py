@@ -255,11 +255,13 @@ def test_a_late_site_counts_as_online_without_another_poll(world: World, sites: 
     assert (final_evaluation.kind, len(final_evaluation.assignments)) == ("evaluate", 5)
 
 
-def test_an_agent_that_shuts_down_gives_up_its_late_work_without_a_failure(world: World, sites: list[Agent]):
+def test_late_work_outlasts_a_shutdown_but_not_a_stop(world: World, sites: list[Agent]):
     run = begin(world, **PLAIN)
     plain_round(world, sites, slow="s")
     world.store.sites.report("s", Availability(site=Wait(code="shut_down")))
-    assert outcome(world, run, 1) == Why.AGENT_SHUT_DOWN()
+    assert outcome(world, run, 1) == Why.STILL_TRAINING()
+    world.store.sites.report("s", Availability(site=Wait(code="stopped")))
+    assert outcome(world, run, 1) == Why.STOPPED_BY_STAFF()
 
 
 def test_a_late_update_is_shown_as_counted_although_its_agent_has_left(world: World, sites: list[Agent]):

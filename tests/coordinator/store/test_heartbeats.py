@@ -7,7 +7,7 @@ import pytest
 from murmur.coordinator.core.heartbeat_writer import Heartbeats
 from murmur.coordinator.core.unresponsive_clients import pace_s
 from murmur.coordinator.store import tables
-from murmur.coordinator.store.attempts import MOST_PHASES
+from murmur.coordinator.store.attempts import MOST_PHASES, Key
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat
 from murmur.protocol.errors import NotFound, TooLate
 from murmur.protocol.messages import Progress, UploadOffer
@@ -71,14 +71,41 @@ def test_repeated_heartbeats_count_as_contact_but_not_as_progress(world: World, 
     assert {part(world, run, name).state for name in "bcd"} == {"working"}
 
 
-def test_a_client_that_is_silent_is_dropped_though_it_had_got_on(world: World, agents: list[Agent]):
+def test_a_client_that_is_silent_is_dropped_once_the_others_have_finished(world: World, agents: list[Agent]):
     run = working(world, agents)
     world.store.heartbeats.note([], [sign(agent, 1) for agent in agents])
     world.now += 6
     world.store.heartbeats.note([], [sign(agent, 2) for agent in agents[1:]])
     world.tick(seconds=6)
-    assert part(world, run, "a").reason == "no contact for 10 s while collecting"
-    assert part(world, run, "b").state == "working"
+    for agent in agents[1:]:
+        agent.upload_plain(1.0, 1)
+    world.tick(seconds=9)
+    assert part(world, run, "a").state == "working"
+    world.tick(seconds=2)
+    assert world.store.rounds.load(Key(run, 1, 1)).part("a").reason == "no contact for 10 s while collecting"
+
+
+def test_an_outage_is_no_lack_of_progress(world: World, agents: list[Agent]):
+    run = working(world, agents)
+    for _ in range(2):
+        world.tick(seconds=3600)
+        world.store.heartbeats.note([], [sign(agents[0], 1)])
+    world.tick(seconds=1)
+    assert {part(world, run, name).state for name in "abcd"} == {"working"}
+    agents[0].upload_plain(1.0, 1)
+    assert world.store.rounds.gaps_s("a") == []
+
+
+def test_a_silent_sample_is_replaced_once_other_sites_have_been_online_for_a_while(world: World, agents: list[Agent]):
+    run = working(world, agents, cohort={"min": 2, "size": 2, "patience_s": 10})
+    idle = [agent for agent in agents if agent.name not in world.store.rounds.load(Key(run, 1, 1)).cohort]
+    world.tick(seconds=3600)
+    for agent in idle:
+        agent.poll()
+    world.tick(seconds=9)
+    assert world.store.rounds.open() == [Key(run, 1, 1)]
+    world.tick(seconds=2)
+    assert world.store.rounds.load(Key(run, 1, 2)).cohort == tuple(agent.name for agent in idle)
 
 
 @pytest.mark.parametrize(
@@ -93,8 +120,9 @@ def test_how_long_a_client_may_take_between_two_steps(gaps: list[float], allowed
 def test_a_slow_client_is_known_by_its_last_assignments(world: World, agents: list[Agent]):
     working(world, agents)
     world.store.heartbeats.note([], [sign(agents[0], 1)])
-    world.now += 40
-    world.store.heartbeats.note([], [sign(agents[0], 2)])
+    for step in (1, 1, 1, 2):
+        world.now += 10
+        world.store.heartbeats.note([], [sign(agents[0], step)])
     assert world.store.rounds.gaps_s("a") == []
     agents[0].upload_plain(1.0, 1)
     assert world.store.rounds.gaps_s("a") == [40.0]

@@ -18,8 +18,7 @@ def test_rows_events_and_json_have_the_code_and_values(world: World):
     agents = [world.agent(name) for name in "ab"]
     run = world.start(rounds=1, secure={"on": False}, cohort={"min": 1, "attempts": 1, "patience_s": 10})
     world.tick()
-    for agent in agents:
-        agent.poll()
+    agents[0].poll()
     mine = agents[0].assignment
     detail = "3 clients in the cohort, this site asks for 5"  # as an older agent words it
     world.conversation.fail(

@@ -181,7 +181,7 @@ def test_a_receipt_is_written_and_checked(client: Path, tmp_path: Path):
 def test_the_status_shows_current_work_and_transfers_nothing(client: Path, monkeypatch: pytest.MonkeyPatch):
     settings = load_settings(client)
     settings.workdir.mkdir()
-    work = WorkStore(settings.workdir, resume=True).open(A, "digest")
+    work = WorkStore(settings.workdir, resume=True).create(A, "digest")
     work.note_progress(A, Progress(phase="uploading", bytes=10_000_000))
     monkeypatch.setattr(site, "agent_pid", lambda directory: 4711)
     asked = dict[str, object]()

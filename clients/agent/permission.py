@@ -1,0 +1,45 @@
+"""Whether this site may work on an assignment, by its stop switch, its policy and its staff's decisions."""
+
+from __future__ import annotations
+
+from murmur.engine.task.task_code import code_digest
+from murmur.protocol.errors import NotAllowed, PrivacyRefusal
+from murmur.protocol.messages import Assignment
+from murmur.protocol.reasons import Why
+
+from ..offers.trainer import require_accepted
+from ..site.policy import check_assignment, require_pinned_code
+from ..site.stop_switch import refusal
+from .agent_state import AgentState
+
+
+def has_permission(assignment: Assignment, site: AgentState) -> bool:
+    try:
+        require_permission(assignment, site)
+    except (PrivacyRefusal, NotAllowed):
+        return False
+    return True
+
+
+def require_permission(assignment: Assignment, site: AgentState) -> None:
+    """Raise PrivacyRefusal or NotAllowed if the site must not work on the assignment. It may still need approval."""
+    settings = site.settings
+    if site.switch.stopped():
+        raise refusal()
+    if site.memory.is_denied_unasked(assignment.run):
+        raise PrivacyRefusal("policy_ask", Why.RUN_DENIED(run=assignment.run))
+    check_assignment(
+        assignment,
+        me=settings.name,
+        policy=settings.policy,
+        tasks=settings.tasks.keys(),
+        algorithms=settings.algorithms,
+    )
+    if assignment.task in settings.open_tasks:
+        require_accepted(site.offers, settings, assignment.task, assignment.task_sha256)
+    elif assignment.task_sha256:
+        require_pinned_code(assignment, code_digest(settings.tasks[assignment.task].reference))
+    # A study's run must use the data dictionary that this site has accepted.
+    site.studies.check(assignment)
+    if settings.policy.ask and site.record.consent(assignment) == "denied":
+        raise PrivacyRefusal("policy_ask", Why.RUN_DENIED(run=assignment.run))
