@@ -16,7 +16,7 @@ from typing import Any
 import httpx
 import numpy as np
 import pytest
-from sqlalchemy import update
+from sqlalchemy import func, select, update
 
 from murmur.clients.agent import agent, conversation, coordinator_api
 from murmur.coordinator import app
@@ -167,8 +167,8 @@ class Hospitals(Consortium):
         since = self.now()
 
         def have_polled() -> bool:
-            sites = [site for site in self.service.clients() if site.id in names]
-            return all(site.seen_at and site.seen_at.timestamp() > since for site in sites)
+            unseen = select(tables.client.c.id).where(func.coalesce(tables.client.c.seen_at, 0) <= since)
+            return {row.id for row in self.parts.store.db.ask(unseen, {})}.isdisjoint(names)
 
         until(have_polled, f"the polls of {names}")
 
@@ -266,14 +266,13 @@ class Hospitals(Consortium):
         files = [self.parts.blobs.path(version.sha256) for version in reversed(self.service.versions(run))]
         versions = [map_file(file, read_layout(file))["w"] for file in files]
         last_sums = {attempt.key.round: attempt for attempt in self.sums if attempt.key.run == run}
-        expected = [versions[0].astype(np.float64)]
         states = dict.fromkeys(EXAMPLES, "")
         for n, version in enumerate(versions[1:], start=1):
             members = trained_rounds(last_sums[n])
-            updates = [update_of(name, expected[k - 1], k) / np.sqrt(1 + n - k) for name, k in members.items()]
-            expected.append(expected[-1] + np.average(updates, axis=0, weights=[EXAMPLES[name] for name in members]))
-            tolerance = 2e-3 if last_sums[n].scaled and n > BURST_ROUND else 5e-5
-            assert version - versions[n - 1] == pytest.approx(expected[n] - expected[n - 1], abs=tolerance), (run, n)
+            updates = [update_of(name, versions[k - 1], k) / np.sqrt(1 + n - k) for name, k in members.items()]
+            step = np.average(updates, axis=0, weights=[EXAMPLES[name] for name in members])
+            error = np.abs(version - versions[n - 1] - step).max()
+            assert error < 1e-5 + rounding_bound(last_sums[n]), (run, n, error)
             for name, k in members.items():
                 assert self.trainers[name].states[run, k] == states[name], (run, n, name)
                 states[name] += str(k)
@@ -283,6 +282,15 @@ class Hospitals(Consortium):
 
     def kept_updates(self) -> list[Path]:
         return [path for name in self.agents for path in (self.folder / name / "work" / "kept").iterdir()]
+
+
+def rounding_bound(attempt: Attempt) -> float:
+    """Return the error of a scaled mean in which each site has rounded by a whole unit."""
+    if not attempt.scaled:
+        return 0.0
+    weight = sum(EXAMPLES[part.client] for part in attempt.uploaded)
+    largest_mean = attempt.recipe.secure.clip_value / 2 ** min(attempt.shifts) * attempt.total_weight / weight
+    return len(attempt.uploaded) * largest_mean / 2**15
 
 
 def trained_rounds(attempt: Attempt) -> dict[str, int]:

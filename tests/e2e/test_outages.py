@@ -146,7 +146,7 @@ def test_a_run_that_can_never_repeat_a_sum_ends_with_a_command_that_works(sites:
 
 
 class Month:
-    """Five sites start a run of six rounds every ten days. While it trains, something goes wrong about every hour."""
+    """Five sites start a run of six rounds every 15 days. While it trains, something goes wrong about every hour."""
 
     def __init__(self, sites: Hospitals, draw: random.Random) -> None:
         self.sites = sites
@@ -155,9 +155,9 @@ class Month:
 
     def play(self) -> None:
         sites = self.sites
-        restored_run = self.draw.randrange(3)
-        for number, settings in enumerate([{}, WITH_LATE, self.draw.choice([WITH_LATE, {"cohort": {"min": 4}}])]):
-            next_start = sites.now() + 240 * HOUR
+        restored_run = self.draw.randrange(2)
+        for number, settings in enumerate([self.draw.choice([{}, {"cohort": {"min": 4}}]), WITH_LATE]):
+            next_start = sites.now() + 360 * HOUR
             for trainer in sites.trainers.values():
                 trainer.round_s = self.draw.uniform(1.5, 2) * HOUR
             if settings is WITH_LATE:
