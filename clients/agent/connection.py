@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 Option = tuple[int, int, int] | tuple[int, int, bytes]
 
-# A dead connection is given up after about 15 s. The coordinator drops a silent client after 60 s, so the agent must
+# A dead connection is given up after about 15 s. A round may go on without a client after 60 s, so the agent must
 # notice an outage or a forgetful firewall well before that. Uploads then resume where they stopped.
 _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 15_000}
 
@@ -97,6 +97,7 @@ class Connections:
 
     def __init__(self) -> None:
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+        self._options = socket_options()
 
     def trace(self, event: str, info: dict[str, Any]) -> None:
         """Remember each new connection's socket, before and after TLS. This is httpcore's "trace" extension."""
@@ -104,6 +105,8 @@ class Connections:
             connected = info["return_value"].get_extra_info("socket")
             if isinstance(connected, socket.socket):
                 self._sockets.add(connected)
+                for option in self._options:  # httpcore does not set them for a tunnel through a proxy
+                    _try_option(connected, option)
 
     def shut_down(self) -> None:
         """Close every connection; threads that read from one get an error immediately."""

@@ -17,7 +17,8 @@ from murmur.protocol.errors import OperatorError, Unavailable
 from murmur.protocol.joining import Join, parse_join
 from murmur.protocol.messages import AgentInfo, Enrol, Enrolled
 from murmur.protocol.system.commands import command_line
-from murmur.protocol.system.proxies import proxy_for
+from murmur.protocol.system.connection_failures import describe_failure
+from murmur.protocol.system.proxies import proxy_for, proxy_url
 from murmur.protocol.system.threads import processors
 from murmur.protocol.totals_answers import Answer
 
@@ -85,7 +86,7 @@ def enrol(
         "name": name,
         "coordinator": invitation.url,
         "processes": processes,
-        "proxy": proxy,
+        "proxy": proxy_url(proxy) if proxy else _proxy_of_environment(invitation.url),
         "share_totals": share_totals,
         "policy": (policy or SitePolicy()).model_dump(),
         "tasks": {task: _with_absolute_paths(entry) for task, entry in (tasks or {}).items()},
@@ -136,6 +137,12 @@ def enrol(
     return enrolled
 
 
+def _proxy_of_environment(url: str) -> str:
+    """Return the HTTP proxy that enrollment uses. It is saved, because a service has another environment."""
+    proxy = proxy_for(url)
+    return proxy if proxy.startswith("http") else ""
+
+
 def _with_absolute_paths(entry: TaskEntry) -> dict[str, Any]:
     """Return a task's entry for client.toml, with paths that no longer depend on the current folder."""
     return {
@@ -161,7 +168,8 @@ def fetch_ca(invitation: Join, *, proxy: str = "", transport: httpx.BaseTranspor
         OperatorError: The response is not a certificate, or has another fingerprint.
     """
     assert invitation.pinned
-    transport = transport or make_transport(None, proxy=proxy_for(invitation.url, proxy), verify=False)
+    proxy = proxy_for(invitation.url, proxy)
+    transport = transport or make_transport(None, proxy=proxy, verify=False)
     try:
         with (
             httpx.Client(base_url=invitation.url, transport=transport, timeout=20) as http,
@@ -174,7 +182,7 @@ def fetch_ca(invitation: Join, *, proxy: str = "", transport: httpx.BaseTranspor
                     break
             status = response.status_code
     except httpx.TransportError as error:
-        raise Unavailable(f"cannot reach {invitation.url}: {type(error).__name__}: {error}") from None
+        raise Unavailable(f"cannot reach {invitation.url}: {describe_failure(error, invitation.url, proxy)}") from None
 
     pem = body.decode("ascii", "replace")
     ca_sha256 = _der_sha256(pem)

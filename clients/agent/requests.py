@@ -40,7 +40,8 @@ from murmur.protocol.errors import (
 from murmur.protocol.joining import route
 from murmur.protocol.messages import FEATURES, KNOWS_HEADER, Assignment, Token
 from murmur.protocol.signatures import MAX_AGE_S, NONCE_BYTES, sign
-from murmur.protocol.system.proxies import proxy_for, tls_hint
+from murmur.protocol.system.connection_failures import describe_failure
+from murmur.protocol.system.proxies import proxy_for
 
 from ..identity import Identity
 from .connection import Connections, make_transport
@@ -122,13 +123,15 @@ class Channel:
         self._token_lock = threading.Lock()
         self._last_error_and_expiry: tuple[MurmurError | None, float] = None, 0.0
         self.interruptions = 0  # outages and refused tokens so far; the coordinator may have been restored in one
-        self._has_logged_outage = False
+        self._logged_causes = set[object]()  # of the current outage
         self._is_disconnected = False
 
+        self._proxy = proxy_for(url, proxy)
+        self._to_trust = f"If the coordinator has a new CA, its admin must send you a new {ca or 'ca.pem'}"
         self._connections = Connections()
         self._http = httpx.Client(
             base_url=url,
-            transport=transport or make_transport(ca, proxy=proxy_for(url, proxy)),
+            transport=transport or make_transport(ca, proxy=self._proxy),
             timeout=_timeout(READ_S),
             headers={HEADER: str(PROTOCOL_VERSION), "Accept-Encoding": "identity", "User-Agent": "murmur-agent"},
         )
@@ -230,8 +233,8 @@ class Channel:
                 self.pause(backoff_level, error)
                 backoff_level += 1
             else:
-                if self._has_logged_outage:
-                    self._has_logged_outage = False
+                if self._logged_causes:
+                    self._logged_causes.clear()
                     log.info("coordinator reachable again", extra={"url": str(self._http.base_url)})
                 return result
 
@@ -239,9 +242,10 @@ class Channel:
         """Log an outage and wait before the next attempt. Raise Unavailable if the channel is aborted meanwhile."""
         delay_s = backoff_s(attempt, self._draw()) + float(error.facts.get("retry_after_s", 0.0))
         fields = {"url": str(self._http.base_url), "why": error.detail, "again_in_s": round(delay_s, 1)}
-        level = logging.DEBUG if self._has_logged_outage else logging.WARNING
+        cause = error.facts.get("step") or error.facts.get("gateway") or error.code
+        level = logging.DEBUG if cause in self._logged_causes else logging.WARNING
         log.log(level, "coordinator not available", extra=fields)
-        self._has_logged_outage = True
+        self._logged_causes.add(cause)
         self.interruptions += 1
         self._is_disconnected = "lost" in error.facts or "gateway" in error.facts
         self._last_error_and_expiry = error, self._monotonic() + delay_s + CONNECTED_S
@@ -346,7 +350,8 @@ class Channel:
         except httpx.TransportError as error:
             # Whether the connection failed or was lost shows if the coordinator can be reached.
             lost = not isinstance(error, (httpx.ConnectError, httpx.ConnectTimeout))
-            raise Unavailable(f"{type(error).__name__}: {error}{tls_hint(error)}", lost=lost) from None
+            failure = describe_failure(error, str(self._http.base_url), self._proxy, to_trust=self._to_trust)
+            raise Unavailable(str(failure), lost=lost, step=failure.step) from None
         except RuntimeError:
             if self._stopped.is_set():  # httpx raises it for a client closed meanwhile
                 raise Unavailable("this agent is stopping") from None

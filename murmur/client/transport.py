@@ -23,12 +23,14 @@ from murmur.protocol.errors import (
     from_problem,
 )
 from murmur.protocol.joining import without_credentials
+from murmur.protocol.system.connection_failures import describe_failure
 from murmur.protocol.system.files import whole_file
-from murmur.protocol.system.proxies import proxy_options, tls_hint
+from murmur.protocol.system.proxies import proxy_for, proxy_options
 from murmur.protocol.views import EventView
 
 V = TypeVar("V", bound=BaseModel)
 READ_S = 60.0  # the default timeout for reading from a response
+TO_TRUST = "To trust the coordinator's own CA, set MURMUR_CA to a copy of its tls/ca.pem"
 TIMEOUT = httpx.Timeout(30, read=READ_S)
 
 
@@ -90,8 +92,10 @@ class Transport:
                 response = self._http.request(method, f"/v1/admin{path}", **options)
         except httpx.TransportError as error:
             address = without_credentials(self.url)
+            url = str(self._http.base_url)
+            failure = describe_failure(error, url, proxy_for(url), to_trust=TO_TRUST)
             self._reload_access()  # for the next request
-            raise Unavailable(f"the coordinator at {address} cannot be reached: {error}{tls_hint(error)}") from None
+            raise Unavailable(f"the coordinator at {address} cannot be reached: {failure}") from None
 
         raise_for_error(response)
         return response

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import time
+import re
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import quote, unquote, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
+from ..errors import OperatorError
 from ..joining import is_loopback
 
 
@@ -15,17 +16,6 @@ def proxy_options(url: str) -> dict[str, Any]:
     if proxy := proxy_for(url):
         return {"proxy": proxy}
     return {"mounts": {"http://": None, "https://": None}}  # else httpx would read the environment
-
-
-def tls_hint(error: object) -> str:
-    """Return the advice to append to an error about a certificate that could not be verified; empty for others."""
-    message = str(error)
-    if "certificate is not yet valid" in message or "certificate has expired" in message:
-        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
-        return f"; this machine's clock shows {now}. If that is wrong, set it with `sudo timedatectl set-ntp true`"
-    if "CERTIFICATE_VERIFY" in message:
-        return "; a proxy that inspects TLS must exempt this address"
-    return ""
 
 
 def proxy_for(url: str, configured: str = "") -> str:
@@ -42,11 +32,33 @@ def proxy_for(url: str, configured: str = "") -> str:
     if is_loopback(host):
         return ""
     if configured:
-        return configured
+        return proxy_url(configured)
 
     proxy_by_scheme = getproxies()
     proxy = proxy_by_scheme.get(parts.scheme) or proxy_by_scheme.get("all", "")
     host_and_port = parts.netloc.rpartition("@")[2]
     if not proxy or proxy_bypass(host_and_port):
         return ""
-    return proxy if "://" in proxy else f"http://{proxy}"
+    return proxy_url(proxy)
+
+
+def proxy_url(text: str) -> str:
+    """Return a proxy as a URL. The text may lack the scheme, and have any characters in its password.
+
+    Raises:
+        OperatorError: It has no valid host and port. The message has no part of the text.
+    """
+    has_scheme = re.match(r"\w+://", text)
+    scheme, _, rest = (text if has_scheme else f"http://{text}").partition("://")
+    credentials, _, address = rest.strip().rpartition("@")
+    address = address.removesuffix("/")
+    if not re.fullmatch(r"([\w.-]+|\[[\da-fA-F:.]+\])(:\d{1,5})?", address):
+        raise OperatorError("the proxy's address is invalid: write http://HOST:PORT or http://USER:PASSWORD@HOST:PORT")
+    if not credentials:
+        return f"{scheme}://{address}"
+    return f"{scheme}://{quote(unquote(credentials), safe=':')}@{address}"
+
+
+def proxy_name(proxy: str) -> str:
+    """Return the host and port of a `proxy_url`, without its password."""
+    return urlsplit(proxy).netloc.rpartition("@")[2]

@@ -13,7 +13,6 @@ from murmur.coordinator.store.sql import engine
 from murmur.coordinator.store.sql.migrate import migrate
 from murmur.coordinator.upgrade import back_up_before_migration
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.system.proxies import tls_hint
 from murmur.tables.study import load_mapping
 
 
@@ -30,13 +29,6 @@ def test_a_database_that_is_down_is_one_line_without_its_password(tmp_path: Path
 def test_rows_of_a_newer_release_are_not_copied():
     with pytest.raises(OperatorError, match="schema '9999' of a newer release"):
         migrate(create_engine("sqlite://", poolclass=NullPool), to="9999")
-
-
-@pytest.mark.parametrize("reason", ["is not yet valid", "has expired"])
-def test_a_certificate_outside_its_dates_points_to_the_clock(reason: str):
-    assert "timedatectl" in tls_hint(
-        f"[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: certificate {reason}"
-    )
 
 
 def test_a_study_follows_its_table_s_variable_and_keeps_its_mapping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -221,6 +221,7 @@ def check_responds(url: str, ca: str) -> Iterator[CheckResult]:
 
     import httpx
 
+    from murmur.protocol.system.connection_failures import describe_failure
     from murmur.protocol.system.proxies import proxy_for
 
     try:
@@ -229,9 +230,10 @@ def check_responds(url: str, ca: str) -> Iterator[CheckResult]:
         response = httpx.get(f"{url}/healthz/ready", verify=verify, timeout=5, proxy=proxy, trust_env=False)
         body = response.json()
     except (httpx.HTTPError, OSError, ValueError) as error:
+        why = describe_failure(error, url, proxy_for(url)) if isinstance(error, httpx.TransportError) else error
         yield red(
             "coordinator",
-            f"{url} does not answer: {error or type(error).__name__}",
+            f"{url} does not answer: {why}",
             "check that `murmur coordinator serve` is running and that the port is open",
         )
         return

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 TOKEN = "a-token-of-an-invitation"
 
-NOT_VERIFIED = r"CERTIFICATE_VERIFY_FAILED.*; a proxy that inspects TLS must exempt this address"
+NOT_VERIFIED = r"the certificate's issuer .* is not trusted"
 
 
 class Enrolling:

@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.proxies import proxy_for
 
 
@@ -15,6 +16,8 @@ from murmur.protocol.system.proxies import proxy_for
         ("https://inside.example:8443", "", ""),
         ("https://inside.example:8443", "http://site:8080", "http://site:8080"),
         ("http://127.0.0.1:8443", "http://site:8080", ""),
+        ("https://a.example", "ward\\svc:a#b@c/d@site:8080/", "http://ward%5Csvc:a%23b%40c%2Fd@site:8080"),
+        ("https://a.example", "http://svc:a%23b@site:8080", "http://svc:a%23b@site:8080"),
         ("https://localhost:8443", "", ""),
         ("https://[::1]:8443", "", ""),
     ],
@@ -25,3 +28,9 @@ def test_the_proxy_of_an_address(monkeypatch: pytest.MonkeyPatch, url: str, conf
     monkeypatch.setenv("HTTPS_PROXY", "env:3128")
     monkeypatch.setenv("NO_PROXY", "inside.example")
     assert proxy_for(url, configured) == proxy
+
+
+def test_an_invalid_proxy_is_refused_without_its_password():
+    with pytest.raises(OperatorError, match="write http://HOST:PORT") as caught:
+        proxy_for("https://a.example", "http://svc:Tulip#77")
+    assert "Tulip" not in caught.value.detail
