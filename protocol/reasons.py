@@ -144,6 +144,7 @@ class Why(Enum):
         "{clients} refused the sum because of an earlier one. The coordinator could not foresee this, as after a "
         "restore from a backup. Resume the run when exactly the sites of the earlier sum are ready, or {what}"
     )
+    NOT_MEASURED = "the last version has no metrics, because with an earlier sum they could reveal those of {clients}"
     MORE_ROUNDS = "the run got more rounds after this evaluation"
     NO_EXAMPLES = "the cohort trained on no example"
     STEP_DIVERGED = "the server's step makes {name!r} infinite or NaN: lower server_lr or train.lr"

@@ -127,6 +127,13 @@ def test_a_late_update_survives_a_restart_and_a_restore(sites: Hospitals):
     finish_and_check(sites, run)
     assert sites.cohorts(run)[:4] == cohorts
 
+    # The finished run's late update is deleted, so the same backup can't repeat its sum any more.
+    until(lambda: not sites.kept_updates(), "the deletion of the updates")
+    sites.restore(backup)
+    sites.service.resume_run(run, "admin")
+    sites.finish_run(run)
+    finish_and_check(sites, follow_remedy(sites, run))
+
 
 def test_a_run_that_can_never_repeat_a_sum_ends_with_a_command_that_works(sites: Hospitals):
     run = sites.start(rounds=3)
@@ -143,6 +150,27 @@ def test_a_run_that_can_never_repeat_a_sum_ends_with_a_command_that_works(sites:
     continued = follow_remedy(sites, run)
     finish_and_check(sites, continued)
     assert sites.cohorts(continued) == [FOUR[:3]] * 2
+
+
+def test_a_trained_run_finishes_without_a_final_evaluation_that_it_cannot_repeat(sites: Hospitals):
+    run = sites.start(rounds=1)
+    sites.wait(MINUTE)
+    publish = sites.parts.store.rounds.publish
+    backups = []
+
+    def back_up_after(*arguments):
+        is_published = publish(*arguments)
+        backups.append(sites.back_up())
+        return is_published
+
+    sites.parts.store.rounds.publish = back_up_after
+    sites.finish_run(run)
+    sites.restore(backups[0])
+    sites.end_agent("perth", killed=True)
+    sites.service.revoke("perth", "admin")
+    sites.service.resume_run(run, "admin")
+    finish_and_check(sites, run)
+    assert sites.view(run).why == Why.NOT_MEASURED(clients="perth")
 
 
 class Month:

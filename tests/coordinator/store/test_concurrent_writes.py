@@ -182,6 +182,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "rounds.leave_behind": lambda s: s.rounds.leave_behind(WORKING, ["a"]),
     "rounds.drop_group": lambda s: s.rounds.drop_group(WORKING, 0, "too few"),
     "rounds.fail": lambda s: s.rounds.fail(WORKING, State.COLLECTING, "too few", retry=True),
+    "rounds.skip_final_evaluation": lambda s: s.rounds.skip_final_evaluation(OPEN, "refused"),
     "rounds.publish": lambda s: s.rounds.publish(READY, "0" * 64, ["a"], MADE),
     "runs.start": lambda s: s.runs.start("later", PLAIN, sha256="0" * 64, size=1, by="ada"),
     "runs.complete_recipe": lambda s: s.runs.complete_recipe("new", PLAIN, Provenance(), by="north"),
