@@ -77,15 +77,11 @@ def waiting(run: RunView, round: RoundView | None, now: datetime) -> Wait | None
         silent.sort(key=last_contact)
         silent_since = last_contact(silent[0])
         who = refusals.names([assignment.client for assignment in silent])
+        then = _describe_consequence(round, len(silent))
         if round.n and round.state == "collecting":
-            then = _("Sites keep training without a connection. They are dropped only once the others have finished.")
-            return Wait(who=who, then=then, since=silent_since)
-        return Wait(
-            who=who,
-            then=_describe_consequence(round, len(silent)),
-            since=silent_since,
-            until=silent_since + timedelta(seconds=patience_s),
-        )
+            when = _("It is dropped only once the others have finished.")
+            return Wait(who=who, then=f"{when} {then}", since=silent_since)
+        return Wait(who=who, then=then, since=silent_since, until=silent_since + timedelta(seconds=patience_s))
 
     remaining = [assignment for assignment in round.assignments if not assignment.lost]
     if 2 * len(unfinished) < len(remaining):

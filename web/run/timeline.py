@@ -69,6 +69,7 @@ class _Clock:
     start: datetime
     now_s: float
     is_open: bool
+    has_deadlines: bool  # for silent clients; while they train, the round waits for the others first
 
     def seconds(self, time: datetime) -> float:
         """Return the position of a time on the axis; 0 for a time before its start."""
@@ -121,7 +122,12 @@ def _make_clock(round: RoundView, now: datetime) -> _Clock:
     end = round.closed_at or now
     if round.world:  # in a simulated world, the clients' times are simulated and count from `opened_at`
         end = round.opened_at + timedelta(seconds=round.world.seconds)
-    return _Clock(start=start, now_s=max((end - start).total_seconds(), 0.0), is_open=round.closed_at is None)
+    return _Clock(
+        start=start,
+        now_s=max((end - start).total_seconds(), 0.0),
+        is_open=round.closed_at is None,
+        has_deadlines=round.n == 0 or round.state != "collecting",
+    )
 
 
 def _median_time_to_send_s(round: RoundView, clock: _Clock) -> float | None:
@@ -155,7 +161,7 @@ def _lay_out_bar(assignment: AssignmentView, clock: _Clock, patience_s: float) -
         reach_s = training_end_s
 
     last_contact_s = _last_contact_s(assignment, clock)
-    if clock.now_s - last_contact_s > patience_s * QUIET_SHARE:
+    if clock.has_deadlines and clock.now_s - last_contact_s > patience_s * QUIET_SHARE:
         deadline_s = last_contact_s + patience_s
         marks.append(Mark(kind="deadline", at=deadline_s, title=_("Will be dropped then without contact")))
         reach_s = max(reach_s, deadline_s * 1.01)
@@ -288,6 +294,8 @@ def _describe_status(
     if silent_s > patience_s * QUIET_SHARE:
         left_s = max(patience_s - silent_s, 0)
         no_contact = _("No contact for {span}", span=labels.span(silent_s))
+        if not clock.has_deadlines:
+            return (no_contact, "warn"), _("It is dropped only once the others have finished.")
         return (no_contact, "warn"), _("Will be dropped in {span} without contact.", span=labels.span(left_s))
 
     if math.isinf(patience_s):

@@ -111,7 +111,7 @@ def show(detail: RunDetail, newest: VersionView | None, data: Path | None = None
     if run.provenance:
         print_settings(RunSettings.of(run), out)
     warn(detail)
-    for line in outlook_lines(detail):
+    for line in outlook_lines(detail, with_cause=newest is not None):  # otherwise it follows below
         out.print(plain(line), soft_wrap=True)
     if line := instead_of_waiting(detail, data):
         out.print(plain(line), soft_wrap=True)

@@ -35,7 +35,7 @@ def test_the_page_names_the_silent_client_first_and_what_follows(admin: TestClie
     wait_for(federation, "enough", 40, sent=3)
     page = admin.get("/runs/enough").text
     said = text_of(page)
-    assert "Waiting for late-0, silent for 40 s , dropped in 20 s ." in said
+    assert "Waiting for late-0, silent for 40 s . It is dropped only once the others have finished." in said
     assert "The round then continues without it." in said
     assert page.index("Waiting for late-0") < page.index('class="hero"')
     wait_for(federation, "few", 40, sent=2)

@@ -29,13 +29,17 @@ def part(client: str, state: str, *phases: tuple[str, float], heard: float = 0, 
 
 
 def drawn(
-    *parts: AssignmentView, now: float, closed: float | None = None, patience_s: float | None = 60
+    *parts: AssignmentView,
+    now: float,
+    closed: float | None = None,
+    patience_s: float | None = 60,
+    state: str = "collecting",
 ) -> RoundTimeline:
     round = RoundView(
         n=1,
         kind="train",
         attempt=1,
-        state="collecting" if closed is None else "committed",
+        state=state if closed is None else "committed",
         opened_at=START,
         closed_at=None if closed is None else at(closed),
         assignments=parts,
@@ -70,7 +74,8 @@ def test_a_training_is_drawn_on_to_where_its_pace_will_end_it() -> None:
 
 def test_a_quiet_client_has_its_deadline_in_the_picture_and_in_words() -> None:
     quiet = part("a", "working", ("training", 0), heard=5, phase="training")
-    shown = drawn(quiet, now=35)
+    assert marks(drawn(quiet, now=35)) == []  # it may be training without a connection
+    shown = drawn(quiet, now=35, state="shares")
     assert [kind for kind, _, _ in spans(shown)] == ["training", "silent"]
     assert marks(shown) == ["deadline"]
     assert shown.rows[0].status == ("No contact for 30 s", "warn")
