@@ -98,6 +98,7 @@ class Connections:
     def __init__(self) -> None:
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
         self._options = socket_options()
+        self._is_shut_down = False
 
     def trace(self, event: str, info: dict[str, Any]) -> None:
         """Remember each new connection's socket, before and after TLS. This is httpcore's "trace" extension."""
@@ -107,9 +108,12 @@ class Connections:
                 self._sockets.add(connected)
                 for option in self._options:  # httpcore does not set them for a tunnel through a proxy
                     _try_option(connected, option)
+                if self._is_shut_down:  # it was still connecting then
+                    connected.close()
 
     def shut_down(self) -> None:
         """Close every connection; threads that read from one get an error immediately."""
+        self._is_shut_down = True
         for connected in list(self._sockets):
             try:
                 # SSLSocket.shutdown would remove the TLS object while another thread uses it.

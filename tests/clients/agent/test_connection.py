@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import httpx
 import pytest
 
-from murmur.clients.agent.connection import _KEEPALIVE, make_transport, socket_options
+from murmur.clients.agent.connection import _KEEPALIVE, Connections, make_transport, socket_options
 from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.identity import Identity
 from murmur.protocol.errors import (
@@ -110,3 +110,14 @@ def test_idle_connections_are_not_used_after_one_was_lost():
             client.get(url, timeout=0.05)
         assert client.get(url).text == "3"
         thread.join()
+
+
+def test_a_connection_that_completes_after_the_shutdown_is_closed():
+    connections = Connections()
+    connections.shut_down()
+    with (
+        serve(lambda _: httpx.Response(200)) as url,
+        httpx.Client(trust_env=False) as client,
+        pytest.raises(httpx.TransportError),
+    ):
+        client.get(url, extensions={"trace": connections.trace})
