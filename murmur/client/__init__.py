@@ -679,6 +679,7 @@ class Client(Transport):
         """
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         while True:
+            used_access = self._access
             try:
                 for event in self._stream(run, after, deadline):
                     if event is not None:  # None is a keep-alive message
@@ -691,8 +692,7 @@ class Client(Transport):
             except (httpx.TransportError, Unavailable):
                 self._reload_access()  # the coordinator may have restarted, with a new address or token
             except NotAuthenticated:
-                has_new_access = self._reload_access()
-                if not has_new_access:
+                if not self._has_newer_access(used_access):
                     raise
 
             if deadline is not None and time.monotonic() >= deadline:

@@ -85,9 +85,10 @@ class Transport:
             Unavailable: The coordinator can't be reached.
             MurmurError: The response reports an error.
         """
+        used_access = self._access
         try:
             response = self._http.request(method, f"/v1/admin{path}", **options)
-            has_new_access = response.status_code == 401 and self._reload_access()
+            has_new_access = response.status_code == 401 and self._has_newer_access(used_access)
             if has_new_access and not hasattr(options.get("content"), "read"):
                 response = self._http.request(method, f"/v1/admin{path}", **options)
         except httpx.TransportError as error:
@@ -151,23 +152,26 @@ class Transport:
             request.headers["Host"] = public_url.netloc.decode()
             request.extensions = {**request.extensions, "sni_hostname": public_url.host}
 
-    def _reload_access(self) -> bool:
-        """Read the address and the token from their file again, if they have one, and return whether they changed.
+    def _has_newer_access(self, used: Access) -> bool:
+        """Return whether the address or the token differs from a request's. Another thread may have reloaded them."""
+        self._reload_access()
+        return self._access != used
+
+    def _reload_access(self) -> None:
+        """Read the address and the token from their file again, if they have one.
 
         A restart of the coordinator on this machine rewrites that file.
         """
         if self._access.file is None:
-            return False
+            return
         try:
             access = read_access(self._access.file)
         except (OSError, ValueError):  # the file is being written
-            return False
+            return
 
-        has_changed = access != self._access
         self._access = access
         self.url = access.url
         self._http.base_url = access.local or access.url
-        return has_changed
 
 
 def raise_for_error(response: httpx.Response) -> None:

@@ -70,6 +70,15 @@ def test_a_restart_with_a_new_token_interrupts_nothing(
     assert [event.id for event in client.watch("r")] == [5]
 
 
+def test_watch_continues_if_another_thread_has_read_the_new_token_first(
+    client: Client, coordinator: Restarted, monkeypatch: pytest.MonkeyPatch
+):
+    coordinator.start()
+    monkeypatch.setattr(clients, "AGAIN_S", 0)
+    client._http.event_hooks["response"].append(lambda _: client._reload_access())
+    assert [event.id for event in client.watch("r")] == [5]
+
+
 def test_a_coordinator_that_is_away_is_unavailable_and_then_found_again(client: Client, coordinator: Restarted):
     coordinator.away = True
     with pytest.raises(Unavailable, match=r"coordinator\.example:8443 cannot be reached"):
