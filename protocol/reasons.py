@@ -137,7 +137,7 @@ class Why(Enum):
     CLIENTS_LEFT = "too few sites remained while {state}: {n} of the {needed} needed"
     SHARES_LEFT = "too few shares of {clients} left while {state}, {threshold} needed: the sum cannot be unmasked"
     OTHERS_READY = "it waited for {clients}, and other sites are ready"
-    SITES_RETURNED = "{clients} came back, so the round gets new masks; all sites keep their training"
+    SITES_RETURNED = "{clients} came back, so the round gets new masks; the others keep their training"
     DENIED_BY_SITES = "the run was denied at {clients}, and {needed} sites are needed"
     SUM_NOT_ACCEPTED = "the sum of the remaining sites could be subtracted from one of run {run}"
     SUM_REFUSED = (

@@ -10,6 +10,7 @@ the run has finished, because a restored coordinator can only repeat the round's
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from contextlib import suppress
@@ -28,6 +29,8 @@ from .coordinator_api import Link
 from .permission import has_permission
 from .training import Training
 from .work_folders import WorkStore, belongs_to_round, work_digest
+
+log = logging.getLogger(__name__)
 
 ASK_S = 5.0  # between two questions whether a round is still open, at most
 ASK_LATE_S = 60.0  # the same for the run of a late update that was sent
@@ -175,6 +178,9 @@ class Trainings:
             useless = [kept for kept in self._kept if kept.is_useless and not kept.users]
             self._kept = [kept for kept in self._kept if kept not in useless]
         for kept in useless:
+            work = kept.training.work
+            if work.update.exists() and not work.sent_marker.exists() and work.facts.later_round is None:
+                log.info("unsent update deleted", extra={"run": kept.assignment.run, "round": kept.assignment.round})
             kept.training.discard()
 
     def close(self) -> None:

@@ -16,6 +16,7 @@ from .cohorts import Candidates
 from .rounds import State
 from .unresponsive_clients import is_silent
 
+WORTH_S = 10.0  # a younger round does not begin again for one site, unless its patience is shorter
 FREE_ATTEMPTS = 10  # of a round; later ones count, because a training may kill its agent each time
 
 
@@ -62,10 +63,7 @@ def may_readmit(attempt: Attempt) -> bool:
 
 
 def returned_sites(store: Store, attempt: Attempt, now: float) -> list[str]:
-    """Return the sites that have come back with their training, if a new attempt can have them and loses no other.
-
-    A round that is younger than the recipe's patience is not worth it.
-    """
+    """Return the sites that have come back with their training, if a new attempt can have them and loses no other."""
     if not may_readmit(attempt):
         return []
     members = {part.client: part for part in attempt.parts if part.update or not part.lost}
@@ -73,8 +71,8 @@ def returned_sites(store: Store, attempt: Attempt, now: float) -> list[str]:
         return []
 
     assigned_at = store.rounds.with_training(attempt.key)
-    patience_s = attempt.recipe.cohort.patience_s
-    absent = [name for name, at in assigned_at.items() if name not in members and now - at > patience_s]
+    worth_s = min(WORTH_S, attempt.recipe.cohort.patience_s)
+    absent = [name for name, at in assigned_at.items() if name not in members and now - at > worth_s]
     if not absent or any(is_silent(attempt, part, now) for part in members.values() if not part.lost):
         return []
 

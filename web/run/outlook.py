@@ -77,11 +77,12 @@ def _actors(cause: Why | None, waits: tuple[SiteWait, ...]) -> list[str]:
     codes = {cause, *(wait.why.code for wait in waits)}
     staffed = [wait.client for wait in waits if wait.why.code not in _FOR_ADMINS | _FOR_OWNER | _PASSING]
     lacks_sites = cause is not None and not waits and cause not in _FOR_OWNER | _PASSING
+    several_offline = sum(wait.why.code is Why.OFFLINE for wait in waits) > 1  # perhaps the coordinator's network
 
     actors: list[str] = []
     if staffed:
         actors.append(_("the staff of {sites}", sites=names(staffed)))
-    if codes & _FOR_ADMINS or lacks_sites:
+    if codes & _FOR_ADMINS or lacks_sites or several_offline:
         actors.append(_("an admin"))
     if codes & _FOR_OWNER:
         actors.append(_("the run's owner"))

@@ -27,7 +27,7 @@ def suggesting_other_start(context: typer.Context) -> Generator[None]:
 
 
 def instead_of_waiting(detail: RunDetail, data: Path | None) -> str:
-    """Return a line with the command that continues a stuck run from a version that needs no absent site, or ""."""
+    """Return a text with the command that continues a stuck run from a version that needs no absent site, or ""."""
     run = detail.run
     current = detail.current
     if run.state == "failed":
@@ -40,10 +40,11 @@ def instead_of_waiting(detail: RunDetail, data: Path | None) -> str:
     version = _suggested_version(why)
     if not version:
         return ""
-    # From its own version, only the rounds that are left.
-    rounds = run.rounds - run.round if version.startswith(f"{run.id}@") else None
-    command = command_line("murmur", "run", "clone", run.id, init=version, rounds=rounds, data=data)
-    return f"to continue now: {command}"
+    if not version.startswith(f"{run.id}@"):
+        return f"to continue now: {command_line('murmur', 'run', 'clone', run.id, init=version, data=data)}"
+
+    command = command_line("murmur", "run", "clone", run.id, init=version, rounds=run.rounds - run.round, data=data)
+    return f"a new run keeps the weights, but begins epochs, schedule and local state again\nto continue now: {command}"
 
 
 def _suggested_version(why: Reason) -> str:

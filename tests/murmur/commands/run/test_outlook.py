@@ -18,7 +18,9 @@ from murmur.web.run.outlook import outlook
 def waiting(*reasons):
     run = SimpleNamespace(id="r", over=False, state="running", round=1, other_names=())
     current = SimpleNamespace(state="selecting", why=Why.TOO_FEW_READY(n=2, needed=3))
-    waits = tuple(SiteWait(client="lyon", **reason_fields(reason)) for reason in reasons)
+    waits = tuple(
+        SiteWait(client=name, **reason_fields(why)) for name, why in zip(("lyon", "oslo"), reasons, strict=False)
+    )
     return SimpleNamespace(run=run, current=current, waits=waits)
 
 
@@ -29,6 +31,7 @@ def waiting(*reasons):
         ([Why.SUSPENDED(by="ada")], "an admin"),
         ([Why.OFFLINE()], "the staff of lyon"),
         ([Why.APP_NEEDS_NOISE()], "the run's owner"),
+        ([Why.OFFLINE()] * 2, "the staff of lyon, oslo; an admin"),
         ([Why.BUSY()], ""),
     ],
 )
