@@ -460,3 +460,16 @@ def test_an_error_of_the_worker_fails_the_run_unless_it_can_pass(
     view = world.store.runs.detail(run).run
     assert view.state == state
     assert ("ImportError: no torch" in view.reason) == (state == "failed")
+
+
+def test_a_site_that_fails_after_its_upload_keeps_the_local_state_of_that_round(world: World):
+    leaving, staying = world.agent("a"), world.agent("b")
+    run = world.start(rounds=2, secure={"on": False}, cohort={"min": 2})
+    world.tick()
+    for agent in (leaving, staying):
+        agent.poll()
+        agent.upload_plain(1.0, 1)
+    world.store.assignments.fail(leaving.assignment.id, 1, "unavailable: the agent is stopping")
+    world.tick()
+    assert world.store.runs.versions(run)[0].who == ("a", "b")
+    assert world.store.assignments.last_counted("a", world.store.rounds.open()[0]) == 1
