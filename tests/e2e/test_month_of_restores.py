@@ -58,6 +58,7 @@ class Month:
             if disturbance:
                 print(f"night {self.day}: {disturbance}")
                 getattr(self, disturbance)()
+                self.resume_ended_runs()
         while self.returns_on or self.open_runs():
             self.day += 1
             self.work()
@@ -67,6 +68,7 @@ class Month:
         for name in [name for name, day in self.returns_on.items() if day <= self.day]:
             del self.returns_on[name]
             self.start_agent(name)
+        self.resume_ended_runs()
         if self.day < DAYS and self.day % 2 == 0:
             self.start_experiment()
 
@@ -93,7 +95,7 @@ class Month:
 
     def has_done_its_part(self, run: str, morning_version: int) -> bool:
         view = self.sites.view(run)
-        assert view.state != "failed", (run, view.reason)
+        assert view.state != "failed" or view.why.code is Why.NO_SUM_ACCEPTED, (run, view.reason)
         if view.over or view.version > morning_version:
             return True
         detail = self.sites.service.run(run, rounds=0)
@@ -112,6 +114,12 @@ class Month:
             for name, why in self.sites.waits(run).items():
                 if why is Why.KEY_TO_CONFIRM and name in self.sites.agents:
                     self.confirm_keys(name)
+
+    def resume_ended_runs(self) -> None:
+        """A run ends if it needs a revoked site, and can be resumed once that has enrolled again."""
+        for run in self.runs:
+            if self.sites.view(run).why.code is Why.NO_SUM_ACCEPTED:
+                self.sites.service.resume_run(run, "admin")
 
     def confirm_keys(self, name: str) -> None:
         for other in set(NAMES) - {name}:  # refused for the sites whose keys have not changed

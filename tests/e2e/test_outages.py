@@ -57,7 +57,7 @@ def follow_remedy(sites: Hospitals, run: str) -> str:
     remedy = instead_of_waiting(sites.service.run(run, rounds=1), sites.data)
     assert remedy, sites.view(run).reason
     sites.allow_commands()
-    done = murmur(*shlex.split(remedy.partition("murmur ")[2]))
+    done = murmur(*shlex.split(remedy.rpartition("murmur ")[2]))
     assert done.code == 0, done.err
     return done.out.split()[1]
 

@@ -44,7 +44,15 @@ def instead_of_waiting(detail: RunDetail, data: Path | None) -> str:
         return f"to continue now: {command_line('murmur', 'run', 'clone', run.id, init=version, data=data)}"
 
     command = command_line("murmur", "run", "clone", run.id, init=version, rounds=run.rounds - run.round, data=data)
-    return f"a new run keeps the weights, but begins epochs, schedule and local state again\nto continue now: {command}"
+    lines = [
+        "a new run keeps the weights, but begins epochs, schedule and local state again",
+        f"to continue now: {command}",
+    ]
+    if run.over:
+        lines.insert(
+            0, f"if a missing site enrolls again: {command_line('murmur', 'run', 'resume', run.id, data=data)}"
+        )
+    return "\n".join(lines)
 
 
 def _suggested_version(why: Reason) -> str:
