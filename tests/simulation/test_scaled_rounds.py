@@ -67,7 +67,7 @@ def largest_difference(first: History, second: History) -> float:
 
 @pytest.mark.parametrize(
     ("strategy", "expected_bits"),
-    [({}, [48, 16, 16]), ({"weighting": "uniform"}, [32, 16, 16]), ({"name": "fednova"}, [48, 16, 16])],
+    [({}, [48, 32, 16]), ({"weighting": "uniform"}, [32, 32, 16]), ({"name": "fednova"}, [48, 32, 16])],
     ids=["by examples", "uniform", "fednova"],
 )
 def test_the_model_is_that_of_plain_rounds(strategy: dict[str, Any], expected_bits: list[int], caplog: Any) -> None:
@@ -77,7 +77,8 @@ def test_the_model_is_that_of_plain_rounds(strategy: dict[str, Any], expected_bi
     assert not caplog.records
 
 
-def test_an_outgrown_round_is_repeated_with_the_same_clients() -> None:
+def test_an_outgrown_round_is_repeated_with_the_same_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("murmur.rounds.fixed_point_mean.FIRST_SCALED_ROUND", 2)  # the round of the jump
     settings = recipe(cohort={"size": 3})
     masked = simulate(sites(Jumps, 6), settings, secure="ideal")
     plain = simulate(sites(Jumps, 6), settings, secure=False)
@@ -90,5 +91,5 @@ def test_real_masks_and_a_resumed_run_give_the_same_bits(tmp_path: Path, monkeyp
     whole = simulate(sites(), recipe(), secure="ideal")
     run = cut_in(3, tmp_path, monkeypatch, sites(), recipe(), secure="real")
     resumed = simulate(sites(), store=tmp_path, resume=run)
-    assert bits(resumed) == [48, 16, 16]
+    assert bits(resumed) == [48, 32, 16]
     assert resumed.model.read_bytes() == whole.model.read_bytes()
