@@ -236,8 +236,9 @@ class Agent:
                     conversation.cancel(refusal())
             with suppress(OSError, MurmurError):  # such as a full disk; the next check tries again
                 self._trainings.enforce_permission()
-            for kept in self._trainings.all() if wait else ():
-                kept.training.pause()
+            if wait:
+                for kept in self._trainings.all():
+                    kept.training.pause()
 
             for task, trainer in self._trainers.items():
                 if wait or self._site.turns.unused_s(task) > self._idle_s(task):

@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 Option = tuple[int, int, int] | tuple[int, int, bytes]
 
-# A dead connection is given up after about 15 s. A round may go on without a client after 60 s, so the agent must
+# A dead connection is given up after about 15 s. A round may continue without a client after 60 s, so the agent must
 # notice an outage or a forgetful firewall well before that. Uploads then resume where they stopped.
 _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 15_000}
 

@@ -96,7 +96,7 @@ class Training:
         self.start_with(lambda: self._train(trainer, model))
 
     def start_with(self, compute: Callable[[], Result | None]) -> None:
-        """Start a function in the job's place. It is not called if an earlier agent has left a result on disk."""
+        """Start a function instead of the job. It is not called if an earlier agent has left a result on disk."""
         with self._lock:
             if self._thread is None and not self._ended.is_set():
                 name = f"train {self.assignment.id}"

@@ -98,7 +98,8 @@ class Trainings:
         with self._lock:
             wanted = next((kept for kept in self._kept if kept.serves(assignment, digest)), None)
             if wanted is None:
-                wanted = Kept(Training(self._site, self._store.create(assignment, digest)))
+                work = self._store.create(assignment, digest)
+                wanted = Kept(Training(self._site, work))
                 self._kept.append(wanted)
             wanted.users += 1
             wanted.open_attempt = assignment.attempt

@@ -151,7 +151,9 @@ class DeliveryWatch:
         """Return the silent clients that an attempt keeps, because it could not close without them yet anyway."""
         silent = set(silent_trainers(attempt, self._now))
         excused = _excusable(during_round(attempt, self._reporting_sites))
-        return set() if may_drop_silent(attempt, silent | excused.keys(), self._now) else silent - excused.keys()
+        if may_drop_silent(attempt, silent | excused.keys(), self._now):
+            return set()
+        return silent - excused.keys()
 
     def drop_excused_if_faster(self, attempt: Attempt) -> Reason | None:
         """Drop the sites with an excuse for not working, if the attempt depends on them and others could start now.
@@ -356,7 +358,7 @@ def _lost_secrets(attempt: Attempt, remaining: list[str]) -> list[str]:
 def _deliveries(attempt: Attempt) -> _Deliveries:
     """Return who has delivered what the attempt's state needs (an update or an answer), and who is still expected."""
     if attempt.state == State.COLLECTING:
-        missing = [part for part in attempt.parts if not part.update and not part.lost]
+        missing = attempt.expected
         delivered = [part.client for part in attempt.uploaded]
         return _Deliveries(missing, delivered, MaskedUpdatesIn() if attempt.threshold else UpdatesIn())
 

@@ -10,7 +10,7 @@ from murmur.protocol.reasons import INTERRUPTIONS, SLOWNESS, Why, read
 from murmur.protocol.run_kinds import RunKind
 
 from ..store import Store
-from ..store.attempts import Attempt, Participation
+from ..store.attempts import Attempt
 from .cohort_draw import Cohort
 from .cohorts import Candidates
 from .rounds import State
@@ -24,13 +24,13 @@ def silent_trainers(attempt: Attempt, now: float) -> list[str]:
     """Return the silent clients whose updates an attempt expects. They may be training without a connection."""
     if attempt.state != State.COLLECTING or attempt.kind == Kind.CREATE:
         return []
-    training = (part for part in _expected(attempt) if part.fence and part.client not in attempt.late)
+    training = (part for part in attempt.expected if part.fence and part.client not in attempt.late)
     return [part.client for part in training if is_silent(attempt, part, now)]
 
 
 def waits_only_for(attempt: Attempt, clients: Collection[str]) -> bool:
     """Return whether an attempt expects no update from anyone else."""
-    return {part.client for part in _expected(attempt)}.issubset(clients)
+    return {part.client for part in attempt.expected}.issubset(clients)
 
 
 def may_drop_silent(attempt: Attempt, not_working: Collection[str], now: float) -> bool:
@@ -82,7 +82,3 @@ def returned_sites(store: Store, attempt: Attempt, now: float) -> list[str]:
     if not store.clients.all_have_feature([*cohort.asked], KEPT_WORK):
         return []
     return [name for name in absent if name in cohort.asked]
-
-
-def _expected(attempt: Attempt) -> list[Participation]:
-    return [part for part in attempt.parts if not part.update and not part.lost]

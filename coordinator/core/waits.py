@@ -96,7 +96,7 @@ def during_round(attempt: Attempt, reporting: Iterable[Site]) -> dict[str, Reaso
     if attempt.state not in (State.KEYS, State.COLLECTING):
         return {}
 
-    expected = {part.client for part in attempt.parts if not part.update and not part.lost}
+    expected = {part.client for part in attempt.expected}
     reasons: dict[str, Reason] = {}
     for site in reporting:
         why = site.availability.why(attempt.key.run) if site.name in expected else None

@@ -54,17 +54,20 @@ def describe_failure(error: Exception, url: str, proxy: str, *, to_trust: str = 
     elif isinstance(error, httpx.ProxyError):
         step, advice = _refused_tunnel(detail, host, port)
     elif not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
-        step, advice = "the connection broke", ""
+        step = "the connection broke"
+        advice = ""
     elif any(isinstance(cause, ssl.SSLError | ConnectionResetError) for cause in causes) or "handshake" in detail:
         step = "the TLS handshake failed"
         advice = f"Check that {host}:{port} serves HTTPS, and ask your IT department whether a firewall filters it"
     elif proxy:
-        step, advice = "the proxy does not answer", "Ask your IT department for its address"
+        step = "the proxy does not answer"
+        advice = "Ask your IT department for its address"
     elif any(isinstance(cause, socket.gaierror) for cause in causes):
         step = f"the name {host} is unknown"
         advice = "Check its spelling, and ask your IT department whether you need a proxy"
     else:
-        step, advice = f"{host}:{port} does not answer", "Check that the coordinator is running"
+        step = f"{host}:{port} does not answer"
+        advice = "Check that the coordinator is running"
         if not is_loopback(host):
             advice += ", and ask your IT department to allow outgoing connections to it"
 
