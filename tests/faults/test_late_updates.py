@@ -140,13 +140,13 @@ def test_a_late_update_counts_once_and_outlasts_a_kill_of_the_coordinator(
     run.check_model()
 
 
-def test_a_killed_agent_loses_only_its_late_update(coordinator: Callable[..., Coordinator], federation: Federation):
+def test_a_killed_agent_still_sends_its_late_update(coordinator: Callable[..., Coordinator], federation: Federation):
     run = LateRun(coordinator(), federation)
     federation.agents[SLOW].kill()
     federation.agents[SLOW].wait()
     federation.start(SLOW)
     run.release()
-    assert run.first_outcome() is Why.LATE_UPDATE_LOST
+    assert run.first_outcome() is Why.COUNTED_LATE
     run.check_model()
 
 
