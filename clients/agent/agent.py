@@ -48,6 +48,7 @@ from murmur.protocol.system.locks import unlock
 from ..flower_defaults import app_runs
 from ..identity import load_identity
 from ..launcher.launcher import Launcher
+from ..machines.roster import Roster
 from ..offers.trainer import OfferTrainer
 from ..offers.workplace import remove_workplaces
 from ..settings import Settings, TaskEntry, load_settings, with_tasks
@@ -138,6 +139,7 @@ class Agent:
         self._site.use_policy(settings.policy)
         self._catching_up = CatchingUp(self._site, self._link)
 
+        self._machines = Roster(settings.machines, settings.machines_port) if settings.machines else None
         make_trainer = make_trainer or self._make_trainer
         self._trainers: Mapping[str, ManagedTrainer] = {
             name: make_trainer(name, entry) for name, entry in settings.tasks.items()
@@ -403,6 +405,10 @@ class Agent:
             launcher = Launcher(command=start.launcher, queue_s=start.queue_s, while_queued=self._site.reporter.queued)
             return Trainer(entry.reference, options, processes=self.settings.ranks, workdir=workdir, launcher=launcher)
 
+        if self._machines:
+            processes = self.settings.processes
+            return Trainer(entry.reference, options, processes=processes, workdir=workdir, machines=self._machines)
+
         ranks_command = command_line("murmur", "client", "ranks", dir=self.settings.directory, task=name)
         nodes = Nodes(workdir, self.settings.nodes, ranks_command) if self.settings.nodes > 1 else None
         return Trainer(entry.reference, options, processes=self.settings.ranks, workdir=workdir, nodes=nodes)
@@ -412,6 +418,8 @@ class Agent:
         self._trainings.close()
         for trainer in self._trainers.values():
             trainer.close()
+        if self._machines:
+            self._machines.close()
         for _, thread in list(self._conversations.values()):
             thread.join(FAREWELL_S)
         self._link.close()

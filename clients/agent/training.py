@@ -281,9 +281,9 @@ class Training:
 
     @property
     def _is_launched(self) -> bool:
-        """Whether the trainer starts through a command: the site's launcher, or the sandbox of offered code."""
+        """Whether ranks start elsewhere: on further machines, through a launcher, or in the sandbox of offers."""
         settings = self._site.settings
-        return bool(settings.trainer.launcher) or self.assignment.task in settings.open_tasks
+        return bool(settings.machines or settings.trainer.launcher) or self.assignment.task in settings.open_tasks
 
     def _on_progress(self, progress: JobProgress) -> None:
         if progress.names is not None:

@@ -8,8 +8,8 @@ ends the rank.
 Ranks are reused for the jobs of a run. A new run gets new ones, so that it reads the site's current data. If one dies
 or fails, all are killed and the next job starts new ones, which only takes a fork and no import of torch.
 
-Ranks may also come from elsewhere: from several machines that the site has started (`multi_node`), or from a command
-that the trainer starts when it has a job (`clients.launcher`).
+Ranks may also span the site's machines (`clients.machines`), come from torchrun or Slurm (`multi_node`), or from a
+command that the trainer starts when it has a job (`clients.launcher`).
 """
 
 from __future__ import annotations
@@ -34,6 +34,8 @@ from murmur.protocol.errors import MurmurError, OperatorError, from_problem
 
 from ..launcher.launcher import Launcher
 from ..launcher.ranks import LauncherRanks
+from ..machines.group import MachineRanks
+from ..machines.roster import Roster
 from .multi_node import NodeRanks, Nodes
 from .processes import RankProcesses
 
@@ -109,6 +111,7 @@ class Trainer:
         log_file: Path | None = None,
         nodes: Nodes | None = None,
         launcher: Launcher | None = None,
+        machines: Roster | None = None,
     ) -> None:
         """Set up the trainer. Its ranks start with the first job or with `warm`.
 
@@ -121,6 +124,7 @@ class Trainer:
             nodes: Accepts ranks that a launcher has started on several machines. These are then used for every job
                 instead of forked ones.
             launcher: Starts the ranks when there is a job, instead of forking them. It must be able to use `workdir`.
+            machines: Further machines, each of which forks `processes` ranks too.
 
         Raises:
             OperatorError: `processes` is less than 1.
@@ -136,7 +140,8 @@ class Trainer:
         self._log_file = log_file.resolve() if log_file else None
         self._nodes = nodes
         self._launcher = launcher
-        self._forks = nodes is None and launcher is None
+        self._machines = machines
+        self._forks = nodes is None and launcher is None and machines is None
         self._wanted_processes = processes  # "auto" is decided where the ranks run
         self._group: _Group | None = None
         self._busy = threading.Lock()  # held while ranks are started or a job runs
@@ -146,7 +151,7 @@ class Trainer:
         self._cancelled_at: float | None = None
         self._closed = False
 
-        if self._forks:
+        if self._forks or machines:
             start_fork_server()
         # End the ranks and delete their rendezvous file, also if the program never closes the trainer.
         self._at_exit = _exit_handler(weakref.ref(self))
@@ -252,7 +257,7 @@ class Trainer:
 
     def free_gpu(self) -> None:
         """End idle ranks that have GPUs or a launcher's allocation, to free these for other work."""
-        holds_resources = self._launcher is not None or (self._forks and gpu_count() > 0)
+        holds_resources = self._launcher is not None or (self._nodes is None and gpu_count() > 0)
         if holds_resources and self._busy.acquire(blocking=False):
             try:
                 self._end_ranks()
@@ -305,6 +310,10 @@ class Trainer:
         """Fork `world` ranks, start the launcher, or wait for the ranks of several nodes to connect."""
         if self._launcher is not None:
             group = self._launch(self._launcher)
+        elif self._machines is not None:
+            members = self._machines.wait_for_all(self._has_given_up)
+            task = {"reference": self.reference, "options": self.options}
+            group = MachineRanks(members, self._wanted_processes, task, self._workdir)
         elif self._nodes is not None:
             group = self._nodes.meet(self.reference, self.options, self._has_given_up)
         else:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import re
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from murmur.protocol.errors import OperatorError
 
@@ -27,7 +31,7 @@ class LaunchedRank:
         host: The host of the key-value store where all ranks meet.
         port: That store's port.
         served: Whether the launcher runs that store. Otherwise rank 0 does.
-        start: Identifies this start, so that ranks ignore the data of earlier ones.
+        start: Identifies this start among those on its machine.
     """
 
     rank: int
@@ -40,6 +44,13 @@ class LaunchedRank:
     port: int
     served: bool = False
     start: str = ""
+
+    @property
+    def copies_folder(self) -> Path:
+        """Where this node keeps a job's files, if it can't read the agent's folder."""
+        node_identity = f"{self.host}:{self.port}/{self.start}/{self.node}"
+        node_digest = hashlib.sha256(node_identity.encode()).hexdigest()[:16]
+        return Path(tempfile.gettempdir()) / f"murmur-{os.getuid()}-{node_digest}"
 
 
 def read_launched_rank(environment: Mapping[str, str], rendezvous: str = "") -> LaunchedRank:
@@ -59,7 +70,7 @@ def read_launched_rank(environment: Mapping[str, str], rendezvous: str = "") -> 
     else:
         raise OperatorError(
             "no launcher has set this process's rank: start it on every node with torchrun (--no-python murmur "
-            "client ranks) or with srun"
+            "client ranks) or with srun, or name the agent's machine with --agent HOST"
         )
 
     if not 0 <= launched.rank < launched.world or not 0 <= launched.node < launched.nodes:

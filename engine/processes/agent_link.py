@@ -56,7 +56,7 @@ class ListeningAgent:
                 link.close()
                 time.sleep(POLL_S)
             else:
-                return _SocketLink(Connection(link.detach()))
+                return SocketLink(Connection(link.detach()))
         return None
 
 
@@ -73,7 +73,9 @@ class PipedAgent:
         return self._unused_pipes.pop()
 
 
-class _SocketLink:
+class SocketLink:
+    """An `AgentLink` through a Unix socket."""
+
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 

@@ -1,4 +1,4 @@
-"""The ranks of a client with several nodes, started by torchrun or Slurm.
+"""The ranks of a client with several nodes, started by torchrun, Slurm or `clients.machines`.
 
 Rank 0 gets jobs from the agent and forwards each to the others, including the model's bytes for nodes that can't access
 the agent's folder. If one rank fails, all end, because the others would wait for it forever; the launcher restarts
@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import gc
-import hashlib
 import json
 import logging
 import os
@@ -18,12 +17,10 @@ import queue
 import secrets
 import shutil
 import signal
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, replace
-from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -42,6 +39,7 @@ from ..task.job import Cancelled, Job
 from ..task.offline import explaining_missing_downloads, switch_off_downloads
 from .agent_link import AgentAddress, AgentLink, ListeningAgent
 from .rank_process import describe_device, describe_failure
+from .rendezvous import Rendezvous
 from .task_runner import TaskRunner
 
 log = logging.getLogger(__name__)
@@ -49,7 +47,6 @@ log = logging.getLogger(__name__)
 HEARTBEAT_S = 10.0  # interval of empty messages from rank 0 while idle, to detect lost ranks
 POLL_S = 0.5  # interval of the checks for failed ranks
 CAUSE_WAIT_S = 1.5  # how long to wait for a lost peer to report its error
-JOIN_TIMEOUT_S = 600.0  # timeout for all ranks to join the store
 CHUNK_BYTES = 64 << 20  # size of each message in which a file is sent to other nodes
 FAILURE_KEY = "failed"  # the store's key for a rank's final error
 
@@ -88,11 +85,13 @@ def serve_agent(place: LaunchedRank, address: AgentAddress | None) -> int:
     if place.local == 0:
         log_unused_gpus()
 
-    store = _open_store(place)
-    agent = AgentConnection(address, place, store) if address else None
+    rendezvous = Rendezvous(place)
+    store = rendezvous.store
+    agent = AgentConnection(address, replace(place, port=rendezvous.port), store) if address else None
 
     copies: JobFileCopies | None = None
     try:
+        rendezvous.gather()
         ranks = Ranks.join_launched(place, store)
         copies = JobFileCopies(ranks, place, agent.folder if agent else None)
         with explaining_missing_downloads():
@@ -136,28 +135,6 @@ def _report_failure(error: BaseException, place: LaunchedRank, store: Store, age
 
     if isinstance(error, OperatorError):
         log.error("this rank cannot go on", extra={"rank": place.rank, "why": error.detail})
-
-
-def _open_store(place: LaunchedRank) -> Store:
-    """Connect to the key-value store where the ranks meet. Rank 0 hosts it unless the launcher does.
-
-    Keys get a prefix for this start, so that ranks ignore what earlier starts left.
-    """
-    try:
-        store = dist.TCPStore(  # pyright: ignore[reportPrivateImportUsage]: documented
-            place.host,
-            place.port,
-            world_size=place.world,
-            is_master=place.rank == 0 and not place.served,
-            timeout=timedelta(seconds=JOIN_TIMEOUT_S),
-            wait_for_workers=False,
-        )
-    except (RuntimeError, dist.DistError) as error:
-        raise OperatorError(
-            f"rank {place.rank} cannot reach the other ranks at {place.host}:{place.port}: "
-            f"{str(error).splitlines()[0]}. Set --rendezvous host:port to rank 0's machine"
-        ) from None
-    return dist.PrefixStore(f"murmur/{place.start}", store)  # pyright: ignore[reportPrivateImportUsage]: documented
 
 
 def _run_jobs(ranks: Ranks, agent: AgentConnection | None, copies: JobFileCopies) -> None:
@@ -243,7 +220,7 @@ class AgentConnection:
         self.cancelled_job_id = ""
         self._address = address
         self._store = store
-        self._hello = {"world": place.world, "nodes": place.nodes, "pid": os.getpid()}
+        self._hello = {"world": place.world, "nodes": place.nodes, "pid": os.getpid(), "port": place.port}
         self._link: AgentLink | None = None
         self._send_lock = threading.Lock()
         self._running_job_id = ""
@@ -352,9 +329,7 @@ class JobFileCopies:
         self._leaders = [int(rank) for rank in is_leader.nonzero()]
         self._leader_group: Any = dist.new_group(self._leaders, backend="gloo")
 
-        node_identity = f"{place.host}:{place.port}/{place.start}/{place.node}"
-        node_digest = hashlib.sha256(node_identity.encode()).hexdigest()[:16]
-        self._folder = Path(tempfile.gettempdir()) / f"murmur-{os.getuid()}-{node_digest}"
+        self._folder = place.copies_folder
         self._on_remote_node = place.node > 0  # the agent is on node 0
         self._writes_copies = place.node > 0 and place.local == 0
 

@@ -54,9 +54,7 @@ def main(
     faulthandler.enable()
     switch_off_downloads()
     buffer_stdout_by_line()
-    to_stderr(logging.WARNING)
-    show_each_warning_once()
-    logging.getLogger("murmur").setLevel(logging.INFO)
+    start_logging()
 
     inbox = _Inbox(connection)
     try:
@@ -73,6 +71,13 @@ def main(
         # ranks.
         inbox.send({"failed": describe_failure(error, world)})
         os._exit(1)  # a normal exit would wait for collectives without other ranks
+
+
+def start_logging() -> None:
+    """Let a forked rank log Murmur's notes, and the warnings of other libraries."""
+    to_stderr(logging.WARNING)
+    show_each_warning_once()
+    logging.getLogger("murmur").setLevel(logging.INFO)
 
 
 def _run_jobs(ranks: Ranks, reference: str, options: Mapping[str, Any], inbox: _Inbox) -> NoReturn:

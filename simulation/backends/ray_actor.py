@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -139,6 +140,7 @@ class Actor:
             value = action(self._trainer, work)
             return Reply(value=value, states=self._read_new_states(request), findings=tuple(self._trainer.findings))
         except Exception as error:
+            error.add_note(f"on the Ray worker's machine {socket.gethostname()}")
             return Reply(error=error_message(error))
         finally:
             for client in request.clients:

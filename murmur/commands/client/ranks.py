@@ -1,9 +1,10 @@
-"""`murmur client ranks`: the training processes of a client with several nodes, started by torchrun or srun."""
+"""`murmur client ranks`: the training processes of a client with several machines."""
 
 from __future__ import annotations
 
 import logging
 import os
+import socket
 from pathlib import Path
 from typing import Annotated
 
@@ -20,14 +21,22 @@ def ranks(
     rendezvous: Annotated[str, typer.Option(help="host:port where processes meet, overrides the launcher")] = "",
     wait_s: Annotated[float, typer.Option(min=1, help="seconds to wait for the agent")] = 600,
     stdio: Annotated[bool, typer.Option("--stdio", help="serve the agent whose launcher started this")] = False,
+    agent: Annotated[str, typer.Option(metavar="HOST", help="the agent's machine, with :PORT if it has another")] = "",
 ) -> None:
-    """Train on one machine of a client with several: start it on all with torchrun --no-python or srun.
+    """Train on a further machine of a site, with --agent. Or start it on all with torchrun --no-python or srun.
 
-    Rank 0 must be on the agent's machine. The exit code is 0 when the agent ends, and 1 when a process died. Start it
-    again then, for example in a loop in the batch script.
+    With --agent, it runs until you stop it. With torchrun or srun, rank 0 must be on the agent's machine. The exit code
+    is then 0 when the agent ends, and 1 when a process died: start it again, for example in a loop.
     """
     from murmur.engine.machine.launchers import read_launched_rank
     from murmur.protocol.system import logs
+
+    if agent:
+        from murmur.clients.machines import member
+
+        logs.start_service_log(logging.INFO)
+        with exit_on_error():
+            member.serve(agent)
 
     if stdio:
         from murmur.clients.launcher.serving import main
@@ -49,10 +58,15 @@ def ranks(
 
 def _agent_socket(directory: Path, task: str) -> Path:
     """Return the socket that connects the agent and a task's trainer. An empty `task` means the client's only one."""
-    from murmur.clients.settings import load_settings
+    from murmur.clients.settings import FILE, load_settings
     from murmur.clients.trainer.multi_node import socket_path
     from murmur.protocol.errors import OperatorError
 
+    if not (directory / FILE).exists():
+        raise OperatorError(
+            f"rank 0 is on {socket.gethostname()}, which has no {directory / FILE}: check --dir, and make the agent's "
+            "machine the first one, with torchrun's --node-rank 0"
+        )
     settings = load_settings(directory)
     names = sorted(settings.tasks)
     if not task and len(names) == 1:

@@ -1,0 +1,110 @@
+"""A further machine of a site: it stays connected to the agent, and starts and ends ranks as the agent says."""
+
+from __future__ import annotations
+
+import logging
+import queue
+import socket
+import threading
+import time
+from contextlib import suppress
+from typing import NoReturn
+from urllib.parse import urlsplit
+
+from murmur import __version__
+from murmur.engine.machine.fork_server import start_fork_server
+from murmur.engine.machine.gpus import gpu_count
+from murmur.protocol.errors import OperatorError
+
+from ..settings import MACHINES_PORT
+from .local_ranks import LocalRanks, places
+from .wire import GREETING_S, End, Hello, Message, Refusal, Start, Welcome, Wire
+
+log = logging.getLogger(__name__)
+
+RETRY_S = 2.0  # between two attempts to connect
+WATCH_S = 0.5  # between two checks of the ranks
+
+
+def serve(agent: str) -> NoReturn:
+    """Work for the agent at HOST or HOST:PORT, and wait whenever it is away. Raise OperatorError if it refuses."""
+    host, port = _parse_address(agent)
+    start_fork_server()
+    logged_cause = ""
+    while True:
+        try:
+            with socket.create_connection((host, port), GREETING_S) as connection:
+                was_welcome = _follow(Wire(connection))
+        except OSError as error:
+            cause = f"{error.strerror or error}: check that it runs, and that its client.toml has `machines`"
+        else:
+            cause = "the connection ended" if was_welcome else "the connection was closed: see the agent's log"
+
+        if cause != logged_cause:
+            log.warning("waiting for the agent", extra={"host": host, "port": port, "why": cause})
+        logged_cause = cause
+        time.sleep(RETRY_S)
+
+
+def _parse_address(agent: str) -> tuple[str, int]:
+    with suppress(ValueError):
+        parts = urlsplit(f"//{agent}")
+        if parts.hostname and not parts.path:
+            return parts.hostname, parts.port or MACHINES_PORT
+    raise OperatorError(f"--agent {agent} is not the HOST or HOST:PORT of the agent's machine")
+
+
+def _follow(wire: Wire) -> bool:
+    """Do what the agent says until the connection ends, then end all ranks. Return whether an agent answered."""
+    inbox = _read_in_background(wire)
+    groups: dict[str, LocalRanks] = {}
+    was_welcome = False
+    wire.send(Hello(version=__version__, gpus=gpu_count()))
+    try:
+        while True:
+            try:
+                message = inbox.get(timeout=WATCH_S)
+            except queue.Empty:
+                _report_losses(groups, wire)
+                continue
+
+            match message:
+                case Welcome():
+                    was_welcome = True
+                    log.info("joined the agent", extra={"address": wire.peer_address})
+                case Start():
+                    groups[message.group] = LocalRanks()
+                    for place in places(message, wire.peer_address):
+                        groups[message.group].start(place)
+                    log.info("ranks started", extra={"here": message.processes, "in_all": message.world})
+                case End():
+                    if ranks := groups.pop(message.group, None):
+                        ranks.end()
+                case Refusal():
+                    raise OperatorError(message.why)
+                case _:
+                    return was_welcome
+    finally:
+        wire.hang_up()
+        for ranks in groups.values():
+            ranks.end()
+
+
+def _report_losses(groups: dict[str, LocalRanks], wire: Wire) -> None:
+    for group, ranks in list(groups.items()):
+        if not ranks.alive:
+            wire.send(End(group=group))
+            groups.pop(group).end()
+
+
+def _read_in_background(wire: Wire) -> queue.SimpleQueue[Message | None]:
+    """Return a queue that gets the agent's messages, and then None."""
+    inbox = queue.SimpleQueue[Message | None]()
+
+    def read() -> None:
+        for message in wire.messages():
+            inbox.put(message)
+        inbox.put(None)
+
+    threading.Thread(target=read, name="agent", daemon=True).start()
+    return inbox
