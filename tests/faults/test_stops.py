@@ -81,7 +81,7 @@ def test_a_stopped_agent_keeps_its_place_until_it_is_killed_and_wakes_as_a_zombi
     finally:
         door.weather = Weather()
         os.kill(first.pid, signal.SIGCONT)
-    wait_until(lambda: "round continued without this client" in federation.log(name), 60, "the woken agent gives up")
+    wait_until(lambda: "attempt ended without this client" in federation.log(name), 60, "the woken agent gives up")
     finish(one, run)
     assert first.poll() is None and "Traceback" not in federation.log(name)
     again = federation.start_run(one, recipe(2))
