@@ -248,6 +248,8 @@ def _record_restore(database: Path) -> RestoreReport:
 def _settings_file(settings: Settings) -> bytes:
     """Return a murmur.toml without the storage and the secret settings; a comment in it names those."""
     values = settings.model_dump(mode="json", exclude_defaults=True, exclude={"data"})
+    if "host" in settings.model_fields_set:  # its default depends on public_host
+        values["host"] = settings.host
     left_out = [name for name in values if _stays_out_of_backups(name)]
     included = {name: values[name] for name in values if name not in left_out}
 

@@ -27,14 +27,14 @@ class PublicUrl:
     path: str
 
     @classmethod
-    def parse(cls, text: str) -> PublicUrl:
-        """Parse the setting `public_url`.
+    def parse(cls, text: str, setting: str = "public_url") -> PublicUrl:
+        """Parse the address in a setting.
 
         Raises:
             OperatorError: The text is not an HTTP or HTTPS address with a usable path; it has a query, a fragment or
                 credentials; or it uses plain HTTP for a host other than loopback.
         """
-        invalid = OperatorError("public_url must be an address such as https://host:8443/murmur/")
+        invalid = OperatorError(f"{setting} must be an address such as https://host:8443/murmur/")
         try:
             parts = urlsplit(text)
             port = parts.port  # raises ValueError if it is no valid number
@@ -46,7 +46,7 @@ class PublicUrl:
         if parts.scheme not in DEFAULT_PORTS or port == 0 or has_extras:
             raise invalid
         if not PREFIX.fullmatch(path):
-            raise OperatorError("the path of public_url may have letters, digits and . _ ~ -, and no part named v1")
+            raise OperatorError(f"the path of {setting} may have letters, digits and . _ ~ -, and no part named v1")
 
         host = host_name(parts.hostname or "")
         if parts.scheme == "http" and not is_loopback(host):

@@ -17,7 +17,7 @@ from types import FrameType
 import uvicorn
 
 from murmur.protocol.errors import Conflict, OperatorError
-from murmur.protocol.joining import SYSTEM
+from murmur.protocol.joining import SYSTEM, is_loopback
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.system.folders import require_shared_memory
 from murmur.protocol.system.host_names import valid_host_names
@@ -137,9 +137,13 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
         keeper.start(config.ssl)
         parts.service.certificate_warning = lambda: keeper.warning(dt.datetime.now(dt.UTC))
 
+    parts.service.invitation_obstacle = partial(_invitation_obstacle, settings)
+    if settings.expects_other_machines and is_loopback(settings.listen_host):
+        log.warning("listening only on this machine: remove --host, unless a tunnel brings the sites here")
+
     scheme = "http" if settings.insecure_http else "https"
     url = str(public_url) if public_url else f"{scheme}://{_netloc(invitation_host, port)}"
-    local_url = f"{scheme}://{_netloc(_local_host(settings.host), port)}"
+    local_url = f"{scheme}://{_netloc(_local_host(settings.listen_host), port)}"
     ca_file = str(certificates.ca.absolute()) if certificates else ""
 
     def announce() -> None:
@@ -152,6 +156,15 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     gc.freeze()  # existing objects are permanent; scanning them, and thousands of waiting requests, would cost time
     gc.set_threshold(50_000, 20, 100)
     server.run(sockets=[listener])
+
+
+def _invitation_obstacle(settings: Settings) -> str:
+    """Return why no site could use an invitation, or ""."""
+    if settings.tls_cert and settings.expects_other_machines:
+        host = settings.public_hosts[0]
+        if not tls.covers(settings.tls_cert, host):
+            return f"the certificate {settings.tls_cert} is not for {host}: change --public-host, or the certificate"
+    return ""
 
 
 def _warn_of_unreadable_second_factors(parts: Parts) -> None:
@@ -218,7 +231,7 @@ def _grant_operator_access(parts: Parts, settings: Settings, url: str, ca_file: 
 
 def _bind(settings: Settings) -> socket.socket:
     """Return a TCP socket bound to the host and port of the settings; raise OperatorError if that is impossible."""
-    family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
+    family = socket.AF_INET6 if ":" in settings.listen_host else socket.AF_INET
     listener = socket.socket(family)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 
@@ -227,10 +240,15 @@ def _bind(settings: Settings) -> socket.socket:
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
 
     try:
-        listener.bind((settings.host, settings.port))
+        listener.bind((settings.listen_host, settings.port))
     except OSError as error:
         listener.close()
-        address = f"{settings.host}:{settings.port}"
+        address = f"{settings.listen_host}:{settings.port}"
+        if isinstance(error, PermissionError):
+            raise OperatorError(
+                f"this user may not listen on {address}: choose a --port above 1023, or use the systemd unit, "
+                "which has the capability CAP_NET_BIND_SERVICE"
+            ) from None
         raise OperatorError(
             f"cannot listen on {address}: {error.strerror}; choose another --port, or find the process that uses it "
             f"with `ss -ltnp 'sport = :{settings.port}'`"

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from murmur.protocol.moves import CA_NAME
 from murmur.protocol.system.files import whole_file
 
 CA_DAYS = 3650
@@ -67,6 +68,17 @@ def names(chain: Path) -> tuple[str, ...]:
     return tuple(str(name.value) for name in extension)
 
 
+def covers(chain: Path, host: str) -> bool:
+    """Return whether a certificate is for a host. As in agents, its common name counts if it lists no other."""
+    try:
+        covered = names(chain)
+    except x509.ExtensionNotFound:
+        common_names = _load_certificate(chain).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        covered = tuple(str(name.value) for name in common_names)
+    wildcard = "*." + host.partition(".")[2]
+    return any(name.lower() in (host, wildcard) for name in covered)
+
+
 def fingerprint(chain: Path) -> str:
     """Return the SHA-256 of the DER encoding of a file's first certificate in hex, as browsers show it."""
     return hashlib.sha256(_load_certificate(chain).public_bytes(serialization.Encoding.DER)).hexdigest()
@@ -86,7 +98,7 @@ def _is_usable(certificate: x509.Certificate, hosts: tuple[str, ...], now: dt.da
 def _make_ca(path: Path, key_path: Path, now: dt.datetime) -> None:
     """Create a key and a self-signed CA certificate, which may sign certificates of servers but not of other CAs."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Murmur coordinator CA")])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, CA_NAME)])
     usage = x509.KeyUsage(
         digital_signature=False,
         content_commitment=False,

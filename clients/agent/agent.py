@@ -64,6 +64,7 @@ from .coordinator_api import Link
 from .enrolment import agent_info, enrol
 from .first_start import enrol_once
 from .last_rounds import LastRounds
+from .moving import Moving
 from .studies import table_options
 from .totals_answers import OwnAnswer
 from .trainings import Trainings
@@ -123,13 +124,7 @@ class Agent:
         self._trainings = Trainings(self._site)
         remove_workplaces(settings)
 
-        self._link = link or Link(
-            settings.coordinator,
-            name=settings.name,
-            identity=identity,
-            ca=settings.ca_file if settings.ca_file.exists() else None,
-            proxy=settings.proxy,
-        )
+        self._link = link or Link.of_site(settings)
         # This writes each request to the site's record, and blocks most requests while the site is stopped.
         self._link.before_sending = self._site.before_sending
         algorithm_files = installed(settings.algorithms)
@@ -180,6 +175,9 @@ class Agent:
             threading.Thread(target=self._keep_reporting, name="availability", daemon=True).start()
             self._continue_late_work()  # before the first poll, which would otherwise end it
             threading.Thread(target=self._keep_asking_about_rounds, name="rounds", daemon=True).start()
+            if self.settings.coordinator.startswith("https:"):
+                moving = Moving(self.settings, self._link)
+                threading.Thread(target=moving.run, args=(self._stopped,), name="moving", daemon=True).start()
             # The steward's thread describes new runs and notifies the site's data steward.
             steward = self._site.steward
             threading.Thread(target=steward.run, args=(self._link, self._stopped), name="steward", daemon=True).start()

@@ -11,7 +11,7 @@ import httpx
 
 from murmur.engine.task.job import Job, JobProgress, Result
 from murmur.engine.task.local_state import SPARE_BYTES, LocalState
-from murmur.protocol import catch_up, totals_answers
+from murmur.protocol import catch_up, moves, totals_answers
 from murmur.protocol.availability import ROUTE
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import OperatorError
@@ -142,11 +142,11 @@ class AgentState:
 
         A stopped site only says that it was stopped: it may report its availability and failed assignments, and ask
         for the token that this needs and for what the coordinator knows of it. It may also change its answer about its
-        totals. Any other request raises PrivacyRefusal.
+        totals, and follow a move. Any other request raises PrivacyRefusal.
         """
         path = route(request.url.path)
         catches_up = request.method == "GET" and path.startswith(catch_up.ROUTE)
-        is_always_allowed = path in (ROUTE, totals_answers.ROUTE) or catches_up
+        is_always_allowed = path in (ROUTE, totals_answers.ROUTE, moves.ROUTE) or catches_up
         if self.switch.stopped() and not is_always_allowed and describe(request).kind not in {"failure", "token"}:
             raise refusal()
         self.record.outgoing.add(request)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import socket
 import ssl
 import weakref
@@ -17,20 +18,25 @@ log = logging.getLogger(__name__)
 
 Option = tuple[int, int, int] | tuple[int, int, bytes]
 
+_PEM = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+
 # A dead connection is given up after about 15 s. A round may continue without a client after 60 s, so the agent must
 # notice an outage or a forgetful firewall well before that. Uploads then resume where they stopped.
 _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 15_000}
 
 
-def make_transport(ca: Path | None, *, proxy: str = "", verify: bool = True) -> httpx.HTTPTransport:
+def make_transport(
+    ca: Path | None, *, proxy: str = "", proxy_ca: Path | None = None, verify: bool = True
+) -> httpx.HTTPTransport:
     """Return the HTTP transport for requests to the coordinator.
 
     Args:
-        ca: The certificate of the only trusted CA; None to trust the machine's CAs.
+        ca: The certificate of the coordinator's CA; None to trust the machine's CAs.
         proxy: The URL of a proxy, or empty.
+        proxy_ca: The certificate of a further CA, with which a proxy inspects TLS.
         verify: False only for fetching the CA certificate itself, whose fingerprint is checked afterwards.
     """
-    context = ssl.create_default_context() if ca is None else _context_trusting_only(ca)
+    context = tls_context(ca, proxy_ca)
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -56,11 +62,28 @@ class _Transport(httpx.HTTPTransport):
             raise
 
 
-def _context_trusting_only(ca: Path) -> ssl.SSLContext:
+def tls_context(ca: Path | None, proxy_ca: Path | None) -> ssl.SSLContext:
+    """Return a context that trusts `ca`, or else the machine's CAs, and also `proxy_ca`."""
+    context = ssl.create_default_context(cadata=read_certificates(ca) if ca else None)
+    if proxy_ca:
+        context.load_verify_locations(cadata=read_certificates(proxy_ca))
+        # A proxy's CA is often below its organization's root, and its certificates often lack optional fields.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
+
+
+def read_certificates(file: Path) -> str:
+    """Return the certificates of a PEM or DER file in PEM. Raise OperatorError if it has none."""
     try:
-        return ssl.create_default_context(cafile=str(ca))
-    except (OSError, ssl.SSLError) as error:
-        raise OperatorError(f"{ca} is not a CA certificate that can be read: {error}") from None
+        content = file.read_bytes()
+        text = content.replace(b"\0", b"").decode("ascii", "ignore")  # Windows may have saved it in UTF-16
+        pem = "".join(f"{block}\n" for block in _PEM.findall(text)) or ssl.DER_cert_to_PEM_cert(content)
+        ssl.create_default_context(cadata=pem)
+    except OSError as error:
+        cause = "it is neither PEM nor DER" if isinstance(error, ssl.SSLError) else error.strerror
+        raise OperatorError(f"{file} is not a CA certificate that can be read: {cause}") from None
+    return pem
 
 
 def socket_options() -> list[Option]:

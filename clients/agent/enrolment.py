@@ -30,15 +30,18 @@ from ..settings import (
     TaskEntry,
     absolute_paths,
     absolute_reference,
+    change_settings,
     load_settings,
     parse_settings,
     write_settings,
 )
 from ..site.record import FILE as RECORD
 from ..site.record import Record
-from .connection import make_transport
+from .connection import make_transport, read_certificates
 from .coordinator_api import Link
+from .moving import FILE as ANNOUNCEMENT
 
+PROXY_CA = "proxy-ca.pem"
 _MAX_PEM_BYTES = 65_536  # the CA certificate comes from a server that is not verified yet
 
 
@@ -54,6 +57,7 @@ def enrol(
     new_key: bool = False,
     transport: httpx.BaseTransport | None = None,
     share_totals: Answer = "unanswered",
+    proxy_ca: Path | None = None,
 ) -> Enrolled:
     """Enroll with an invitation, and create this client's directory: identity.pem, ca.pem and client.toml.
 
@@ -72,6 +76,7 @@ def enrol(
             accepted the new one. The client's settings stay, but a pinned invitation first overwrites `ca.pem`.
         transport: A replacement for the network, for tests.
         share_totals: Who may learn the site's totals and results.
+        proxy_ca: The CA certificate of a proxy that inspects TLS. It is copied to the directory.
 
     Returns:
         The client's state and its key's fingerprint.
@@ -82,6 +87,7 @@ def enrol(
         NotAuthenticated, NotAllowed: The coordinator refuses the invitation.
     """
     invitation = parse_join(join)
+    proxy_ca_pem = read_certificates(proxy_ca) if proxy_ca else ""
     new_settings = {
         "name": name,
         "coordinator": invitation.url,
@@ -93,7 +99,7 @@ def enrol(
     }
     settings = load_settings(directory) if new_key else parse_settings(new_settings, directory, where="enrolment")
     proxy = proxy or settings.proxy
-    if new_key and (settings.name, settings.coordinator) != (name, invitation.url):
+    if new_key and not is_invited(settings, invitation, name):
         raise OperatorError(f"{directory} is {settings.name} of {settings.coordinator}, this is for another one")
     if (directory / FILE).exists() and not new_key:
         add_command = command_line("murmur", "client", "task", "add", "NAME=file.py:Class", dir=directory)
@@ -104,6 +110,9 @@ def enrol(
         )
 
     _make_directory(directory)
+    if proxy_ca_pem:
+        (directory / PROXY_CA).write_text(proxy_ca_pem)
+        settings = settings.model_copy(update={"proxy_ca": PROXY_CA})
     key_file = settings.key_file.with_suffix(".new.pem") if new_key else settings.key_file
     identity = load_identity(key_file) if key_file.exists() else create_identity(key_file)
     # A pinned invitation has the fingerprint of the coordinator's own CA, which is then the only trusted one.
@@ -117,6 +126,7 @@ def enrol(
         identity=identity,
         ca=settings.ca_file if invitation.pinned else None,
         proxy=proxy,
+        proxy_ca=settings.proxy_ca_file,
         transport=transport,
     )
     record = Record(directory / RECORD)
@@ -132,9 +142,17 @@ def enrol(
 
     if new_key:
         key_file.replace(settings.key_file)
+        (directory / ANNOUNCEMENT).unlink(missing_ok=True)  # the invitation says anew whom to trust
+        if proxy_ca_pem:
+            change_settings(directory, (), {"proxy_ca": PROXY_CA})
     else:
         write_settings(settings)
     return enrolled
+
+
+def is_invited(settings: Settings, invitation: Join, name: str) -> bool:
+    """Return whether an invitation for this name is from the site's own coordinator, and for that site."""
+    return settings.name == name and httpx.URL(settings.coordinator) == httpx.URL(invitation.url)
 
 
 def _proxy_of_environment(url: str) -> str:
@@ -186,6 +204,12 @@ def fetch_ca(invitation: Join, *, proxy: str = "", transport: httpx.BaseTranspor
 
     pem = body.decode("ascii", "replace")
     ca_sha256 = _der_sha256(pem)
+    if status >= 500 and proxy:
+        raise Unavailable(
+            f"the proxy can't reach {invitation.url} (status {status}). Check that the coordinator is running. If the "
+            "proxy inspects TLS, it must trust the coordinator's CA: get tls/ca.pem from the coordinator's admin, and "
+            "give it to your IT department"
+        )
     if status != 200 or ca_sha256 is None:
         raise OperatorError(f"{invitation.url} gave no CA certificate (status {status}): is it a Murmur coordinator?")
     if ca_sha256 != invitation.ca:

@@ -26,5 +26,12 @@ def enrol_once(directory: Path) -> None:
     from_environment = environment.settings(VARIABLES, besides=(JOIN, DIRECTORY))
     if "name" not in from_environment:
         raise OperatorError(f"{VARIABLES}JOIN is set, but {VARIABLES}NAME is not: set the name in the invitation")
-    enrolled = enrol(join, directory, name=str(from_environment["name"]), proxy=str(from_environment.get("proxy", "")))
+    proxy_ca = from_environment.get("proxy_ca")
+    enrolled = enrol(
+        join,
+        directory,
+        name=str(from_environment["name"]),
+        proxy=str(from_environment.get("proxy", "")),
+        proxy_ca=directory / str(proxy_ca) if proxy_ca else None,
+    )
     log.info("enrolled", extra={"client": enrolled.client, "fingerprint": enrolled.fingerprint})

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import httpx
 from pydantic import BaseModel, ValidationError
@@ -43,7 +43,8 @@ from murmur.protocol.signatures import MAX_AGE_S, NONCE_BYTES, sign
 from murmur.protocol.system.connection_failures import describe_failure
 from murmur.protocol.system.proxies import proxy_for
 
-from ..identity import Identity
+from ..identity import Identity, load_identity
+from ..settings import Settings
 from .connection import Connections, make_transport
 
 log = logging.getLogger(__name__)
@@ -59,6 +60,7 @@ SMALL_BYTES = 16 << 10  # no proxy has a lower limit, so a 413 to a smaller requ
 TRY_LATER = frozenset({429, 502, 503, 504, 507})  # 507: disk full, until someone frees space
 CONNECTED_S = 15.0  # an attempt that has not failed by then has a connection
 READ_S = 60.0  # long polls are answered within 25 s unless longer ones were requested
+TO_ALLOW_INSPECTION = "name its CA's file with --proxy-ca when you enroll, or later as proxy_ca in client.toml"
 
 M = TypeVar("M", bound=BaseModel)
 T = TypeVar("T")
@@ -88,6 +90,7 @@ class Channel:
         identity: Identity,
         ca: Path | None = None,
         proxy: str = "",
+        proxy_ca: Path | None = None,
         transport: httpx.BaseTransport | None = None,
         sleep: Callable[[float], object] | None = None,
         draw: Callable[[], float] = jitter.random,
@@ -100,8 +103,9 @@ class Channel:
             url: The coordinator's address.
             name: This client's name.
             identity: The key that signs its requests.
-            ca: The certificate of the only trusted CA; None to trust the machine's CAs.
+            ca: The certificate of the coordinator's CA; None to trust the machine's CAs.
             proxy: The URL of a proxy, or empty.
+            proxy_ca: The certificate of a further CA, with which a proxy inspects TLS.
             transport: Replaces the network.
             sleep: Waits between attempts. By default, `abort` ends the wait.
             draw: Returns a random number in [0, 1) for the backoff.
@@ -126,15 +130,41 @@ class Channel:
         self._logged_causes = set[object]()  # of the current outage
         self._is_disconnected = False
 
-        self._proxy = proxy_for(url, proxy)
-        self._to_trust = f"If the coordinator has a new CA, its admin must send you a new {ca or 'ca.pem'}"
+        self._proxy_setting = proxy
+        self._proxy_ca = proxy_ca
         self._connections = Connections()
+        self._clients = ExitStack()  # those of earlier addresses too, whose requests may still be running
+        self._use(url, ca, transport)
+
+    @classmethod
+    def of_site(cls, settings: Settings, *, transport: httpx.BaseTransport | None = None) -> Self:
+        """Return the connection of an enrolled site."""
+        return cls(
+            settings.coordinator,
+            name=settings.name,
+            identity=load_identity(settings.key_file),
+            ca=settings.pinned_ca,
+            proxy=settings.proxy,
+            proxy_ca=settings.proxy_ca_file,
+            transport=transport,
+        )
+
+    def move_to(self, url: str, ca: Path | None) -> None:
+        """Send all further requests to another address, or with trust in another CA."""
+        self._use(url, ca)
+        self.interruptions += 1
+        self._end_pauses()
+
+    def _use(self, url: str, ca: Path | None, transport: httpx.BaseTransport | None = None) -> None:
+        self._proxy = proxy_for(url, self._proxy_setting)
+        self._to_trust = f"If the coordinator has a new CA, its admin must send you a new {ca or 'ca.pem'}"
         self._http = httpx.Client(
             base_url=url,
-            transport=transport or make_transport(ca, proxy=self._proxy),
+            transport=transport or make_transport(ca, proxy=self._proxy, proxy_ca=self._proxy_ca),
             timeout=_timeout(READ_S),
             headers={HEADER: str(PROTOCOL_VERSION), "Accept-Encoding": "identity", "User-Agent": "murmur-agent"},
         )
+        self._clients.callback(self._http.close)
 
     @property
     def trouble(self) -> MurmurError | None:
@@ -277,7 +307,7 @@ class Channel:
 
     def close(self) -> None:
         self.abort()
-        self._http.close()
+        self._clients.close()
 
     def _post_signed(self, path: str, body: bytes, kind: type[M]) -> M:
         """Send a POST request once, signed with this client's key and a new nonce, and parse the response."""
@@ -350,7 +380,9 @@ class Channel:
         except httpx.TransportError as error:
             # Whether the connection failed or was lost shows if the coordinator can be reached.
             lost = not isinstance(error, (httpx.ConnectError, httpx.ConnectTimeout))
-            failure = describe_failure(error, str(self._http.base_url), self._proxy, to_trust=self._to_trust)
+            failure = describe_failure(
+                error, str(self._http.base_url), self._proxy, to_trust=self._to_trust, to_allow=TO_ALLOW_INSPECTION
+            )
             raise Unavailable(str(failure), lost=lost, step=failure.step) from None
         except RuntimeError:
             if self._stopped.is_set():  # httpx raises it for a client closed meanwhile

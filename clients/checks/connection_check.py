@@ -18,6 +18,7 @@ from murmur.protocol.messages import Accepted
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.proxies import proxy_for
 
+from ..agent.connection import tls_context
 from ..agent.coordinator_api import Link
 from ..identity import load_identity
 from ..settings import Settings
@@ -44,14 +45,13 @@ def check_connection(
         transport: A replacement for the network, for tests.
     """
     try:
-        link = Link(
-            settings.coordinator,
-            name=settings.name,
-            identity=load_identity(settings.key_file),
-            ca=settings.ca_file if settings.ca_file.exists() else None,
-            proxy=settings.proxy,
-            transport=transport,
-        )
+        tls_context(None, settings.proxy_ca_file)
+    except MurmurError as error:
+        report.add(red("TLS", error.detail, "correct proxy_ca in client.toml"))
+        return
+
+    try:
+        link = Link.of_site(settings, transport=transport)
     except MurmurError as error:
         enroll_command = command_line(
             "murmur", "client", "enroll", "INVITATION", name=settings.name, new_key=True, dir=settings.directory
@@ -184,11 +184,14 @@ def _check_certificate(settings: Settings, report: Report) -> None:
     if url.scheme != "https":
         report.add(yellow("TLS", "none: plain HTTP on this machine", "fine for a trial; otherwise use TLS"))
         return
+    if settings.proxy_ca:
+        report.add(green("TLS", f"a proxy with the CA in {settings.proxy_ca} may read and change this site's traffic"))
+        return
     if proxy_for(settings.coordinator, settings.proxy):
         return
 
     trusted_ca = "the coordinator's own CA" if settings.ca_file.exists() else "a CA that this machine trusts"
-    context = ssl.create_default_context(cafile=str(settings.ca_file) if settings.ca_file.exists() else None)
+    context = tls_context(settings.pinned_ca, None)
     host = url.hostname or ""
     try:
         with (

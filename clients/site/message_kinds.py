@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 
-from murmur.protocol import catch_up, offers, totals_answers
+from murmur.protocol import catch_up, moves, offers, totals_answers
 from murmur.protocol.availability import ROUTE
 from murmur.protocol.joining import route
 
@@ -69,6 +69,7 @@ _KIND_BY_PATH = {
     "/v1/transfer": "measurement",
     "/v1/study": "question",
     ROUTE: "question",
+    moves.ROUTE: "question",
     totals_answers.ROUTE: "question",
 }
 

@@ -15,7 +15,8 @@ from .totals_question import describe_answer
 def describe_policy(policy: SitePolicy, share_totals: Answer = "unanswered") -> list[str]:
     """Return one translated sentence for each setting of the policy. "It" in these sentences is the site."""
     return [
-        *_describe_participation(policy),
+        *describe_participation(policy),
+        *_describe_masks(policy),
         *_describe_studies(policy),
         *_describe_restrictions(policy),
         *_describe_trust(policy),
@@ -26,8 +27,8 @@ def describe_policy(policy: SitePolicy, share_totals: Answer = "unanswered") -> 
     ]
 
 
-def _describe_participation(policy: SitePolicy) -> Iterator[str]:
-    """Yield sentences about the runs that the site accepts, and about the masks that it requires."""
+def describe_participation(policy: SitePolicy) -> Iterator[str]:
+    """Yield sentences about the runs that the site accepts."""
     if policy.require_secure:
         yield _("It takes part only in runs with secure aggregation: the coordinator sees only sums of updates.")
     else:
@@ -45,6 +46,8 @@ def _describe_participation(policy: SitePolicy) -> Iterator[str]:
     else:
         yield _("It takes part in every run that this policy allows, without approval.")
 
+
+def _describe_masks(policy: SitePolicy) -> Iterator[str]:
     yield _("At least {n:,} sites must cooperate to unmask a sum.", n=policy.min_threshold)
     yield _(
         "It masks with all other sites in rounds of up to {n:,}. In larger ones, it accepts fewer masks only if "

@@ -33,7 +33,9 @@ class ConnectionFailure(NamedTuple):
         return f"{description}. {self.advice}" if self.advice else description
 
 
-def describe_failure(error: Exception, url: str, proxy: str, *, to_trust: str = "") -> ConnectionFailure:
+def describe_failure(
+    error: Exception, url: str, proxy: str, *, to_trust: str = "", to_allow: str = ""
+) -> ConnectionFailure:
     """Describe an error of httpx.
 
     Args:
@@ -41,6 +43,7 @@ def describe_failure(error: Exception, url: str, proxy: str, *, to_trust: str = 
         url: The coordinator's address.
         proxy: What `proxy_for` has returned for it.
         to_trust: A sentence that says how this program learns to trust another CA.
+        to_allow: A clause that says how it accepts TLS inspection, if that differs.
     """
     parts = urlsplit(url)
     host = parts.hostname or ""
@@ -50,7 +53,7 @@ def describe_failure(error: Exception, url: str, proxy: str, *, to_trust: str = 
     detail = refused.verify_message if refused else str(error) or type(error).__name__
 
     if refused:
-        step, advice = _refused_certificate(refused, url, proxy, to_trust)
+        step, advice = _refused_certificate(refused, url, proxy, to_trust, to_allow)
     elif isinstance(error, httpx.ProxyError):
         step, advice = _refused_tunnel(detail, host, port)
     elif not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
@@ -86,7 +89,9 @@ def _refused_tunnel(status: str, host: str, port: int) -> tuple[str, str]:
     return "the proxy refuses the tunnel", advice if port == 443 else f"{advice}; many proxies allow only port 443"
 
 
-def _refused_certificate(error: ssl.SSLCertVerificationError, url: str, proxy: str, to_trust: str) -> tuple[str, str]:
+def _refused_certificate(
+    error: ssl.SSLCertVerificationError, url: str, proxy: str, to_trust: str, to_allow: str
+) -> tuple[str, str]:
     """Return the step and the advice for a certificate that failed its check."""
     if error.verify_code in _OUTSIDE_ITS_DATES:
         now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
@@ -100,6 +105,8 @@ def _refused_certificate(error: ssl.SSLCertVerificationError, url: str, proxy: s
     if issuer.startswith("Murmur"):
         return step, to_trust
     inspection = "If that is your own organization, ask your IT department to exempt this address from TLS inspection"
+    if to_allow:
+        inspection += f", or {to_allow}"
     return step, f"{inspection}. {to_trust}" if to_trust else inspection
 
 

@@ -40,6 +40,9 @@ class SiteWait(Explained):
     run: str = ""
 
 
+MoveState = Literal["uninformed", "informed", "moved"]
+
+
 class ClientView(View):
     """A client.
 
@@ -48,6 +51,7 @@ class ClientView(View):
         waits: What it reports about why it is not working.
         outdated: Whether its agent is of an earlier release or build than the coordinator.
         lacks: The included algorithms and analyses that its agent lacks in the coordinator's revision.
+        move: How far it is with the coordinator's announced move; None if there is none.
     """
 
     id: str
@@ -65,6 +69,7 @@ class ClientView(View):
     waits: tuple[SiteWait, ...] = ()
     outdated: bool = False
     lacks: tuple[str, ...] = ()
+    move: MoveState | None = None
 
     @property
     def title(self) -> str:

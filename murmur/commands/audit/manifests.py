@@ -116,28 +116,11 @@ def _fetch_as_admin(run_id: str, data: Path | None) -> dict[int, str]:
 
 def _fetch_as_agent(run_id: str, folder: Path) -> dict[int, str]:
     """Download a run's manifests with the key of the agent in this folder, and return their texts by round."""
-    from murmur.clients.agent.coordinator_api import Link
-    from murmur.clients.identity import load_identity
     from murmur.clients.settings import load_settings
-    from murmur.clients.site.record import FILE, Record
+    from murmur.commands.client.study import recorded_link
 
-    settings = load_settings(folder)
-    link = Link(
-        settings.coordinator,
-        name=settings.name,
-        identity=load_identity(settings.key_file),
-        ca=settings.ca_file if settings.ca_file.exists() else None,
-        proxy=settings.proxy,
-    )
-
-    record = Record(settings.directory / FILE)
-    # Like the agent's requests, these go into the site's record of what it sends.
-    link.before_sending = record.outgoing.add
-    try:
+    with recorded_link(load_settings(folder)) as link:
         return {_round_of(text): text for text in link.manifests(run_id)}
-    finally:
-        link.close()
-        record.close()
 
 
 def _round_of(text: str) -> int:

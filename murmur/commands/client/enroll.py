@@ -31,6 +31,7 @@ def enroll_here(
     new_key: bool = False,
     proxy: str = "",
     share_totals: Answer = "unanswered",
+    proxy_ca: Path | None = None,
 ) -> dict[str, str]:
     """Enroll with an invitation, and write client.toml.
 
@@ -43,6 +44,7 @@ def enroll_here(
         new_key: Only replace the key of an enrolled client, and leave client.toml unchanged.
         proxy: The URL of an HTTP proxy, if any.
         share_totals: Who may learn the site's totals and results.
+        proxy_ca: The CA certificate of a proxy that inspects TLS, if any.
 
     Returns:
         The client's name, its state and its key's fingerprint, under the keys client, state and fingerprint.
@@ -56,6 +58,7 @@ def enroll_here(
         new_key=new_key,
         proxy=proxy,
         share_totals=share_totals,
+        proxy_ca=proxy_ca,
     )
     return enrolled.model_dump(mode="json")
 

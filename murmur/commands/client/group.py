@@ -48,9 +48,17 @@ def enroll(
     table: Table = "",
     json_: Json = False,
     share_totals: Annotated[str, typer.Option(help=f"{ANSWER_HELP} \\[default: ask, or else coordinator]")] = "",
+    proxy_ca: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="CA certificate of your proxy, if it inspects TLS")
+    ] = None,
+    start: Annotated[bool, typer.Option("--start", help="then check the data, and run the agent")] = False,
 ) -> None:
     """Enroll this organization: create its key and client.toml. In a terminal, it asks for what is missing."""
     from murmur.commands.client.enroll import ask, enroll_here, task_entries
+    from murmur.commands.client.start import check_and_start, correct_tasks, has_enrolled
+
+    if start and (study or json_):
+        fail("--start works neither with --json nor with --study, whose columns you must map first", USAGE)
 
     with exit_on_error():
         if study:
@@ -62,9 +70,24 @@ def enroll(
             task = ask("Name of the task to install (empty: add one later)").split()
 
         tasks = task_entries(task or [], parse_values(option))
+        if start and not new_key and has_enrolled(join, name, directory):
+            out.print(f"{plain(name)} is enrolled already, so only its tasks are updated.")
+            correct_tasks(directory, tasks)
+            raise typer.Exit(check_and_start(directory))
+        if start and not (tasks or new_key):
+            fail("--start needs a task: add --task NAME=train.py", USAGE)
+
         answer = "unanswered" if new_key else answer_at_enrollment(share_totals)
         enrolled = enroll_here(
-            join, name, directory, tasks=tasks, processes=processes, new_key=new_key, proxy=proxy, share_totals=answer
+            join,
+            name,
+            directory,
+            tasks=tasks,
+            processes=processes,
+            new_key=new_key,
+            proxy=proxy,
+            proxy_ca=proxy_ca,
+            share_totals=answer,
         )
         if not new_key:
             print_answer(directory)
@@ -72,6 +95,8 @@ def enroll(
             from murmur.commands.client.study import add_study
 
             add_study(directory, study, table)
+        if start:
+            raise typer.Exit(check_and_start(directory))
 
     if json_:
         return print_json(enrolled)

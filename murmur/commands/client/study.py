@@ -175,13 +175,10 @@ def _choose_study(settings: Settings, name: str) -> tuple[str, Path]:
 def recorded_link(settings: Settings) -> Generator[Link]:
     """Open a connection to the coordinator whose requests appear in the site's record."""
     from murmur.clients.agent.coordinator_api import Link
-    from murmur.clients.identity import load_identity
     from murmur.clients.site.record import FILE as RECORD
     from murmur.clients.site.record import Record
 
-    ca = settings.ca_file if settings.ca_file.exists() else None
-    identity = load_identity(settings.key_file)
-    link = Link(settings.coordinator, name=settings.name, identity=identity, ca=ca, proxy=settings.proxy)
+    link = Link.of_site(settings)
     record = Record(settings.directory / RECORD)
     link.before_sending = record.outgoing.add
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from murmur.commands.connection import Data, connected
+from murmur.commands.coordinator.admission import approve, invite
 from murmur.commands.options import Json
 from murmur.commands.output import err, exit_on_error, out, plain, print_json, print_table, shell_command
 
@@ -19,6 +20,12 @@ if TYPE_CHECKING:
 
     from murmur.coordinator.service.sign_in import People
     from murmur.protocol.views.roles import Role
+
+MOVE_HEADINGS = {
+    "uninformed": "Not yet informed of the move",
+    "informed": "Informed of the move",
+    "moved": "Moved",
+}
 
 coordinator = typer.Typer(
     help="Run a coordinator, and manage its clients and users.", no_args_is_help=True, suggest_commands=False
@@ -50,7 +57,9 @@ def serve(
             "\\[default: blobs in the data folder]",
         ),
     ] = None,
-    host: Annotated[str | None, typer.Option(help="address to listen on \\[default: 127.0.0.1]")] = None,
+    host: Annotated[
+        str | None, typer.Option(help="address to listen on \\[default: 127.0.0.1, or all with --public-host]")
+    ] = None,
     port: Annotated[int | None, typer.Option(help="port; 0: any free port \\[default: 8443]")] = None,
     public_host: Annotated[
         list[str] | None,
@@ -109,86 +118,7 @@ def serve(
         serve_until_stopped(Settings.read(**flags), started=print_address, studies=BrowserStudies)
 
 
-@coordinator.command()
-def invite(
-    name: Annotated[str, typer.Argument(help="the client's name")],
-    study: Annotated[str, typer.Option(help="study that the client is to take part in")] = "",
-    compose: Annotated[
-        bool, typer.Option("--compose", help="write a folder to send, with which the agent runs in a container")
-    ] = False,
-    folder: Annotated[Path | None, typer.Option("--out", help="that folder \\[default: the client's name]")] = None,
-    task: Annotated[
-        list[str] | None,
-        typer.Option(help="task that the client is to install: name or name=file.py:Class, repeatable"),
-    ] = None,
-    option: Annotated[
-        list[str] | None, typer.Option("--option", "-o", help="task option as task.key=value, repeatable")
-    ] = None,
-    table: Annotated[str, typer.Option(metavar="FILE", help="name of the site's table for --study, if known")] = "",
-    image: Annotated[str, typer.Option(help="image for --compose")] = "murmur-client",
-    data: Data = None,
-    json_: Json = False,
-    display_name: Annotated[str, typer.Option(help="name of the organization, as pages and messages show it")] = "",
-    contact: Annotated[str, typer.Option(help="whom to call at the organization")] = "",
-) -> None:
-    """Create an invitation. The organization runs the printed command once."""
-    from murmur.commands.options import parse_pairs, parse_values
-    from murmur.protocol.joining import enroll_command
-    from murmur.protocol.system.client_folder import ClientFolder
-
-    if folder and not compose:
-        raise typer.BadParameter("--out needs --compose")
-
-    # The organization gets either a command to run, or with --compose a folder that runs the agent in a container.
-    folder = folder or Path(name)
-    tasks = parse_pairs(task) if compose else {}
-    compose_folder = ClientFolder(
-        path=folder, image=image, tasks=tasks, options=parse_values(option), study=study, table=table
-    )
-
-    with exit_on_error():
-        if compose:
-            compose_folder.check()  # before an invitation is created
-        with connected(data) as client:
-            invitation = client.invite(name)
-            if display_name or contact:
-                client.describe_client(name, display_name=display_name, contact=contact)
-        if compose:
-            compose_folder.write(invitation)
-
-    if invitation.only_here and compose:
-        err.print(
-            "[yellow]This invitation works only on this machine, and not in a container. Restart the coordinator with "
-            "--host 0.0.0.0 --public-host NAME (or MURMUR_PUBLIC_HOST) and invite again.[/]"
-        )
-
-    if json_:
-        return print_json(invitation.model_dump(mode="json"))
-    expiry = f"{invitation.expires_at:%Y-%m-%d %H:%M} UTC"
-    if compose:
-        out.print(f"Send the folder {plain(folder.absolute())} to {name}.", soft_wrap=True)
-        out.print("There, they name their data in .env, and run `docker compose up -d`.")
-        err.print(f"[dim]It has an invitation, which works once, until {expiry}.[/]")
-    else:
-        arguments = _flag_arguments(
-            {"--task": task or (), "--option": option or (), "--study": [study], "--table": [table]}
-        )
-        out.print(plain(enroll_command(invitation.join, name, *arguments)), soft_wrap=True)
-        if invitation.only_here:
-            err.print(f"[dim]Run this command on this machine. It works once, until {expiry}.[/]")
-            err.print("[dim]Other machines need a coordinator that serves with --host 0.0.0.0 --public-host NAME.[/]")
-        else:
-            err.print(f"[dim]Send this command to {name}. It works once, until {expiry}.[/]")
-
-
-def _flag_arguments(values_by_flag: dict[str, Sequence[str]]) -> list[str]:
-    """Return the words of a command line that repeats each flag for each of its values, except empty ones."""
-    words: list[str] = []
-    for flag, values in values_by_flag.items():
-        for value in values:
-            if value:
-                words += [flag, value]
-    return words
+coordinator.command()(invite)
 
 
 @coordinator.command("invitations")
@@ -239,17 +169,16 @@ def list_clients(data: Data = None, json_: Json = False) -> None:
         approve_command = shell_command("murmur", "coordinator", "approve", "NAME", data=data)
         out.print(f"Compare each fingerprint with its site, then: {approve_command}", soft_wrap=True)
 
+    for state, heading in MOVE_HEADINGS.items():
+        if names := [site.id for site in sites if site.move == state and site.state != "revoked"]:
+            out.print(f"{heading}: {', '.join(names)}", soft_wrap=True)
+
     waits = [wait for site in sites for wait in site.waits]
     for line in wait_lines(waits):
         out.print(plain(line), soft_wrap=True)
 
 
-@coordinator.command()
-def approve(name: Annotated[str, typer.Argument(help="the client's name")], data: Data = None) -> None:
-    """Approve a site. Compare its key fingerprint with the organization first."""
-    with exit_on_error(), connected(data) as client:
-        client.approve(name)
-    out.print(f"{plain(name)} is active")
+coordinator.command()(approve)
 
 
 @coordinator.command()

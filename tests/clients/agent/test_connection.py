@@ -1,4 +1,6 @@
+import datetime as dt
 import socket
+import ssl
 import threading
 import time
 from contextlib import ExitStack
@@ -6,9 +8,10 @@ from contextlib import ExitStack
 import httpx
 import pytest
 
-from murmur.clients.agent.connection import _KEEPALIVE, Connections, make_transport, socket_options
+from murmur.clients.agent.connection import _KEEPALIVE, Connections, make_transport, read_certificates, socket_options
 from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.identity import Identity
+from murmur.coordinator import tls
 from murmur.protocol.errors import (
     Unavailable,
 )
@@ -121,3 +124,18 @@ def test_a_connection_that_completes_after_the_shutdown_is_closed():
         pytest.raises(httpx.TransportError),
     ):
         client.get(url, extensions={"trace": connections.trace})
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        ssl.PEM_cert_to_DER_cert,
+        lambda pem: pem.replace("\n", "\r\n").encode("utf-16"),
+        lambda pem: f"subject=Hôpital\n{pem}".encode("utf-8-sig"),
+    ],
+    ids=["DER", "UTF-16", "title"],
+)
+def test_a_ca_is_read_as_an_it_department_saves_it(save, tmp_path):
+    pem = tls.ensure(tmp_path, ("hub",), now=dt.datetime.now(dt.UTC)).ca.read_text()
+    (tmp_path / "ca.cer").write_bytes(save(pem))
+    assert read_certificates(tmp_path / "ca.cer").split() == pem.split()

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from dataclasses import replace
+from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -17,21 +18,17 @@ from safetensors.torch import load_file
 from murmur.clients.trainer.multi_node import Nodes
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.engine.machine.launchers import LaunchedRank
-from murmur.engine.model.files import initial_model
 from murmur.engine.processes.multi_node import serve
-from murmur.engine.task.job import Cancelled, Job
-from murmur.engine.task.task import load_task
-from murmur.engine.training.loop import run_job
+from murmur.engine.task.job import Cancelled
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.training import Parallel, Train
 
 from ...mock_hub import TASKS as HUB_TASKS
 from ..conftest import patiently
+from .jobs import ROWS, apart, make_job
 
 pytestmark = pytest.mark.slow
 
-TASKS = Path(__file__).parents[2] / "engine" / "sample_tasks.py"
-ROWS = f"{TASKS}:Rows"
 FLOWER = f"flower:{(Path(__file__).parents[2] / 'engine' / 'flower_apps.py')}:app"
 
 
@@ -45,14 +42,7 @@ def folder(tmp_path) -> Path:
 
 @pytest.fixture
 def make(tmp_path):
-    def job(reference=ROWS, options=None, first=None, **settings) -> Job:
-        model = tmp_path / "model"
-        initial_model(load_task(reference, (options or {}) | (first or {})), 7, model)
-        train = Train(batch_size=16, epochs=2, lr=0.1) if reference == ROWS else Train(lr=0.01, epochs=1)
-        values = {"train": train, "metrics": ("loss",), "mu": 0.0, "seed": 3, "round": 5, "client": "north"}
-        return Job(id="job", kind="train", model=model, update=tmp_path / "update", **(values | settings))
-
-    return job
+    return partial(make_job, tmp_path)
 
 
 @pytest.fixture
@@ -96,15 +86,6 @@ def trainer(folder):
     yield get
     for one in made:
         one.close()
-
-
-def apart(job, reference=ROWS) -> float:
-    """The difference between the update and that of one process, and the latter."""
-    ours = load_file(job.update)
-    run_job(load_task(reference, {}), job)
-    alone = load_file(job.update)
-    assert max(float(t.abs().max()) for t in alone.values()) > 0.01
-    return max(float((ours[name] - alone[name]).abs().max()) for name in alone)
 
 
 def test_two_nodes_equal_one_process_stay_warm_and_end_with_the_agent(make, trainer, ranks):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import threading
 from collections.abc import Generator
 from pathlib import Path
@@ -123,6 +124,7 @@ def test_an_error_in_a_task_has_the_clients_name() -> None:
     with pytest.raises(RuntimeError, match="the disk with the scans is gone") as caught:
         trained("ray", tasks.Failing, workers=1, train={"precision": "bf16"})
     assert caught.value.__notes__[0].startswith("in round 1 at site-")
+    assert caught.value.__notes__[1].endswith(f"machine {socket.gethostname()}")
 
 
 class Leaving(tasks.Line):

@@ -1,0 +1,102 @@
+"""An agent's trainer and a real `murmur client ranks --agent`, both on this machine."""
+
+import socket
+import subprocess
+import sys
+from contextlib import closing, contextmanager
+from dataclasses import replace
+
+import psutil
+import pytest
+
+from murmur import __version__
+from murmur.clients.machines.roster import Roster
+from murmur.clients.machines.wire import Hello, Refusal, Welcome, Wire
+from murmur.clients.trainer.trainer import Trainer, TrainerFailed
+from murmur.engine.task.job import Cancelled
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipes.training import Train
+
+from ...waiting import wait_until
+from .jobs import ROWS, apart, make_job
+
+HERE = "127.0.0.1"
+
+
+@contextmanager
+def greeting(roster: Roster, version: str = __version__):
+    """Connect as a machine, and yield the agent's messages."""
+    with socket.create_connection((HERE, roster.port)) as connection:
+        wire = Wire(connection)
+        wire.send(Hello(version=version, gpus=0))
+        with closing(wire.messages()) as messages:
+            yield messages
+
+
+@pytest.mark.parametrize(
+    ("named", "version", "remedy"),
+    [("127.0.0.2", __version__, "add 127.0.0.1 to `machines`"), (HERE, "0.0.1", "install the same")],
+)
+def test_only_a_named_machine_with_the_same_release_joins(named, version, remedy):
+    with closing(Roster([named], 0, wait_s=0)) as roster, greeting(roster, version) as messages:
+        (refusal,) = messages
+        assert remedy in refusal.why
+        with pytest.raises(OperatorError, match=f"{named} has not joined this agent: run `murmur client ranks --agent"):
+            roster.wait_for_all(lambda: False)
+        with pytest.raises(Cancelled):
+            roster.wait_for_all(lambda: True)
+
+
+def test_a_machines_new_connection_replaces_its_old_one_and_a_port_scan_does_not():
+    with closing(Roster(["localhost"], 0)) as roster, greeting(roster) as first:
+        assert next(first) == Welcome()
+        (member,) = roster.wait_for_all(lambda: False)
+        with socket.create_connection((HERE, roster.port)) as scan:
+            scan.sendall(b"GET / HTTP/1.0\n")
+            assert scan.recv(100) == b""
+        assert member.is_connected
+
+        with greeting(roster) as second:
+            assert next(second) == Welcome()
+            assert [type(message) for message in first] == [Refusal]
+
+
+@pytest.mark.slow
+def test_the_group_equals_one_process_and_returns_after_each_loss(tmp_path):
+    roster = Roster([HERE], 0)
+    command = [sys.executable, "-m", "murmur", "client", "ranks", "--agent", f"{HERE}:{roster.port}"]
+    machine = subprocess.Popen(command)
+    job = make_job(tmp_path)
+
+    def ranks() -> list[psutil.Process]:
+        return [rank for server in psutil.Process(machine.pid).children() for rank in server.children()]
+
+    try:
+        with Trainer(ROWS, {}, processes=2, workdir=tmp_path, machines=roster) as trainer:
+            assert trainer.run(job).examples == 63
+            assert apart(job) <= 1e-6
+
+            ranks()[0].kill()  # while it is idle
+            wait_until(lambda: not ranks(), 30, "the end of its other rank")
+            trainer.run(replace(job, id="two"))
+
+            victims = ranks()[:1]
+            endless = replace(job, id="three", train=Train(epochs=2000, batch_size=16))
+            with pytest.raises(TrainerFailed) as caught:
+                trainer.run(endless, lambda progress: victims and victims.pop().kill())
+            assert caught.value.killed
+            trainer.run(replace(job, id="four"))
+            assert apart(job) <= 1e-6
+
+        roster.close()  # the agent restarts
+        roster = Roster([HERE], roster.port)
+        with (
+            Trainer(ROWS, {"fault": "raises on rank 1"}, workdir=tmp_path, machines=roster) as trainer,
+            pytest.raises(TrainerFailed, match=f"(?s)on {HERE}: .*the drawer of rank 1 is empty"),
+        ):
+            trainer.run(job)
+        wait_until(lambda: not ranks(), 30, "the end of the ranks")
+    finally:
+        roster.close()
+        machine.kill()
+        machine.wait()
