@@ -151,6 +151,7 @@ class Agent:
         self._last_rounds = LastRounds(self._site.switch, self._site.reporter)
         self._stopped = threading.Event()
         self._waiting_for_approval = False
+        self._tidying_errors = set[str]()
 
     def run(self) -> None:
         """Start the trainers, the site's page and the background threads, then poll for work until `stop` is called.
@@ -234,8 +235,7 @@ class Agent:
                 conversation.cancel_if_code_is_denied()
                 if code == "stopped":
                     conversation.cancel(refusal())
-            with suppress(OSError, MurmurError):  # such as a full disk; the next check tries again
-                self._trainings.enforce_permission()
+            self._tidy_trainings(self._trainings.enforce_permission)
             if wait:
                 for kept in self._trainings.all():
                     kept.training.pause()
@@ -264,8 +264,16 @@ class Agent:
 
     def _keep_asking_about_rounds(self) -> None:
         while not self._stopped.wait(SWITCH_S):
-            with suppress(OSError, MurmurError):
-                self._trainings.ask_about_rounds(self._link)
+            self._tidy_trainings(lambda: self._trainings.ask_about_rounds(self._link))
+
+    def _tidy_trainings(self, tidy: Callable[[], object]) -> None:
+        """Take a step that may delete kept updates. Each new error is logged, and the next check tries again."""
+        try:
+            tidy()
+        except (OSError, MurmurError) as error:
+            if str(error) not in self._tidying_errors:
+                self._tidying_errors.add(str(error))
+                log.error("kept updates could not be checked or deleted", extra={"why": str(error)})
 
     def _keep_reporting(self) -> None:
         own_answer = OwnAnswer(self.settings.name, self._site.identity, self._site.memory)
