@@ -97,8 +97,8 @@ def roc(counts: Array, limit: int = 1) -> list[tuple[float, float]]:
 def calibration(cells: Array, limit: int) -> list[RiskGroup]:
     """Divide a `histogram` into up to `GROUPS` groups by rising risk, and return their expected and observed risks.
 
-    A group ends at the next tenth of the examples, or later: it grows until both it and the rest have `limit` people
-    with each outcome.
+    Each group is a tenth of the examples. It takes in further whole tenths until both it and the rest have `limit`
+    people with each outcome. A group that ended right at its last needed event would show too high a risk.
     """
     # The axes are the layer (EXAMPLES, PEOPLE, RISK_SUM), the outcome (1 is the event), and the cell, by rising risk.
     cell_count = cells.shape[2]
@@ -106,6 +106,9 @@ def calibration(cells: Array, limit: int) -> list[RiskGroup]:
     running_examples = running[EXAMPLES].sum(0)
     running_people = running[PEOPLE]
     all_examples = running_examples[-1]
+
+    tenths = all_examples * np.arange(1, GROUPS) / GROUPS
+    ends_a_tenth = np.isin(np.arange(cell_count + 1), np.searchsorted(running_examples, tenths - COUNT_TOLERANCE))
 
     # Each mask below says, for each possible end of the group, whether it meets one condition.
     edges = [0]
@@ -115,9 +118,8 @@ def calibration(cells: Array, limit: int) -> list[RiskGroup]:
         people_in_rest = running_people[:, -1:] - running_people
         enough_people = (np.minimum(people_in_group, people_in_rest) >= limit - COUNT_TOLERANCE).all(0)
         neither_empty = (running_examples > running_examples[start]) & (running_examples < all_examples)
-        reaches_tenth = running_examples >= all_examples * len(edges) / GROUPS - COUNT_TOLERANCE
 
-        possible_ends = np.flatnonzero(enough_people & neither_empty & reaches_tenth)
+        possible_ends = np.flatnonzero(enough_people & neither_empty & ends_a_tenth)
         edges.append(int(possible_ends[0]) if len(possible_ends) else cell_count)
 
     by_group = np.diff(running[..., edges])
