@@ -14,25 +14,29 @@ from murmur.protocol.formula_syntax import Roles, quoted, split_formula
 from murmur.protocol.questions import FitQuestion, Question, StatsQuestion
 from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.system import toml
+from murmur.study.formula_columns import columns_to_change, means_all_columns, with_terms, without_dot
 from murmur.study.site_terms import WithoutSiteTerms, remove_site_terms
 from murmur.study_results import StudyResult
-from murmur.tables.columns import event_of
+from murmur.tables.columns import Source, event_of
 from murmur.tables.dictionaries import Imported, import_dictionary
 from murmur.tables.grid import find
 from murmur.tables.infer import names_follow_up
 from murmur.tables.joint_dictionary import MOST_CODES, NAMES_SITE, propose_jointly, site_columns
 from murmur.tables.matches import TableMatches, match_tables
 from murmur.tables.read import Table, read_table
+from murmur.tables.repeated_people import RepeatedPeople, find_repeated_people
 from murmur.tables.study import (
     Mapping,
     Study,
     change_column,
     change_mapping,
+    change_person,
     confirm,
     load_mapping,
     load_study,
     make_study,
     mapping_text,
+    put_column,
     read_study,
     study_name,
     study_text,
@@ -84,12 +88,14 @@ class StudyFolder:
         dictionary: The content of study.toml.
         imported: What was guessed and left out, if the dictionary was imported or proposed just now.
         sites: The tables.
+        changed_columns: Those that were added to an existing dictionary just now, or changed, to suit a formula.
     """
 
     path: Path
     dictionary: Study
     imported: Imported | None
     sites: list[LocalSite]
+    changed_columns: tuple[str, ...] = ()
 
     @property
     def report_file(self) -> Path:
@@ -143,6 +149,45 @@ class StudyFolder:
                 study = study.with_event(name, code)
         return study
 
+    def repeated_people(self, formulas: Sequence[str] = ()) -> RepeatedPeople | None:
+        """Return a column that seems to identify people with several rows, unless the dictionary's person does so."""
+        person = self.dictionary.person
+        tables = [_read_site_table(site.map) for site in self.sites]
+        for site, table in zip(self.sites, tables, strict=True):
+            match = site.columns.match(person)
+            identifiers = table.columns.get(match.header, []) if match else []
+            if len(set(identifiers)) < len(identifiers):
+                return None
+        return find_repeated_people(tables, besides=self.needed_columns(formulas))
+
+    def with_person(self, name: str) -> StudyFolder:
+        """Record in the dictionary which column identifies people, and return the changed study."""
+        if name == self.dictionary.person:
+            return self
+        if name not in self._known_columns() or name == self.dictionary.outcome:
+            raise OperatorError(f"{name} can't identify people; the columns are {', '.join(self._known_columns())}")
+
+        change_person(self.dictionary_file, name)
+        for site in self.sites:  # what was guessed about it as a number no longer applies
+            mapping = load_mapping(site.map)
+            source = Source.model_validate({"from": mapping.source(name).from_})
+            change_mapping(site.map, {"columns": mapping.columns | {name: source}})
+
+        checked = prepare_study([site.table for site in self.sites], self.path)
+        sites = [replace(site, columns=new.columns) for site, new in zip(self.sites, checked.sites, strict=True)]
+        return replace(self, dictionary=checked.dictionary, sites=sites)
+
+    def spelled_out(self, formula: str) -> str:
+        """Return `ill ~ .` with all other usable columns instead of its dot, and any other formula as it is."""
+        from murmur.studies.plan import describable
+
+        if not means_all_columns(formula):
+            return formula
+        (roles,) = self._split([formula])
+        on_the_left = [name for node in (roles.outcome, roles.time, roles.entry) if node for name in node.names]
+        left_out = {*on_the_left, *self.unusable_columns()}
+        return with_terms(formula, [quoted(name) for name in describable(self.dictionary) if name not in left_out])
+
     def with_unit(self, name: str, unit: str) -> StudyFolder:
         """Record a column's unit in the dictionary and in all maps, and return the changed study."""
         change_column(self.dictionary_file, name, {"unit": unit})
@@ -168,6 +213,7 @@ class StudyFolder:
         site_effects: bool = False,
         counts_codes: bool = False,
         errors: str = "auto",
+        all_columns: bool = True,
     ) -> Answers:
         """Answer the questions in questions.toml, and replace the report in the subfolder `report`.
 
@@ -176,14 +222,16 @@ class StudyFolder:
 
         Args:
             formulas: Regressions to add. A term that names the site becomes site effects. Without formulas, the report
-                has a crude estimate for each column, and if the file has only statistics, a regression on all columns
-                that have such an estimate.
-            event: The outcome's category that these regressions model; by default the dictionary's, or the likely one.
+                has a crude estimate for each column.
+            event: The outcome's category that these regressions model; by default the dictionary's, or the likely one
+                of two. With more categories, the crude estimates need it, as in "dead" or "transplant or dead".
             where: A filter for the rows of these regressions.
             family: Their family, as for `Analyses.fit`.
             site_effects: Whether each site has its own intercept in them.
             counts_codes: Whether Table 1 has the counts of whole numbers that may be codes, instead of their mean.
             errors: The regressions' kind of standard errors, as for `Analyses.fit`.
+            all_columns: Whether to follow crude estimates with a regression on all their columns, if the file has only
+                statistics. That includes columns which were measured after the outcome.
 
         Returns:
             The `results` in the order of the questions, the `crude` estimates, and what is `unanswered`.
@@ -196,6 +244,7 @@ class StudyFolder:
         from murmur.web.paper.questions import read_questions
         from murmur.web.paper.unanswered import Unanswered, reason_sentences
 
+        formulas = [*map(self.spelled_out, formulas)]
         self.check(self.needed_columns(formulas))
         self._record_doubts()
         questions_file = self.path / QUESTIONS_FILE
@@ -238,7 +287,7 @@ class StudyFolder:
 
         if not formulas and self.dictionary.outcome:
             on_all_columns = report.add_crude_estimates(template)
-            if on_all_columns and has_only_statistics:
+            if all_columns and on_all_columns and has_only_statistics:
                 fitted = report.add_with_usable_terms(on_all_columns)
                 is_event_guessed = not event and self.outcomes_without_event()
                 if fitted and not is_event_guessed:  # the next call may correct a guess
@@ -352,7 +401,7 @@ class StudyFolder:
         return with_likely_event(self.dictionary, question)
 
     def _split(self, formulas: Sequence[str]) -> list[Roles]:
-        return [split_formula(formula, self._known_columns()) for formula in formulas]
+        return [split_formula(without_dot(formula), self._known_columns()) for formula in formulas]
 
     def _known_columns(self) -> list[str]:
         """Return the columns of the dictionary, and those that only the tables have."""
@@ -388,7 +437,8 @@ def prepare_study(
 ) -> StudyFolder:
     """Create a study's dictionary and a map for each table in a folder, and check the tables.
 
-    A dictionary or map that the folder already has is used as it is, so a person can correct it between two calls.
+    A dictionary or map that the folder already has is kept, so a person can correct it between two calls. Without
+    `dictionary`, it gets the columns that the formulas need.
 
     Args:
         tables: A file for each site.
@@ -413,9 +463,13 @@ def prepare_study(
     maps = _find_or_create_maps(folder, table_files)
 
     dictionary_file = folder / DICTIONARY_FILE
+    formulas = [*map(without_dot, formulas)]
     imported = None
+    changed_columns: tuple[str, ...] = ()
     if not dictionary_file.exists():
         imported = _create_dictionary(dictionary_file, maps, dictionary, outcome, formulas)
+    elif formulas and not dictionary:
+        changed_columns = _adapt_dictionary(dictionary_file, maps, formulas)
     study = load_study(dictionary_file)
     if outcome and not find([study.outcome], outcome):
         raise OperatorError(
@@ -436,7 +490,7 @@ def prepare_study(
         LocalSite(table=table, map=path, is_new=path in new_maps, columns=matches)
         for (table, path), matches in zip(maps.items(), all_matches, strict=True)
     ]
-    return StudyFolder(path=folder, dictionary=study, imported=imported, sites=sites)
+    return StudyFolder(path=folder, dictionary=study, imported=imported, sites=sites, changed_columns=changed_columns)
 
 
 def _check_tables(tables: Sequence[Path]) -> None:
@@ -514,6 +568,9 @@ def _create_dictionary(
         first_table = next(iter(tables.values()))
         outcome = _find_outcome(outcome, formulas, [*first_table.columns])
         imported = propose_jointly(tables, outcome, has_formula=bool(formulas))
+        for name, column in columns_to_change(formulas, imported.columns, tables).items():
+            imported.left_out.pop(name, None)
+            imported.add(name, column.model_dump(exclude_defaults=True))
 
     if not outcome and not formulas:
         raise OperatorError(f"name the outcome with --outcome; the columns are {', '.join(imported.columns)}")
@@ -524,6 +581,26 @@ def _create_dictionary(
     study = make_study(study_name(file.resolve().parent.name), imported.columns, outcome, imported.person)
     file.write_text(study_text(study), encoding="utf-8")
     return imported
+
+
+def _adapt_dictionary(file: Path, maps: dict[Path, Path], formulas: Sequence[str]) -> tuple[str, ...]:
+    """Give study.toml the columns that the formulas need, and return their names.
+
+    A column stays as it is if someone has said more about it, such as its codes for missing values.
+    """
+    columns = load_study(file).columns
+    tables = {table: _read_site_table(path) for table, path in maps.items()}
+    sources = [entry for path in maps.values() for entry in load_mapping(path).columns.items()]
+    renamed = {source.from_ for name, source in sources if source.from_ != name} - columns.keys()
+    recoded = {name for name, source in sources if source.missing or source.values or source.times != 1}
+
+    changed: list[str] = []
+    for name, column in columns_to_change(formulas, columns, tables).items():
+        old = columns.get(name, column)
+        if name not in renamed | recoded and (old.missing, old.unit) == (column.missing, column.unit):
+            put_column(file, name, column.model_copy(update={"label": old.label}))
+            changed.append(name)
+    return tuple(changed)
 
 
 def _refuse_left_out_terms(formulas: Sequence[str], imported: Imported) -> None:

@@ -132,6 +132,13 @@ def propose_columns(table: Table) -> Imported:
     return imported
 
 
+def propose_column(name: str, table: Table) -> Column | None:
+    """Guess one column from its values alone, whatever its name suggests."""
+    imported = Imported()
+    _add_inferred_column(imported, name, table)
+    return imported.columns.get(name)
+
+
 def _add_inferred_column(imported: Imported, name: str, table: Table) -> None:
     """Add the column that a table's values suggest, with its missing codes and notes, or the reason to leave it out."""
     keys_or_reason = infer_column(name, table)

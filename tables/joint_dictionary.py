@@ -12,10 +12,11 @@ from pathlib import Path
 from murmur.protocol.errors import OperatorError
 
 from .columns import SEX_BY_WORD, Column
-from .dictionaries import Imported, propose_columns
+from .dictionaries import Imported, propose_column, propose_columns
 from .grid import find, fold_name, is_number, loosen_name
 from .infer import (
     FEW_CATEGORIES,
+    MAX_CATEGORIES,
     PERSONAL,
     ROWS_PER_CATEGORY,
     choose_person,
@@ -33,6 +34,7 @@ from .redcap_export import STRUCTURE_NAMES
 MOST_CODES = 5  # whole numbers with no more distinct values may be the codes of categories
 NAMES_SITE = "it is constant within each table"  # why such a column is left out
 _UNORDERED = re.compile(r"race|ethnic(ity| ?group)?|region|religion|occupation|marital( ?status)?|histology|(.+ )?type")
+_SUBTYPE = re.compile(r"\d+([a-z].*)?")  # but not 10+ or <5, which are measurements
 _GROUPINGS = ("sex", "gender", "race", "ethnicity", "arm", "group")
 MIN_PEOPLE_IN_STUDY = 30  # no sum has fewer; and with fewer rows, a measurement can differ in every row by chance
 
@@ -110,8 +112,36 @@ def propose_jointly(tables: Mapping[Path, Table], outcome: str = "", *, has_form
     if possibly_coded:
         joint.notes.append(f"may be codes, for which a formula needs factor(): {', '.join(possibly_coded)}")
     if joint.person not in filter(names_person, names):
-        joint.notes.append('If people have several rows, set person = "…" in the dictionary to their identifier')
+        joint.notes.append("If people have several rows, name their identifier with --person")
     return joint
+
+
+def propose_named(name: str, tables: Mapping[Path, Table], *, is_factor: bool) -> Column | None:
+    """Propose a column that a formula names, from its values alone. Return None if they suit no term.
+
+    The range of a factor is that of its codes. Numbers mixed with other codes, such as 3, 4a and 4b, are categories.
+    """
+    headers = {file: header for file, table in tables.items() if (header := _header_of(table, name))}
+    sites = [
+        _SiteColumn(file, tables[file], header, propose_column(header, tables[file]))
+        for file, header in headers.items()
+    ]
+    if _is_constant(sites):
+        return None
+
+    column = _joint_column(name, sites)
+    if isinstance(column, Column) and not (is_factor and column.range):
+        return column
+    if isinstance(column, Column) and column.type == "whole":
+        lowest, *_, highest = _distinct_numbers(sites)
+        if highest - lowest < MAX_CATEGORIES:
+            return column.model_copy(update={"range": (lowest, highest)})
+
+    codes = {cell.casefold(): cell for site in sites for cell in site.distinct_cells}
+    are_subtypes = len(codes) <= FEW_CATEGORIES and all(map(_SUBTYPE.fullmatch, codes))
+    if are_subtypes or (is_factor and len(codes) <= MAX_CATEGORIES):
+        return Column(categories=tuple(in_order(codes.values())))
+    return None
 
 
 def site_columns(tables: Sequence[Table], names: Iterable[str]) -> list[str]:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections.abc import Generator, Sequence
 from collections.abc import Mapping as Dict
-from collections.abc import Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -154,11 +155,33 @@ def change_mapping(path: Path, changes: Dict[str, Any]) -> None:
 
 
 def change_column(path: Path, name: str, changes: Dict[str, str]) -> None:
-    """Set keys of one column in study.toml. The rest of the file stays as a person has written it."""
+    """Set keys of one column in study.toml."""
+    with _editing(path) as document:
+        document["columns"][name].update(changes)
+
+
+def put_column(path: Path, name: str, column: Column) -> None:
+    """Add a column to study.toml, or replace it."""
     import tomlkit
 
-    document: Any = tomlkit.parse(toml.decode(path.read_bytes()))
-    document["columns"][name].update(changes)
+    with _editing(path) as document:
+        document["columns"][name] = tomlkit.value(toml.value(column.model_dump(mode="json", exclude_defaults=True)))
+
+
+def change_person(path: Path, name: str) -> None:
+    """Make a column of the tables the one that identifies people in study.toml."""
+    put_column(path, name, Column(type="text"))
+    with _editing(path) as document:
+        document["person"] = name
+
+
+@contextmanager
+def _editing(path: Path) -> Generator[Any]:
+    """Yield study.toml for changes, and save it if it is valid. The rest stays as a person has written it."""
+    import tomlkit
+
+    document = tomlkit.parse(toml.decode(path.read_bytes()))
+    yield document
     _validate(document.unwrap(), Study, path.name)
     path.write_text(document.as_string(), encoding="utf-8")
 

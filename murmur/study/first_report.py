@@ -18,6 +18,7 @@ from murmur.studies.formulas.categories import find_category
 from murmur.studies.plan import Analysis, analysis_of, describable
 from murmur.studies.site import UnchangingSite
 from murmur.study import LocalStudy
+from murmur.study.formula_columns import FACTOR_CALLS
 from murmur.study_results import StudyResult
 from murmur.tables.columns import Column, event_of, likely_events
 from murmur.tables.infer import names_follow_up
@@ -109,7 +110,7 @@ class FirstReport:
             if not (isinstance(question, StatsQuestion) and question.by):
                 self.answers.unanswered.append(Unanswered(subject, error.detail))
                 return None
-            if self._has_several_events(question.by):
+            if event and self._has_several_events(question.by):
                 by_event, _ = _outcome_and_event(self._study, event)
                 return self.add(question.model_copy(update={"by": by_event}), subject)
             self.answers.unanswered.append(Unanswered(f"{subject} by {question.by}", error.detail))
@@ -172,6 +173,11 @@ class FirstReport:
             OperatorError: The event or the filter is invalid.
         """
         study = self._study
+        if self._has_several_events(study.outcome) and not template.event:
+            categories = ", ".join(study.columns[study.outcome].categories)
+            remedy = f"say which of {categories} is the event, with --event A, or --event 'A or B'"
+            self.answers.unanswered.append(Unanswered(f"Crude estimates for {study.outcome}", remedy))
+            return None
         outcome, event = _outcome_and_event(study, template.event)
 
         def regression_on(terms: Sequence[str]) -> FitQuestion:
@@ -271,24 +277,30 @@ def _outcome_and_event(study: Study, event: str) -> tuple[str, str]:
         question = FitQuestion(formula=formula_of(study.outcome, []), event=event)
         return name, with_likely_event(study, question).event
 
-    events = likely_events(column)
-    if event:
-        code = find_category(study.outcome, column, event)
-        if code is None:
-            raise OperatorError(f"{study.outcome} has no category {event!r}: use {', '.join(column.categories)}")
-        events = [code]
-
+    events = named_events(study.outcome, column, event)
     others = [code for code in column.categories if code not in events]
     if len(others) == 1:
         return f"I({name} != {_literal(others[0], column)})", ""
     return f"I({' | '.join(f'{name} == {_literal(code, column)}' for code in events)})", ""
 
 
+def named_events(name: str, column: Column, event: str) -> list[str]:
+    """Return the categories in a text such as "dead" or "transplant or dead", or raise OperatorError."""
+    is_one_category = find_category(name, column, event) is not None
+    codes: list[str] = []
+    for part in [event] if is_one_category else event.split(" or "):
+        code = find_category(name, column, part.strip())
+        if code is None:
+            raise OperatorError(f"{name} has no category {part!r}: use {', '.join(column.categories)}")
+        codes.append(code)
+    return codes
+
+
 def _used_as_numbers(formula: str, study: Study) -> set[str]:
     """Return the columns that a formula has outside of `factor`."""
 
     def outside_of_factor(node: Node) -> set[str]:
-        if node.kind == "call" and node.value in ("factor", "as.factor"):
+        if node.kind == "call" and node.value in FACTOR_CALLS:
             return set()
         return {node.value} if node.kind == "name" else set[str]().union(*map(outside_of_factor, node.parts))
 

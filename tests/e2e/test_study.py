@@ -86,7 +86,10 @@ def test_a_study_tried_on_one_machine_continues_at_real_sites_where_questions_wa
     for hospital in HEADERS:
         write_table(Path(f"{hospital}.csv"), hospital)
     tables = [f"{hospital}.csv" for hospital in HEADERS]
-    assert murmur("study", "try", *tables, "--from", "heart.toml", "--out", "tried", "--yes").code == 0
+    assert (
+        murmur("study", "try", *tables, "--from", "heart.toml", "--formula", "ill ~ .", "--out", "tried", "--yes").code
+        == 0
+    )
 
     with begun(tmp_path, "") as sites:
         sites.told("study", "publish", "tried/study.toml")

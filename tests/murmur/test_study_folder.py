@@ -64,7 +64,7 @@ def change_column(table: str, position: int, change: Callable[[str], object]) ->
 
 
 def test_three_spreadsheets_become_a_report_after_one_confirmation():
-    done = try_study(*HEART, answers="y\n")
+    done = try_study(*HEART, "--formula", "ill ~ .", answers="y\n")
     assert done.code == 0 and done.out.count("[y/n]") == 1 and len(done.out.splitlines()) < 45
     for match in ("london: Cholesterol (mg/dL)", "g/L → mmol/L", "w → f", "assumed to be in mmol/L"):
         assert match in done.out.partition("[y/n]")[0]
@@ -200,7 +200,7 @@ def report_table(name: str) -> list[list[str]]:
     return [[cell.strip() for cell in row] for row in csv.reader(file.read_text("utf-8-sig").splitlines())]
 
 
-def test_the_first_report_counts_codes_by_level_and_keeps_rows_that_lack_a_late_value():
+def test_the_first_report_counts_codes_by_level_and_has_no_model_of_all_columns():
     rows = write_trial(
         {
             "age": lambda rng: round(rng.gauss(60, 9), 2),
@@ -211,10 +211,10 @@ def test_the_first_report_counts_codes_by_level_and_keeps_rows_that_lack_a_late_
             "status": lambda rng: rng.choices([0, 7, 9], [50, 3, 47])[0],
         }
     )
-    done = try_study(*TABLES, "--outcome", "status", "--yes")
-    assert "regression, 300 complete rows" in done.out and "also any that was measured after the outcome" in done.out
-    assert "late in the regression on all columns – over 20% of the values are missing" in done.out
-    assert "obsmonths – it looks like a follow-up time" in done.out and "sex: 1" in done.out
+    done = try_study(*TABLES, "--outcome", "status", "--event", "7 or 9", "--yes")
+    assert "complete rows" not in done.out
+    assert "obsmonths – it looks like a follow-up time" in done.out
+    assert prepare_study(TABLES, "heart").dictionary.columns["sex"].categories == ("0", "1")
     assert "Table 1 by" not in done.out and "on one machine" in Path("heart/report/report.html").read_text()
 
     table = report_table("1-table*.csv")
@@ -239,12 +239,12 @@ def test_crude_counts_do_not_reveal_the_missing_values_that_table_one_suppresses
             "ill": lambda rng: next(outcomes),
         }
     )
-    done = try_study(*TABLES, "--outcome", "ill")
+    try_study(*TABLES, "--outcome", "ill")
 
     counts = {row[0]: row[1] for row in report_table("2-crude.csv") if len(row) > 1}
     _, age_record, stage_record = report_table("2-values.csv")
     assert counts["age"].endswith("/300") and age_record[0] == "300"
-    assert ("Round those two numbers" in done.out) == is_suppressed
+    assert ("Round those two numbers" in try_study(*TABLES, "--formula", "ill ~ .").out) == is_suppressed
     if is_suppressed:
         assert (counts["stage"], counts["I"], counts["II"], stage_record[:2]) == ("suppressed", "", "", ["", ""])
     else:
@@ -388,8 +388,61 @@ def test_a_status_with_three_codes_is_not_regressed_linearly():
         change_column(table, 2, lambda age: int(age) % 3)
         replace_in(table, "age", "status")
     done = try_study(*TABLES, "--outcome", "status")
-    assert "taken to be status = 1 or 2" in done.out and "Crude odds ratios for status = 1 or 2" in done.out
-    assert "fit" not in Path("heart/questions.toml").read_text()  # so that --event can replace the guess
+    assert done.code == 0 and "say which of 0, 1, 2 is the event" in done.out and "odds ratio" not in done.out
+    assert "Crude odds ratios for status = 2" in try_study(*TABLES, "--event", "2").out
+    assert "Crude odds ratios for status = 1 or 2" in try_study(*TABLES, answers="3\n1 or 2\n").out
+
+
+@pytest.mark.parametrize("is_second_call", [False, True])
+def test_a_formula_gets_its_columns_and_levels_whatever_was_guessed(is_second_call: bool):
+    columns = {
+        "motor": lambda rng: rng.randint(1, 6),
+        "dose": lambda rng: rng.choice([0, 250, 500]),
+        "address": lambda rng: rng.randint(0, 30),
+        "subtype": lambda rng: rng.choice([1, 2, 3, "4a", "4b", 5, 6, 7, 8, 9, 10]),
+        "mass": lambda rng: round(rng.gauss(150, 20), 1),
+    }
+    rows = write_trial(columns, count=200)
+    if is_second_call:
+        prepare_study(TABLES, "heart", outcome="mass")
+    formulas = ["mass ~ factor(motor) + factor(dose) + subtype + address"]
+    fit = prepare_study(TABLES, "heart", formulas=formulas).report(formulas)[-1].to_dict()
+
+    levels = {(name, row[name]) for row in rows for name in ("motor", "dose", "subtype")}
+    inputs = np.array([[row["address"], *(row[name] == level for name, level in levels)] for row in rows])
+    slope = np.linalg.lstsq(inputs, np.array([row["mass"] for row in rows]))[0][0]
+    assert len(fit["estimates"]) == 1 + 5 + 2 + 10 + 1
+    assert fit["estimates"][-1]["coefficient"] == pytest.approx(slope)
+
+
+@pytest.mark.parametrize("first_numbers", [(1, 1, 1), (1, 101, 201)])
+def test_visits_are_found_by_their_values_and_count_as_their_people(first_numbers: tuple[int, ...]):
+    rng = random.Random(0)
+    for table, first in zip(TABLES, first_numbers, strict=True):
+        people = [(first + n, rng.randint(40, 85), rng.randint(0, 1), rng.gauss(150, 20)) for n in range(40)]
+        visits = [f"{n},{age},{arm},{mass + rng.gauss(0, 3):.1f}" for n, age, arm, mass in people * 5]
+        Path(table).write_text("\n".join(["num,age,treated,mass", *visits]))
+    arguments = (*TABLES, "--formula", "mass ~ treated")
+
+    def standard_error() -> float:
+        return prepare_study(TABLES, "heart").report(arguments[-1:])[-1].estimates[-1].error
+
+    assert "until you add --person num" in try_study(*arguments).out
+    of_independent_rows = standard_error()
+    assert "--person" not in try_study(*arguments, "--person", "num").out
+    assert standard_error() == pytest.approx(5**0.5 * of_independent_rows, rel=0.05)
+
+    shutil.rmtree("heart")
+    assert "num has 120 values" in try_study(*arguments, answers="y\n").out
+    assert prepare_study(TABLES, "heart").dictionary.person == "num"
+
+
+def test_an_age_with_its_age_group_identifies_nobody():
+    rng = random.Random(0)
+    for table in TABLES:
+        ages = sorted(rng.randint(20, 90) for _ in range(200))
+        Path(table).write_text("\n".join(["age,decade,ill", *(f"{n},{n // 10},{rng.randint(0, 1)}" for n in ages)]))
+    assert prepare_study(TABLES, "heart", outcome="ill").repeated_people() is None
 
 
 def test_the_unit_of_a_follow_up_time_is_asked_once():

@@ -11,11 +11,13 @@ import typer
 from rich.padding import Padding
 from rich.table import Table
 
-from murmur.commands.output import fail, out, plain
+from murmur.commands.output import fail, out, plain, shell_command
 from murmur.commands.table import ask_to_confirm, show_imported
+from murmur.protocol.errors import OperatorError
 
 if TYPE_CHECKING:
     from murmur.study_folder import LocalSite, StudyFolder
+    from murmur.tables.columns import Column
     from murmur.tables.matches import Match
     from murmur.tables.study import Study
 
@@ -29,7 +31,10 @@ NO_UNIT = "-"
 def show_dictionary(study: StudyFolder, *, is_proposed: bool) -> None:
     """Print where the dictionary comes from, and what was guessed or left out."""
     file = plain(study.dictionary_file)
-    if study.imported is None:
+    if study.changed_columns:
+        out.print(f"[bold]{file}[/] now has these columns for the formula:", soft_wrap=True)
+        _show_types(study.dictionary.part(study.changed_columns))
+    elif study.imported is None:
         out.print(f"[bold]{file}[/] is used as it is. Delete it to create it again.", soft_wrap=True)
     elif is_proposed:
         out.print(f"[bold]{file}[/] is guessed from the tables. Check these types:", soft_wrap=True)
@@ -84,7 +89,7 @@ def confirm_matches(study: StudyFolder, formulas: Sequence[str], *, yes: bool) -
 
 
 def choose_events(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> tuple[StudyFolder, str]:
-    """Ask for each event that is in doubt, or else state the likely one.
+    """Ask for each event that is in doubt. Without asking, state the likely one of two categories.
 
     Returns:
         The study with the answers about outcomes with two categories, and the answer about one with more, or "".
@@ -94,21 +99,52 @@ def choose_events(study: StudyFolder, formulas: Sequence[str], *, asks: bool) ->
     event = ""
     for name in study.outcomes_without_event(formulas):
         column = study.dictionary.columns[name]
-        likely = " or ".join(likely_events(column))
-        if not asks:
-            out.print(plain(f"The event is taken to be {name} = {likely}. To change it, add --event."), soft_wrap=True)
-            continue
-
         categories = [
             f"{code} ({column.labels[code]})" if code in column.labels else code for code in column.categories
         ]
         question = f"Which value of {name} is the event: {', '.join(categories)}?"
-        answer = _ask(question, [*column.categories, likely], default=likely)
-        if len(column.categories) == 2:
-            study = study.with_event(name, answer)
-        elif answer != likely:
-            event = answer
+        if len(categories) > 2:
+            event = _ask_for_events(question, name, column) if asks else ""
+            continue
+
+        (likely,) = likely_events(column)
+        if asks:
+            study = study.with_event(name, _ask(question, column.categories, default=likely))
+        else:
+            out.print(plain(f"The event is taken to be {name} = {likely}. To change it, add --event."), soft_wrap=True)
     return study, event
+
+
+def _ask_for_events(question: str, name: str, column: Column) -> str:
+    from murmur.study.first_report import named_events
+
+    while True:
+        answer = typer.prompt(f"{question} Join several with 'or'")
+        try:
+            named_events(name, column, answer)
+        except OperatorError as error:
+            out.print(plain(error.detail), soft_wrap=True)
+        else:
+            return answer
+
+
+def choose_person(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> StudyFolder:
+    """Ask about a column that seems to identify people, if the dictionary is new. Otherwise, warn of it."""
+    found = study.repeated_people(formulas)
+    if found is None:
+        return study
+
+    evidence = f"{found.column} has {found.people} values in several rows"
+    if found.traits:
+        evidence += f", with the same {', '.join(found.traits[:MOST_NAMED])} each"
+    if asks and study.imported:
+        is_person = typer.confirm(f"{evidence}. Does it identify people?", default=None)
+        return study.with_person(found.column) if is_person else study
+
+    remedy = shell_command("--person", found.column)
+    warning = f"{plain(evidence)}. If it identifies people, the p values are wrong until you add {remedy}"
+    out.print(warning, soft_wrap=True, style="yellow")
+    return study
 
 
 def choose_time_units(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> StudyFolder:

@@ -14,6 +14,7 @@ from murmur.protocol.families import FAMILY_DESCRIPTIONS
 
 from .confirmation import (
     choose_events,
+    choose_person,
     choose_time_units,
     confirm_matches,
     show_count_outcomes,
@@ -44,6 +45,7 @@ def try_(
         "murmur-study"
     ),
     yes: Annotated[bool, typer.Option("--yes", help="confirm the matches, and ask nothing")] = False,
+    person: Annotated[str, typer.Option(help="column that identifies people with several rows; it is stored")] = "",
 ) -> None:
     """Go from tables on this machine to a report with Table 1 and regressions. It needs no coordinator.
 
@@ -56,6 +58,8 @@ def try_(
     with exit_on_error():
         study = prepare_study(tables, folder, dictionary=from_, outcome=outcome, formulas=formulas)
         show_dictionary(study, is_proposed=not from_)
+        study = study.with_person(person) if person else choose_person(study, formulas, asks=asks)
+        formulas = [*map(study.spelled_out, formulas)]
         show_matches(study, formulas)
         study.check(study.needed_columns(formulas))
         confirm_matches(study, formulas, yes=yes)
@@ -76,6 +80,7 @@ def try_(
                 site_effects=site_effects,
                 errors=errors,
                 counts_codes=True,
+                all_columns=False,
             )
 
     from murmur.commands.study.show import show_answers

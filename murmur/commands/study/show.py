@@ -16,10 +16,6 @@ if TYPE_CHECKING:
 
 BARS = "▁▂▃▄▅▆▇█"  # eight heights, for histograms and sparklines
 
-ON_ALL_COLUMNS = (
-    "This first model has each usable column, also any that was measured after the outcome. Choose the terms with "
-    "--formula."
-)
 REVEALS_MISSING_VALUES = (
     "Table 1 minus this model's rows and events can give a suppressed count of missing values. Round those two numbers "
     "before you publish both."
@@ -78,8 +74,6 @@ def show_answers(answers: Answers) -> None:
             _print_effects(result)
             if answers.reveals_missing_values(result):
                 out.print(REVEALS_MISSING_VALUES, soft_wrap=True)
-        if result is answers.on_all_columns:
-            out.print(ON_ALL_COLUMNS, soft_wrap=True)
 
     printed_keys = {*WARNINGS, "merged_levels"} - {"to_check", "unfit"}
     warnings: list[str] = []
