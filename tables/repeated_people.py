@@ -47,7 +47,7 @@ def find_repeated_people(tables: Sequence[Table], besides: Collection[str] = ())
 
         traits = [other for other in varying if other != name and _agrees(varying[other], rows, earlier_rows)]
         are_adjacent = np.mean(rows == earlier_rows + 1) >= AGREEMENT
-        if people == column.max() + 1:  # no value is in two tables
+        if column.max() + 1 >= AGREEMENT * people:  # hardly any value is in two tables
             is_candidate = bool(traits) or are_adjacent
         else:
             pooled_repeats = _repeats(column, is_known=column >= 0)
