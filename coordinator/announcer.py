@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.joining import SYSTEM
-from murmur.protocol.moves import CURVE, Announcement, AskMove, Move
+from murmur.protocol.moves import CURVE, Announcement, AskMove, Move, Whereabouts
 from murmur.protocol.views.clients import MoveState
 
 from .public_url import PublicUrl
@@ -28,6 +28,7 @@ class Announcer:
     def __init__(self, settings: Settings, secrets: Sequence[bytes]) -> None:
         """Sign with the keys from `secret_keys`. Raise OperatorError if the settings' move is impossible."""
         self._move = _planned_move(settings)
+        self._whereabouts = Whereabouts(hosts=settings.public_hosts, has_own_ca=settings.pins_ca, move=self._move)
         self._keys = [_signing_key(secret) for secret in secrets]
         self._states: dict[str, MoveState] = {}
         if self._move and not self._keys:
@@ -38,7 +39,7 @@ class Announcer:
             self._states[site] = "moved" if question.has_moved else "informed"
         else:
             self._states[site] = "uninformed"
-        return Announcement.signed(self._move, question.nonce, self._keys)
+        return Announcement.signed(self._whereabouts, question.nonce, self._keys)
 
     def state_of(self, site: str) -> MoveState | None:
         """Return how far a site is, or None if no move is planned."""

@@ -138,7 +138,7 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
         parts.service.certificate_warning = lambda: keeper.warning(dt.datetime.now(dt.UTC))
 
     parts.service.invitation_obstacle = partial(_invitation_obstacle, settings)
-    if settings.expects_other_machines and is_loopback(settings.listen_host):
+    if settings.expects_other_machines and settings.https and is_loopback(settings.listen_host):
         log.warning("listening only on this machine: remove --host, unless a tunnel brings the sites here")
 
     scheme = "http" if settings.insecure_http else "https"
@@ -160,6 +160,8 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
 
 def _invitation_obstacle(settings: Settings) -> str:
     """Return why no site could use an invitation, or ""."""
+    if settings.insecure_http and settings.expects_other_machines:
+        return "other machines need TLS: restart the coordinator without --insecure-http"
     if settings.tls_cert and settings.expects_other_machines:
         host = settings.public_hosts[0]
         if not tls.covers(settings.tls_cert, host):

@@ -46,25 +46,43 @@ class AskMove(Message):
     has_moved: bool = False
 
 
-class Announcement(Message):
-    """The planned move, if any, with a signature for each public key of the coordinator."""
+class Whereabouts(Message):
+    """Where a coordinator is, and where it will go.
 
+    Behind TLS inspection, a site can't tell from a working connection that a move has happened. So this says it.
+
+    Attributes:
+        hosts: Its public host names.
+        has_own_ca: Whether its certificate is from its own CA.
+        move: The planned move, if any.
+    """
+
+    hosts: tuple[str, ...]
+    has_own_ca: bool
     move: Move | None
+
+
+class Announcement(Message):
+    """The coordinator's whereabouts, with a signature for each of its public keys."""
+
+    whereabouts: Whereabouts
     signatures: dict[str, str] = Field(max_length=8)
 
     @classmethod
-    def signed(cls, move: Move | None, nonce: str, keys: Sequence[ec.EllipticCurvePrivateKey]) -> Self:
+    def signed(cls, whereabouts: Whereabouts, nonce: str, keys: Sequence[ec.EllipticCurvePrivateKey]) -> Self:
         keys_by_name = {key_name(key.public_key()): key for key in keys}
-        statement = _statement(move, nonce, keys_by_name)
+        statement = _statement(whereabouts, nonce, keys_by_name)
         signatures = {name: b64(key.sign(statement, _ALGORITHM)) for name, key in keys_by_name.items()}
-        return cls(move=move, signatures=signatures)
+        return cls(whereabouts=whereabouts, signatures=signatures)
 
-    def is_signed_by(self, key: str, nonce: str) -> bool:
-        """Return whether this key has signed the move and the list of all keys, for the question with this nonce."""
-        with suppress(InvalidSignature, KeyError, ValueError, BadRequest):
-            public_key = ec.EllipticCurvePublicKey.from_encoded_point(CURVE, unb64(key))
-            public_key.verify(unb64(self.signatures[key]), _statement(self.move, nonce, self.signatures), _ALGORITHM)
-            return True
+    def is_signed_by(self, keys: Collection[str], nonce: str) -> bool:
+        """Return whether one of these keys has signed it, with its list of keys, for the question with this nonce."""
+        statement = _statement(self.whereabouts, nonce, self.signatures)
+        for key in self.signatures.keys() & keys:
+            with suppress(InvalidSignature, ValueError, BadRequest):
+                public_key = ec.EllipticCurvePublicKey.from_encoded_point(CURVE, unb64(key))
+                public_key.verify(unb64(self.signatures[key]), statement, _ALGORITHM)
+                return True
         return False
 
 
@@ -72,5 +90,5 @@ def key_name(key: ec.EllipticCurvePublicKey) -> str:
     return b64(key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint))
 
 
-def _statement(move: Move | None, nonce: str, keys: Collection[str]) -> bytes:
-    return canonical_json(["murmur move", nonce, move.model_dump() if move else None, sorted(keys)])
+def _statement(whereabouts: Whereabouts, nonce: str, keys: Collection[str]) -> bytes:
+    return canonical_json(["murmur move", nonce, whereabouts.model_dump(mode="json"), sorted(keys)])

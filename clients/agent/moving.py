@@ -7,22 +7,24 @@ import math
 import secrets
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from urllib.parse import urlsplit
 
 import httpx
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from pydantic import BaseModel
 
-from murmur.protocol.errors import MurmurError, NotFound
+from murmur.protocol.errors import MurmurError, NotFound, OperatorError
 from murmur.protocol.joining import SYSTEM
 from murmur.protocol.moves import CA_NAME, ROUTE, Announcement, AskMove, Move, key_name
 from murmur.protocol.system.files import whole_file
 
 from ..identity import load_identity
-from ..settings import Settings, change_settings
+from ..settings import Settings, change_settings, variables
 from .connection import read_certificates
 from .requests import Channel, message_json
 
@@ -73,7 +75,20 @@ class Moving:
                 self._make(move)
 
     def _memory(self) -> _Memory:
-        return _Memory.model_validate_json(self._file.read_bytes()) if self._file.exists() else _Memory()
+        try:
+            return _Memory.model_validate_json(self._file.read_bytes())
+        except FileNotFoundError:
+            return _Memory()
+        except ValueError:
+            raise OperatorError(f"{self._file} is damaged: delete it") from None
+
+    def _trusted_ca(self) -> str:
+        """Return what the site trusts now, in the form of `Move.ca`."""
+        pinned_ca = self._settings.pinned_ca
+        return read_certificates(pinned_ca) if pinned_ca else SYSTEM
+
+    def _known_keys(self) -> Sequence[str]:
+        return _keys_of_own_ca(self._trusted_ca()) or self._memory().keys
 
     def _learn(self) -> None:
         """Remember the announcement if a known key has signed it. A site that knows no key trusts the first ones."""
@@ -88,13 +103,16 @@ class Moving:
             return
         self._asked_at_interruption = interruptions
 
-        known_keys = _keys_of_own_ca(self._settings.pinned_ca) or memory.keys or announcement.signatures
-        if not any(announcement.is_signed_by(key, nonce) for key in known_keys):
-            if announcement.move:
+        move = announcement.whereabouts.move
+        if not announcement.is_signed_by(self._known_keys() or announcement.signatures, nonce):
+            if move:
                 self._log_once("an announced move is ignored", "the coordinator's key has not signed it")
             return
 
-        learned = _Memory(move=announcement.move, keys=tuple(sorted(announcement.signatures)))
+        if move is None and memory.move and not self._has_made(memory.move) and self._works(memory.move):
+            self._make(memory.move)  # its announcement has ended because it has happened
+
+        learned = _Memory(move=move, keys=tuple(sorted(announcement.signatures)))
         if learned != memory:
             with whole_file(self._file) as file:
                 file.write(learned.model_dump_json().encode())
@@ -109,12 +127,10 @@ class Moving:
         return link.signed(ROUTE, message_json(question), Announcement, tries=1), question.nonce
 
     def _has_made(self, move: Move) -> bool:
-        pinned_ca = self._settings.pinned_ca
-        trusted = read_certificates(pinned_ca) if pinned_ca else SYSTEM
-        return httpx.URL(move.url or self._url) == httpx.URL(self._url) and move.ca in ("", trusted)
+        return httpx.URL(move.url or self._url) == httpx.URL(self._url) and move.ca in ("", self._trusted_ca())
 
     def _works(self, move: Move) -> bool:
-        """Return whether a coordinator with the announced address and CA accepts this site."""
+        """Return whether the coordinator answers with the announced address and CA."""
         settings = self._settings
         with TemporaryDirectory(dir=settings.workdir) as folder:
             trial = Channel(
@@ -128,12 +144,26 @@ class Moving:
         trial.before_sending = self._link.before_sending
         try:
             with closing(trial):
-                self._ask(trial, move)
+                answer, nonce = self._ask(trial, move)
         except MurmurError as error:
             cause = error.facts.get("step", error.detail)
+        else:
+            cause = self._why_unconfirmed(move, answer, nonce)
+        if cause:
             self._log_once("the announced address or CA does not work yet", f"{move.url or self._url}: {cause}")
-            return False
-        return True
+        return not cause
+
+    def _why_unconfirmed(self, move: Move, answer: Announcement, nonce: str) -> str:
+        """Return why the answer from the announced address does not confirm a move, or ""."""
+        next_keys = _keys_of_own_ca(move.ca)
+        now = answer.whereabouts
+        if not answer.is_signed_by(next_keys or self._known_keys(), nonce):
+            return "the expected key has not signed its answer"
+        if move.ca and now.has_own_ca != bool(next_keys):
+            return "the coordinator has not changed its certificate"
+        if move.url and now.move != move and urlsplit(move.url).hostname not in now.hosts:
+            return "the coordinator does not have this name"
+        return ""
 
     def _make(self, move: Move) -> None:
         """Change the site's files and its link. After a crash in between, the next start makes the move again."""
@@ -144,6 +174,8 @@ class Moving:
         self._url = move.url or self._url
         self._link.move_to(self._url, self._settings.pinned_ca)
         log.info("followed the coordinator's move", extra=self._describe(move))
+        if move.url and "coordinator" in variables():
+            log.warning("change MURMUR_CLIENT_COORDINATOR before the next start", extra={"url": move.url})
 
     def _describe(self, move: Move) -> dict[str, str]:
         trust = {"": "unchanged", SYSTEM: "those of this machine"}.get(move.ca, "a new one")
@@ -165,8 +197,8 @@ def _write_ca(ca: str, path: Path) -> Path | None:
     return path
 
 
-def _keys_of_own_ca(ca_file: Path | None) -> list[str]:
-    """Return the key of the coordinator's own CA, if the site trusts that CA."""
-    certificates = x509.load_pem_x509_certificates(read_certificates(ca_file).encode()) if ca_file else []
-    keys = [ca.public_key() for ca in certificates if ca.subject.rfc4514_string() == f"CN={CA_NAME}"]
+def _keys_of_own_ca(ca: str) -> list[str]:
+    """Return the key in a `Move.ca`, if that is a coordinator's own CA."""
+    roots = [] if ca in ("", SYSTEM) else x509.load_pem_x509_certificates(ca.encode())
+    keys = [root.public_key() for root in roots if root.subject.rfc4514_string() == f"CN={CA_NAME}"]
     return [key_name(key) for key in keys if isinstance(key, ec.EllipticCurvePublicKey)]

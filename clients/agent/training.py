@@ -27,6 +27,8 @@ from .work_folders import ResumableWork
 
 log = logging.getLogger(__name__)
 
+MACHINE_SETBACKS = 3  # tries that get no further; machines without a shared folder begin at the first step each time
+
 TURN_S = 0.2  # between two checks whether the site's hours have begun
 
 JobEvent = Result | FoundNames | Omitted | Exception
@@ -269,14 +271,17 @@ class Training:
         That repeats as long as each try gets further, so a job may be longer than its scheduler's time limit.
         """
         furthest_step = -1
+        setbacks = 0
+        allowed_setbacks = MACHINE_SETBACKS if self._site.settings.machines else 0
         while True:
             try:
                 return trainer.run(job, self._on_progress)
             except TrainerFailed as error:
                 can_restart = self.work.has_checkpoint or self._is_launched
-                if not error.killed or not can_restart or self._reported_step <= furthest_step or self._ended.is_set():
+                setbacks += self._reported_step <= furthest_step
+                if not error.killed or not can_restart or setbacks > allowed_setbacks or self._ended.is_set():
                     raise
-                furthest_step = self._reported_step
+                furthest_step = max(furthest_step, self._reported_step)
                 log.warning("a rank was killed", extra={"assignment": self.assignment.id, "why": error.detail})
 
     @property

@@ -18,7 +18,7 @@ from murmur.engine.processes.agent_link import PipedAgent, SocketLink
 from .wire import Start
 
 
-def places(start: Start, host: str) -> list[LaunchedRank]:
+def places(start: Start, host: str, scratch: Path | None = None) -> list[LaunchedRank]:
     """Return the places of a machine's ranks. `host` is the address at which it reaches the agent's machine."""
     return [
         LaunchedRank(
@@ -31,6 +31,7 @@ def places(start: Start, host: str) -> list[LaunchedRank]:
             host=host,
             port=start.port,
             start=start.group,
+            scratch=scratch,
         )
         for local in range(start.processes)
     ]

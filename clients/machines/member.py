@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import logging
+import os
 import queue
+import shutil
 import socket
 import threading
 import time
 from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory, gettempdir
 from typing import NoReturn
 from urllib.parse import urlsplit
 
@@ -29,12 +33,19 @@ WATCH_S = 0.5  # between two checks of the ranks
 def serve(agent: str) -> NoReturn:
     """Work for the agent at HOST or HOST:PORT, and wait whenever it is away. Raise OperatorError if it refuses."""
     host, port = _parse_address(agent)
+    prefix = f"murmur-ranks-{os.getuid()}-{host}-{port}-"
+    for leftover in Path(gettempdir()).glob(f"{prefix}*"):  # copies of a model, after a power loss
+        shutil.rmtree(leftover, ignore_errors=True)
+
     start_fork_server()
     logged_cause = ""
     while True:
         try:
-            with socket.create_connection((host, port), GREETING_S) as connection:
-                was_welcome = _follow(Wire(connection))
+            with (
+                socket.create_connection((host, port), GREETING_S) as connection,
+                TemporaryDirectory(prefix=prefix) as scratch,
+            ):
+                was_welcome = _follow(Wire(connection), Path(scratch))
         except OSError as error:
             cause = f"{error.strerror or error}: check that it runs, and that its client.toml has `machines`"
         else:
@@ -54,7 +65,7 @@ def _parse_address(agent: str) -> tuple[str, int]:
     raise OperatorError(f"--agent {agent} is not the HOST or HOST:PORT of the agent's machine")
 
 
-def _follow(wire: Wire) -> bool:
+def _follow(wire: Wire, scratch: Path) -> bool:
     """Do what the agent says until the connection ends, then end all ranks. Return whether an agent answered."""
     inbox = _read_in_background(wire)
     groups: dict[str, LocalRanks] = {}
@@ -74,7 +85,7 @@ def _follow(wire: Wire) -> bool:
                     log.info("joined the agent", extra={"address": wire.peer_address})
                 case Start():
                     groups[message.group] = LocalRanks()
-                    for place in places(message, wire.peer_address):
+                    for place in places(message, wire.peer_address, scratch):
                         groups[message.group].start(place)
                     log.info("ranks started", extra={"here": message.processes, "in_all": message.world})
                 case End():

@@ -32,6 +32,7 @@ class LaunchedRank:
         port: That store's port.
         served: Whether the launcher runs that store. Otherwise rank 0 does.
         start: Identifies this start among those on its machine.
+        scratch: The folder for its temporary files; by default the system's.
     """
 
     rank: int
@@ -44,13 +45,14 @@ class LaunchedRank:
     port: int
     served: bool = False
     start: str = ""
+    scratch: Path | None = None
 
     @property
     def copies_folder(self) -> Path:
         """Where this node keeps a job's files, if it can't read the agent's folder."""
         node_identity = f"{self.host}:{self.port}/{self.start}/{self.node}"
         node_digest = hashlib.sha256(node_identity.encode()).hexdigest()[:16]
-        return Path(tempfile.gettempdir()) / f"murmur-{os.getuid()}-{node_digest}"
+        return (self.scratch or Path(tempfile.gettempdir())) / f"murmur-{os.getuid()}-{node_digest}"
 
 
 def read_launched_rank(environment: Mapping[str, str], rendezvous: str = "") -> LaunchedRank:

@@ -37,6 +37,7 @@ from ..machine.gpu_check import log_unused_gpus
 from ..machine.launchers import LaunchedRank
 from ..task.job import Cancelled, Job
 from ..task.offline import explaining_missing_downloads, switch_off_downloads
+from ..task.task_code import task_code
 from .agent_link import AgentAddress, AgentLink, ListeningAgent
 from .rank_process import describe_device, describe_failure
 from .rendezvous import Rendezvous
@@ -155,6 +156,7 @@ def _run_jobs(ranks: Ranks, agent: AgentConnection | None, copies: JobFileCopies
         job = copies.localize(Job.from_json(request["job"]))
         task_key = json.dumps([request["task"], job.task_options, job.run])  # each run reads the current data
         if task is None or loaded_key != task_key:
+            _require_same_code(ranks, request["task"]["reference"])
             task = TaskRunner(ranks, request["task"]["reference"], request["task"]["options"], job.task_options)
             loaded_key = task_key
 
@@ -168,6 +170,14 @@ def _run_jobs(ranks: Ranks, agent: AgentConnection | None, copies: JobFileCopies
         copies.release()
         if agent is not None:
             agent.answer(job, answer)
+
+
+def _require_same_code(ranks: Ranks, reference: str) -> None:
+    """Raise OperatorError on a rank whose copy of the task differs from rank 0's."""
+    own_code = task_code(reference).encode()
+    first_code = _broadcast(ranks, own_code)
+    if own_code and first_code and own_code != first_code:
+        raise OperatorError(f"the code of {reference} is not that on the agent's machine: copy it again")
 
 
 def _progress_sender(agent: AgentConnection | None, job: Job) -> Callable[[Any], None] | None:
@@ -254,7 +264,9 @@ class AgentConnection:
         if not report.get("echo"):
             self.send({"failed": report})
         else:
-            self.report_lost_ranks("a process on this client's nodes is gone: " + report["detail"].splitlines()[-1])
+            # The coordinator reads the reason, so the error's text, which has addresses, is only logged.
+            log.warning("another rank is gone", extra={"why": report["detail"].splitlines()[-1]})
+            self.report_lost_ranks("a process on this client's nodes is gone")
 
     def report_lost_ranks(self, reason: str) -> None:
         """Report a failed rank's error, or else that the ranks are gone; the agent's next job needs new ones."""
@@ -344,7 +356,7 @@ class JobFileCopies:
 
         if self._writes_copies:
             shutil.rmtree(self._folder, ignore_errors=True)  # files of a killed process
-            self._folder.mkdir(mode=0o700)
+            self._folder.mkdir(mode=0o700, parents=True)
         model = self._copy_to_nodes(job.model, "model")
         local_state = self._copy_to_nodes(job.own, "own") if job.own is not None else None
         controls = self._copy_to_nodes(job.controls, "controls") if job.controls is not None else None

@@ -211,3 +211,14 @@ def _format_cell(value: Any) -> str:
     if isinstance(value, datetime):
         return value.astimezone().strftime("%Y-%m-%d %H:%M")
     return f"{value:.4g}" if isinstance(value, float) else str(value)
+
+
+def confirms(question: str) -> bool:
+    """Ask a question that only an explicit yes confirms, also outside a terminal."""
+    try:
+        return typer.confirm(question, err=True)
+    except typer.Abort:
+        if sys.stdin.isatty():  # a person has cancelled
+            raise
+        err.print("\nNo answer: use a terminal, or pipe `yes` into the command.")
+        return False

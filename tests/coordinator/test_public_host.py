@@ -21,6 +21,7 @@ from murmur.coordinator.settings import Settings
         ({"public_host": "2001:db8::1"}, "::"),
         ({"public_host": "hub.example", "host": "127.0.0.1"}, "127.0.0.1"),
         ({"public_host": "hub.example", "insecure_http": True}, "127.0.0.1"),
+        ({"public_host": "hub.example", "trusted_proxies": "127.0.0.1"}, "127.0.0.1"),
         ({"public_url": "https://hub.example"}, "127.0.0.1"),
     ],
 )

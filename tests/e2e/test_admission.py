@@ -29,11 +29,13 @@ def test_people_keep_their_say_about_data_consent_and_fingerprints(tmp_path: Pat
         failed = murmur(*line_a, "-o", "t.file=wrong.txt")
         assert (failed.code, started) == (1, [])
         assert "run the line again" in failed.out
-        declined = murmur(*line_a, "-o", "t.file=rows.txt", terminal=True, answers="n\n")
-        assert (declined.code, started) == (0, [])
+        declined = murmur(*line_a, "-o", "t.file=rows.txt", answers="y\n")  # to the new file, and then no answer
+        assert (declined.code, started) == (1, [])
         assert "without approval" in declined.out
-        murmur(*line_a, "-o", "t.file=rows.txt", terminal=True, answers="y\n")
-        assert len(started) == 1
+        murmur(*line_a, "-o", "t.file=all.txt", answers="n\ny\n")
+        murmur(*line_a, answers="y\n")
+        assert len(started) == 2
+        assert "rows.txt" in Path("murmur-client/client.toml").read_text()
 
         murmur(*line_b[:-1], "--dir", "b")
         approved = murmur("coordinator", "approve", "a", "b", "c", *data, terminal=True, answers="y\n\n")

@@ -49,13 +49,13 @@ def start_federation(network: Network, *, at_lyon: str) -> Host:
     variables = {"bern": "", "lyon": at_lyon, "oslo": f"HTTPS_PROXY={squid.URL}"}
     for site, line in zip(sites, re.findall("^murmur .*", invitations, re.MULTILINE), strict=True):
         install(site, site.name)
-        site.start(f"env {variables[site.name]} {line}", "agent")
+        site.start(f"env {variables[site.name]} {line} <<<y", "agent")
     for site in sites:
         site.wait_for("agent", "waiting for an admin")
 
     for listed in json.loads(hub.run("murmur coordinator clients --json")):
         assert listed["fingerprint"] in network.hosts[listed["id"]].log("agent")
-    hub.run("murmur coordinator approve bern lyon oslo")
+    hub.run("yes | murmur coordinator approve bern lyon oslo")
     return hub
 
 
@@ -90,9 +90,12 @@ def test_squid_and_two_machines_give_the_simulated_model_through_a_partition_and
     oslo.wait_for("agent", "coordinator not available")
     assert "through the proxy" in oslo.log("agent")
 
+    (copy_of_model,) = gpu2.folder.glob("tmp/murmur-ranks-*/*/model")
+
     network.reconnect(oslo)
     network.power_on("gpu2").start(join_command, "ranks")
     assert_model_of_simulation(network)
+    assert not copy_of_model.exists()
     assert re.findall(r"training done .*\.(\d)\.\d+\.oslo.* steps=7", oslo.log("agent")) == ["1", "2", "3"]
 
 

@@ -39,7 +39,7 @@ def test_each_message_leads_through_inspection_and_sites_follow_a_move(network: 
     oslo.run(f"{oslo_line} --proxy-ca hospital.pem; rm hospital.pem")
     bern.run(bern_line)
 
-    hub.run("murmur coordinator approve bern oslo")
+    hub.run("yes | murmur coordinator approve bern oslo")
     for site in (bern, oslo):
         site.start("murmur client join", "agent")
     for site in (bern, oslo):

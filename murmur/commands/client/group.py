@@ -71,7 +71,10 @@ def enroll(
 
         tasks = task_entries(task or [], parse_values(option))
         if start and not new_key and has_enrolled(join, name, directory):
-            out.print(f"{plain(name)} is enrolled already, so only its tasks are updated.")
+            out.print(f"{plain(name)} is enrolled already. If its key was revoked, add --new-key.")
+            if share_totals or processes or proxy or proxy_ca:
+                out.print("Only --task and --option apply again: change other settings in client.toml.", style="yellow")
+            print_answer(directory)
             correct_tasks(directory, tasks)
             raise typer.Exit(check_and_start(directory))
         if start and not (tasks or new_key):

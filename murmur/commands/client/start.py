@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from pathlib import Path
-
-import typer
 
 from murmur.clients.agent.agent import main as run_agent
 from murmur.clients.agent.enrolment import is_invited
@@ -14,7 +11,7 @@ from murmur.clients.identity import load_identity
 from murmur.clients.settings import FILE, TaskEntry, change_settings, load_settings, with_tasks
 from murmur.clients.site.policy_text import describe_participation
 from murmur.commands.client.check_report import check_command, find_site
-from murmur.commands.output import FAILED, out, plain, shell_command
+from murmur.commands.output import FAILED, confirms, out, plain, shell_command
 from murmur.protocol.joining import parse_join
 
 EXAMPLES_CHECKED = 2000
@@ -26,10 +23,20 @@ def has_enrolled(join: str, name: str, directory: Path) -> bool:
 
 
 def correct_tasks(directory: Path, tasks: Mapping[str, TaskEntry]) -> None:
-    """Give the site's tasks the code and options of the command line."""
-    without_tasks = load_settings(directory).model_copy(update={"tasks": {}})
-    for name, entry in with_tasks(without_tasks, tasks).tasks.items():
-        change_settings(directory, ("tasks", name), {"reference": entry.reference, "options": entry.options})
+    """Add the command line's tasks and options to client.toml. Ask before changing a value, and remove none."""
+    settings = load_settings(directory)
+    without_tasks = settings.model_copy(update={"tasks": {}})
+    for name, new in with_tasks(without_tasks, tasks).tasks.items():
+        old = settings.tasks.get(name, new)
+        reference = _choose(name, old.reference, new.reference)
+        options = dict(old.options)
+        for key, value in new.options.items():
+            options[key] = _choose(f"{name}.{key}", options.get(key, value), value)
+        change_settings(directory, ("tasks", name), {"reference": reference, "options": options})
+
+
+def _choose(key: str, old: object, new: object) -> object:
+    return new if old == new or confirms(f"{FILE} has {key} = {old}. Change it to {new}?") else old
 
 
 def check_and_start(directory: Path) -> int:
@@ -49,6 +56,6 @@ def check_and_start(directory: Path) -> int:
     join_command = shell_command("murmur", "client", "join", dir=directory)
     out.print(f"To start the agent another time: {join_command}", soft_wrap=True)
 
-    if sys.stdin.isatty() and not typer.confirm("Take part under this policy, and start the agent now?", default=None):
-        return 0
+    if not confirms("Take part under this policy, and start the agent now?"):
+        return FAILED
     return run_agent(["--dir", str(directory)])

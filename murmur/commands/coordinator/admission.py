@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -11,7 +10,7 @@ import typer
 
 from murmur.commands.connection import Data, connected
 from murmur.commands.options import Json
-from murmur.commands.output import FAILED, err, exit_on_error, out, plain, print_json
+from murmur.commands.output import FAILED, confirms, err, exit_on_error, out, plain, print_json
 
 if TYPE_CHECKING:
     from murmur.protocol.views.clients import ClientView, InvitationView
@@ -125,7 +124,7 @@ def _flag_arguments(values_by_flag: dict[str, Sequence[str]]) -> list[str]:
 
 
 def approve(name: Names, data: Data = None) -> None:
-    """Approve sites. Compare their key fingerprints with them first: for several, a terminal shows each and asks."""
+    """Approve sites. Compare their key fingerprints with them first: for several, it shows each and asks."""
     with exit_on_error(), connected(data) as client:
         confirmed = name if len(name) == 1 else _confirmed_sites(name, client.clients())
         for site in confirmed:
@@ -136,19 +135,15 @@ def approve(name: Names, data: Data = None) -> None:
 
 
 def _confirmed_sites(names: Sequence[str], sites: Sequence[ClientView]) -> list[str]:
-    """Return the names that have enrolled, without those whose fingerprint a person at the terminal rejects."""
+    """Return the names that have enrolled, without those whose fingerprint the admin does not confirm."""
     enrolled = {site.id: site for site in sites if site.state != "revoked"}
     confirmed: list[str] = []
     for name in dict.fromkeys(names):
         site = enrolled.get(name)
         if site is None:
             err.print(f"[yellow]{plain(name)} has not enrolled[/], so it is not approved")
-        elif site.state == "active" or _confirms(f"Has {name} told you the fingerprint {site.fingerprint}?"):
+        elif site.state == "active" or confirms(f"Has {name} told you the fingerprint {site.fingerprint}?"):
             confirmed.append(name)
         else:
             err.print(f"[yellow]{plain(name)} is not approved.[/] If its fingerprint differs, revoke it.")
     return confirmed
-
-
-def _confirms(question: str) -> bool:
-    return not sys.stdin.isatty() or typer.confirm(question, err=True)

@@ -16,7 +16,7 @@ from murmur.coordinator.announcer import Announcer
 from murmur.coordinator.settings import Settings
 from murmur.protocol import PROTOCOL_VERSION
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.moves import AskMove, Move
+from murmur.protocol.moves import AskMove, Move, Whereabouts
 
 OLD = "https://old.example"
 NEW = "https://new.example"
@@ -76,6 +76,7 @@ def test_a_site_that_was_off_during_the_move_follows_it_afterwards(world):
     assert (world.folder / "ca.pem").exists()
 
     world.reachable = {"new.example"}
+    world.announce(next_url=NEW, next_ca="system", tls_cert="public.pem")
     assert world.run_agent() == NEW
     assert world.announcer.state_of("a") == "moved"
     assert not (world.folder / "ca.pem").exists()
@@ -96,13 +97,34 @@ def test_a_withdrawn_move_is_forgotten(world):
     assert world.run_agent() == OLD
 
 
+@pytest.mark.parametrize("move", [{"next_url": NEW}, {"next_url": NEW, "next_ca": "system"}])
+def test_a_proxy_that_withholds_a_withdrawal_does_not_make_the_move_happen(world, move):
+    world.announce(**move)
+    world.reachable = {"old.example"}
+    world.run_agent()
+    world.announce(public_host="old.example")
+    world.reachable = {"new.example"}
+    assert world.run_agent() == OLD
+    assert (world.folder / "ca.pem").exists()
+
+
+def test_behind_inspection_a_site_follows_a_move_whose_announcement_has_ended(world):
+    world.announce(next_url=NEW)
+    world.reachable = {"old.example"}
+    world.run_agent()
+    world.announce(public_host="new.example")
+    world.reachable.add("new.example")
+    assert world.run_agent() == NEW
+
+
 @pytest.mark.parametrize("forgery", ["other key", "changed", "repeated"])
 def test_a_forged_announcement_is_ignored(world, forgery, caplog):
     genuine = world.answer
+    forged = Whereabouts(hosts=(), has_own_ca=True, move=Move(url=NEW))
     if forgery == "other key":
         world.announce(b"a proxy's key", next_url=NEW)
     elif forgery == "changed":
-        world.answer = lambda question: genuine(question).model_copy(update={"move": Move(url=NEW)})
+        world.answer = lambda question: genuine(question).model_copy(update={"whereabouts": forged})
     else:
         world.announce(next_url=NEW)
         world.answer = lambda _: genuine(AskMove(nonce="0" * 32))
@@ -125,6 +147,9 @@ def test_a_replaced_ca_announces_nothing_more_and_no_private_key_is_sent(world):
     bundle = world.folder / "bundle.pem"
     bundle.write_bytes(next_key + next_ca.read_bytes())
     world.announce(next_ca=str(bundle))
+    world.run_agent()
+    assert world.announcer.state_of("a") == "informed"
+    world.announce(next_key)
     world.run_agent()
     assert (world.folder / "ca.pem").read_text() == next_ca.read_text()
 

@@ -85,6 +85,7 @@ def test_the_group_equals_one_process_and_returns_after_each_loss(tmp_path):
             with pytest.raises(TrainerFailed) as caught:
                 trainer.run(endless, lambda progress: victims and victims.pop().kill())
             assert caught.value.killed
+            assert HERE not in caught.value.public
             trainer.run(replace(job, id="four"))
             assert apart(job) <= 1e-6
 
