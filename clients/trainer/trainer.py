@@ -142,7 +142,7 @@ class Trainer:
         self._launcher = launcher
         self._machines = machines
         self._forks = nodes is None and launcher is None and machines is None
-        self._wanted_processes = processes  # "auto" is decided where the ranks run
+        self._wanted_processes: int | Literal["auto"] = processes  # "auto" is decided where the ranks run
         self._group: _Group | None = None
         self._busy = threading.Lock()  # held while ranks are started or a job runs
         self._job: Job | None = None

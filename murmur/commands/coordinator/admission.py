@@ -15,11 +15,13 @@ from murmur.commands.output import FAILED, confirms, err, exit_on_error, out, pl
 if TYPE_CHECKING:
     from murmur.protocol.views.clients import ClientView, InvitationView
 
-Names = Annotated[list[str], typer.Argument(metavar="NAME...", help="the name of each site")]
+Name = Annotated[str, typer.Argument(help="the site's name")]
+Others = Annotated[list[str] | None, typer.Argument(help="the names of further sites")]
 
 
 def invite(
-    name: Names,
+    name: Name,
+    others: Others = None,
     study: Annotated[str, typer.Option(help="study that the client is to take part in")] = "",
     compose: Annotated[
         bool, typer.Option("--compose", help="write a folder to send, with which the agent runs in a container")
@@ -47,9 +49,10 @@ def invite(
     from murmur.protocol.joining import enroll_command
     from murmur.protocol.system.client_folder import ClientFolder
 
+    names = [*dict.fromkeys([name, *(others or ())])]
     if folder and not compose:
         raise typer.BadParameter("--out needs --compose")
-    if len(name) > 1 and (folder or display_name or contact):
+    if len(names) > 1 and (folder or display_name or contact):
         raise typer.BadParameter("--out, --display-name and --contact are for one site at a time")
     if start and study:
         raise typer.BadParameter("a study's sites must map their columns before they start: remove --start")
@@ -66,14 +69,14 @@ def invite(
         arguments.append("--start")
 
     # Each site gets either a command to run, or with --compose a folder that runs the agent in a container.
-    folders = {site: compose_folder(site) for site in name} if compose else {}
+    folders = {site: compose_folder(site) for site in names} if compose else {}
     with exit_on_error():
         for site_folder in folders.values():
             site_folder.check()  # before an invitation is created
 
         invitations: list[InvitationView] = []
         with connected(data) as client:
-            for site in dict.fromkeys(name):
+            for site in names:
                 invitation = client.invite(site)
                 invitations.append(invitation)
                 if display_name or contact:
@@ -93,7 +96,7 @@ def invite(
         )
     if json_:
         documents = [invitation.model_dump(mode="json") for invitation in invitations]
-        print_json(documents if len(name) > 1 else documents[0])
+        print_json(documents if len(names) > 1 else documents[0])
     else:
         _print_instructions(invitations, compose=compose)
 
@@ -123,14 +126,15 @@ def _flag_arguments(values_by_flag: dict[str, Sequence[str]]) -> list[str]:
     return words
 
 
-def approve(name: Names, data: Data = None) -> None:
+def approve(name: Name, others: Others = None, data: Data = None) -> None:
     """Approve sites. Compare their key fingerprints with them first: for several, it shows each and asks."""
+    names = [*dict.fromkeys([name, *(others or ())])]
     with exit_on_error(), connected(data) as client:
-        confirmed = name if len(name) == 1 else _confirmed_sites(name, client.clients())
+        confirmed = names if len(names) == 1 else _confirmed_sites(names, client.clients())
         for site in confirmed:
             client.approve(site)
             out.print(f"{plain(site)} is active")
-    if set(confirmed) != set(name):
+    if confirmed != names:
         raise typer.Exit(FAILED)
 
 
@@ -138,7 +142,7 @@ def _confirmed_sites(names: Sequence[str], sites: Sequence[ClientView]) -> list[
     """Return the names that have enrolled, without those whose fingerprint the admin does not confirm."""
     enrolled = {site.id: site for site in sites if site.state != "revoked"}
     confirmed: list[str] = []
-    for name in dict.fromkeys(names):
+    for name in names:
         site = enrolled.get(name)
         if site is None:
             err.print(f"[yellow]{plain(name)} has not enrolled[/], so it is not approved")
