@@ -2,11 +2,16 @@
 
 Conditional puts, paged listings, ranges and chunked uploads follow Amazon's API reference, so that tests use the real
 client library.
+
+To test a real server instead, give it an empty bucket named `bucket`, and set MURMUR_TEST_S3_URL to its address, along
+with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The tests share that bucket, so run one at a time. Those that backdate
+or damage objects, inject errors or count requests are skipped.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import threading
 import time
@@ -16,8 +21,12 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import NoReturn
 from urllib.parse import parse_qs, unquote, urlsplit
 from xml.sax.saxutils import escape
+
+import pytest
+from obstore.store import S3Store
 
 PAGE = 5  # keys per response of a listing: few, so that tests use several pages
 BUCKET = "bucket"
@@ -48,6 +57,50 @@ class Bucket:
     def environment(self) -> dict[str, str]:
         keys = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "us-east-1"}
         return {"AWS_ENDPOINT_URL": self.endpoint, "AWS_ALLOW_HTTP": "true", **keys}
+
+    def clear(self) -> None:
+        self.objects.clear()
+
+
+class Uncontrolled:
+    """Skips a test that sets an attribute, because the change would not reach the real server."""
+
+    def __init__(self, **attributes: object) -> None:
+        vars(self).update(attributes)
+
+    def __setattr__(self, name: str, value: object) -> NoReturn:
+        pytest.skip(f"cannot set `{name}` on a real S3 server")
+
+
+class RealBucket(Uncontrolled):
+    """The bucket of a real server, which tests read like a `Bucket`."""
+
+    def __init__(self, endpoint: str) -> None:
+        # Without keys, the library would ask a cloud's metadata service for them.
+        keys = {name: os.environ[name] for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")}
+        super().__init__(
+            environment={"AWS_ENDPOINT_URL": endpoint, "AWS_ALLOW_HTTP": "true", **keys},
+            store=S3Store(BUCKET, endpoint=endpoint, client_options={"allow_http": True}),
+        )
+
+    @property
+    def objects(self) -> dict[str, Uncontrolled]:
+        objects = {}
+        for key in self.list_keys():
+            response = self.store.get(key)
+            made_at = response.meta["last_modified"].timestamp()
+            objects[key] = Uncontrolled(data=bytes(response.bytes()), at=made_at)
+        return objects
+
+    @property
+    def requests(self) -> NoReturn:
+        pytest.skip("cannot count the requests to a real S3 server")
+
+    def list_keys(self) -> list[str]:
+        return [entry["path"] for entry in self.store.list().collect()]
+
+    def clear(self) -> None:
+        self.store.delete(self.list_keys())
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -160,7 +213,24 @@ def entry(key: str, found: Object) -> str:
 
 
 @contextmanager
-def serving() -> Iterator[Bucket]:
+def serving() -> Iterator[Bucket | RealBucket]:
+    endpoint = os.environ.get("MURMUR_TEST_S3_URL")
+    with real_bucket(endpoint) if endpoint else in_memory() as bucket:
+        yield bucket
+
+
+@contextmanager
+def real_bucket(endpoint: str) -> Iterator[RealBucket]:
+    bucket = RealBucket(endpoint)
+    assert not bucket.list_keys(), f"{endpoint}/{BUCKET} must be empty, because the tests delete its objects"
+    try:
+        yield bucket
+    finally:
+        bucket.clear()
+
+
+@contextmanager
+def in_memory() -> Iterator[Bucket]:
     bucket = Bucket()
     server = ThreadingHTTPServer(("127.0.0.1", 0), type("BucketHandler", (Handler,), {"bucket": bucket}))
     server.daemon_threads = True

@@ -69,7 +69,7 @@ def test_a_process_that_dies_at_any_step_leaves_whole_blobs(bucket: Bucket, tmp_
             if passed == step:
                 raise Killed(name)
 
-        bucket.objects.clear()
+        bucket.clear()
         blobs = S3Blobs("s3://bucket/p", tmp_path / f"{step}")
         blobs.failpoint = reached
         try:
@@ -125,6 +125,26 @@ def test_storing_a_blob_waits_while_it_is_being_collected(bucket: Bucket, blobs:
     other.wait = wait
     assert adopt(other, DATA) == HASH
     assert bucket.objects[KEY].data == DATA, "the sweep took what was relied on"
+
+
+def test_a_collection_follows_the_times_that_the_server_reports(
+    bucket: Bucket, blobs: S3Blobs, monkeypatch: pytest.MonkeyPatch
+):
+    """Backdates nothing, so it also runs with a real server."""
+    monkeypatch.setattr(s3, "YOUNG_S", 0.0)
+    adopt(blobs, DATA)
+    adopt(blobs, b"garbage")
+    blobs.append("abandoned", 0, b"x", limit_bytes=2)
+    cutoff = time.time()
+    time.sleep(1.1)  # Last-Modified has whole seconds
+
+    def renew_one(stored: set[str]) -> set[str]:
+        blobs.keep(HASH)
+        return stored
+
+    swept = blobs.sweep(renew_one, set(), grace_s=DAY_S, now=cutoff + DAY_S)
+    assert (swept.blobs, swept.parts) == (1, 1)
+    assert list(bucket.objects) == [KEY]
 
 
 def test_marks_of_a_dead_collection_are_ignored_and_deleted(bucket: Bucket, blobs: S3Blobs):
@@ -214,7 +234,7 @@ def test_a_blob_that_was_deleted_elsewhere_leaves_the_cache(bucket: Bucket, blob
 def test_a_full_disk_under_the_cache_loses_nothing(bucket: Bucket, tmp_path: Path):
     hit: set[str] = set()
     for at in range(1, 20):
-        bucket.objects.clear()
+        bucket.clear()
         disk = FullDisk()
         blobs = S3Blobs("s3://bucket/p", tmp_path / f"{at}", disk=disk)
         assert blobs.room() == math.inf
