@@ -134,7 +134,9 @@ class Agent:
         self._site.use_policy(settings.policy)
         self._catching_up = CatchingUp(self._site, self._link)
 
-        self._machines = Roster(settings.machines, settings.machines_port) if settings.machines else None
+        self._machines = (
+            Roster(settings.machines, settings.machines_port, settings.workdir) if settings.machines else None
+        )
         make_trainer = make_trainer or self._make_trainer
         self._trainers: Mapping[str, ManagedTrainer] = {
             name: make_trainer(name, entry) for name, entry in settings.tasks.items()

@@ -150,7 +150,8 @@ class Moving:
         else:
             cause = self._why_unconfirmed(move, answer, nonce)
         if cause:
-            self._log_once("the announced address or CA does not work yet", f"{move.url or self._url}: {cause}")
+            level = logging.WARNING if self._link.trouble else logging.INFO  # before the move, this is expected
+            self._log_once("the announced address or CA does not work yet", f"{move.url or self._url}: {cause}", level)
         return not cause
 
     def _why_unconfirmed(self, move: Move, answer: Announcement, nonce: str) -> str:
@@ -181,10 +182,10 @@ class Moving:
         trust = {"": "unchanged", SYSTEM: "those of this machine"}.get(move.ca, "a new one")
         return {"url": move.url or self._url, "ca": trust}
 
-    def _log_once(self, event: str, why: str) -> None:
+    def _log_once(self, event: str, why: str, level: int = logging.WARNING) -> None:
         if why not in self._logged_problems:
             self._logged_problems.add(why)
-            log.warning(event, extra={"why": why})
+            log.log(level, event, extra={"why": why})
 
 
 def _write_ca(ca: str, path: Path) -> Path | None:

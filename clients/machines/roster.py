@@ -9,19 +9,22 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from murmur import __version__
 from murmur.engine.task.job import Cancelled
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.commands import command_line
+from murmur.protocol.system.files import whole_file
 
-from ..settings import MACHINES_PORT
+from ..settings import MACHINES_PORT, Settings
 from .wire import End, Hello, Refusal, Welcome, Wire
 
 log = logging.getLogger(__name__)
 
 WAIT_S = 900.0  # how long a job waits for a machine; servers with GPUs need minutes to boot
 POLL_S = 0.25
+CONNECTED_FILE = "connected-machines"  # in the agent's working folder, for `murmur client status`
 
 
 @dataclass(eq=False, slots=True)
@@ -38,7 +41,7 @@ class Member:
 class Roster:
     """Accepts the machines' connections in the background. All trainers of an agent share it."""
 
-    def __init__(self, names: Sequence[str], port: int, wait_s: float = WAIT_S) -> None:
+    def __init__(self, names: Sequence[str], port: int, workdir: Path, wait_s: float = WAIT_S) -> None:
         """Listen on all addresses. Raise OperatorError if the port is not free."""
         self._names = tuple(names)
         self._wait_s = wait_s
@@ -47,9 +50,10 @@ class Roster:
         self._listener = _listen(port)
         self.port: int = self._listener.getsockname()[1]
 
-        host = socket.gethostname()
-        address = host if self.port == MACHINES_PORT else f"{host}:{self.port}"
-        self._command = command_line("murmur", "client", "ranks", agent=address)
+        self._command = join_command(self.port)
+        self._file = workdir / CONNECTED_FILE
+        self._file_lock = threading.Lock()
+        self._publish()
         self._log_missing(self._names)
         threading.Thread(target=self._accept, name="machines", daemon=True).start()
 
@@ -87,6 +91,10 @@ class Roster:
     def _is_connected(self, name: str) -> bool:
         return name in self._members and self._members[name].is_connected
 
+    def _publish(self) -> None:
+        with self._file_lock, suppress(OSError), whole_file(self._file) as file:
+            file.write("\n".join(filter(self._is_connected, self._names)).encode())
+
     def _log_missing(self, names: Sequence[str]) -> None:
         log.info("waiting for machines", extra={"machines": ", ".join(names), "run_there": self._command})
 
@@ -113,6 +121,7 @@ class Roster:
                     member.groups.discard(message.group)
             member.is_connected = False
             if self._members[member.name] is member and not self._closed.is_set():
+                self._publish()
                 log.warning("a machine is gone", extra={"machine": member.name})
 
     def _admit(self, wire: Wire, hello: Hello) -> Member | None:
@@ -136,8 +145,22 @@ class Roster:
         wire.send(Welcome())
         member = Member(name, hello.gpus, wire)
         self._members[name] = member
+        self._publish()
         log.info("a machine has joined", extra={"machine": name, "gpus": hello.gpus})
         return member
+
+
+def join_command(port: int) -> str:
+    """Return the command with which a further machine joins the agent on this one."""
+    host = socket.gethostname()
+    return command_line("murmur", "client", "ranks", agent=host if port == MACHINES_PORT else f"{host}:{port}")
+
+
+def missing_machines(settings: Settings) -> list[str]:
+    """Return the machines that the site's running agent waits for."""
+    file = settings.workdir / CONNECTED_FILE
+    connected = file.read_text().splitlines() if file.exists() else []
+    return [name for name in settings.machines if name not in connected]
 
 
 def _refuse(wire: Wire, remedy: str) -> None:

@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 HEARTBEAT_S = 10.0  # interval of empty messages from rank 0 while idle, to detect lost ranks
 POLL_S = 0.5  # interval of the checks for failed ranks
-CAUSE_WAIT_S = 1.5  # how long to wait for a lost peer to report its error
+CAUSE_WAIT_S = 5.0  # how long to wait for a lost peer to report its error
 CHUNK_BYTES = 64 << 20  # size of each message in which a file is sent to other nodes
 FAILURE_KEY = "failed"  # the store's key for a rank's final error
 
@@ -265,7 +265,7 @@ class AgentConnection:
             self.send({"failed": report})
         else:
             # The coordinator reads the reason, so the error's text, which has addresses, is only logged.
-            log.warning("another rank is gone", extra={"why": report["detail"].splitlines()[-1]})
+            log.warning("another rank is gone", extra={"why": report.get("problem", report)["detail"].splitlines()[-1]})
             self.report_lost_ranks("a process on this client's nodes is gone")
 
     def report_lost_ranks(self, reason: str) -> None:
@@ -379,7 +379,8 @@ class JobFileCopies:
 
     def _copy_to_nodes(self, path: Path, name: str) -> Path:
         """Broadcast rank 0's file to the leaders of the other nodes, and return its path on this node."""
-        local_path = self._folder / name if self._on_remote_node else path
+        # The job writes its own files beside these, such as its next local state.
+        local_path = self._folder / f"received-{name}" if self._on_remote_node else path
         if self._ranks.rank in self._leaders:
             size = torch.tensor([path.stat().st_size if self._ranks.rank == 0 else 0])
             dist.broadcast(size, src=0, group=self._leader_group)

@@ -144,6 +144,11 @@ class _Inbox:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+def _has_lost_peer(error: BaseException | None, world: int) -> bool:
+    may_be_communication_error = world > 1 and isinstance(error, (RuntimeError, dist.DistError))
+    return may_be_communication_error and bool(re.search(_LOST_PEER, str(error)))
+
+
 def describe_failure(error: BaseException, world: int) -> dict[str, Any]:
     """Describe an error for the agent: completely if it is Murmur's, otherwise by type and the end of its traceback.
 
@@ -156,15 +161,14 @@ def describe_failure(error: BaseException, world: int) -> dict[str, Any]:
     """
     public = public_text(error)
     if isinstance(error, MurmurError) and not isinstance(error, PrivacyRefusal):
-        return {"problem": error.problem() | {"public": public, "cause": type(error.__cause__).__name__}}
+        problem = {"problem": error.problem() | {"public": public, "cause": type(error.__cause__).__name__}}
+        return {**problem, "echo": True} if _has_lost_peer(error.__cause__, world) else problem
 
     traceback = traceback_text(error)
-    may_be_communication_error = world > 1 and isinstance(error, (RuntimeError, dist.DistError))
-    lost_peer = may_be_communication_error and bool(re.search(_LOST_PEER, str(error)))
     description: dict[str, Any] = {
         "kind": type(error).__name__,
         "detail": traceback[-TRACEBACK_CHARS:],
-        "echo": lost_peer,
+        "echo": _has_lost_peer(error, world),
         "public": public,
         "headline": headline(error)[:TRACEBACK_CHARS],
     }

@@ -126,10 +126,9 @@ class ScriptProcess:
         if link.poll():
             with suppress(EOFError, OSError):
                 return receive(link)
-        raise OperatorError(
-            f"the script's process has died with the status {self._process.wait(EXIT_S)}. If that is -9, the machine "
-            "has probably run out of memory"
-        ).without_data()
+        status = self._process.wait(EXIT_S)
+        hint = ": it was killed, perhaps because the machine ran out of memory" if status == -signal.SIGKILL else ""
+        raise OperatorError(f"the script's process has died with the status {status}{hint}").without_data()
 
     def _continue_set_up(self, request: str, **arguments: Any) -> AtLoop | Summand:
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import ssl
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -106,6 +107,24 @@ def choose_access(coordinator: str | Access | None, token: str | None, ca: str |
 def read_access(file: Path) -> Access:
     """Read the `operator.json` that a coordinator writes into its data folder when it starts."""
     return Access(**json.loads(file.read_text()), file=file)
+
+
+def tls_context(access: Access) -> ssl.SSLContext | None:
+    """Return a context that trusts an access's CA, or None for the default. Raise OperatorError for an unreadable CA.
+
+    A coordinator on this machine names no CA if its certificate is its organization's. `MURMUR_CA` then adds one.
+    """
+    is_local_https = access.file is not None and access.url.startswith("https:")
+    ca = access.ca or (os.environ.get("MURMUR_CA", "") if is_local_https else "")
+    if not ca:
+        return None
+    try:
+        context = ssl.create_default_context(cafile=ca)
+    except OSError as error:  # includes SSLError
+        raise OperatorError(f"cannot read the certificates in {ca}: {error.strerror}") from None
+    if not access.ca:
+        context.load_default_certs()
+    return context
 
 
 def _refuse_other_folder(access: Access, folder: Path) -> None:

@@ -12,12 +12,11 @@ from typing import Any, TypeVar
 import httpx
 from pydantic import BaseModel
 
-from murmur.client.access import Access, read_access
+from murmur.client.access import Access, read_access, tls_context
 from murmur.protocol.errors import (
     MurmurError,
     NotAllowed,
     NotAuthenticated,
-    OperatorError,
     TooLarge,
     Unavailable,
     from_problem,
@@ -30,7 +29,7 @@ from murmur.protocol.views import EventView
 
 V = TypeVar("V", bound=BaseModel)
 READ_S = 60.0  # the default timeout for reading from a response
-TO_TRUST = "To trust the coordinator's own CA, set MURMUR_CA to a copy of its tls/ca.pem"
+TO_TRUST = "To trust a CA, set MURMUR_CA to its PEM file, such as a copy of the coordinator's tls/ca.pem"
 TIMEOUT = httpx.Timeout(30, read=READ_S)
 
 
@@ -50,10 +49,7 @@ class Transport:
         Raises:
             OperatorError: The file with the certificate authority can't be read.
         """
-        try:
-            verify: Any = ssl.create_default_context(cafile=access.ca) if access.ca else True
-        except OSError as error:  # includes SSLError
-            raise OperatorError(f"cannot read the certificates in {access.ca}: {error.strerror}") from None
+        verify: Any = tls_context(access) or True
 
         self.url = access.url
         self.data_folder = access.data

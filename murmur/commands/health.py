@@ -44,15 +44,21 @@ def check_readiness(data: Path | None) -> str:
     import httpx
 
     from murmur.client import find_access
+    from murmur.client.access import tls_context
+    from murmur.client.transport import TO_TRUST
+    from murmur.protocol.system.connection_failures import describe_failure
 
     access = find_access(data)
     url = access.local or access.url  # `local` is set only on the coordinator's machine
     try:
-        context = ssl.create_default_context(cafile=access.ca or None)
+        context = tls_context(access) or ssl.create_default_context()
         with httpx.Client(verify=context, timeout=TIMEOUT_S, trust_env=False) as http:
             # The URL may be a local one, but a certificate that the operator supplied has only the public name.
             response = http.get(f"{url}/healthz/ready", extensions={"sni_hostname": httpx.URL(access.url).host})
         why_not_ready = response.json()["troubles"]
+    except httpx.TransportError as error:
+        failure = describe_failure(error, url, proxy="", to_trust=TO_TRUST)
+        raise Unavailable(f"{url} cannot be reached: {failure}") from None
     except (httpx.HTTPError, OSError, ValueError, KeyError, TypeError) as error:
         raise Unavailable(f"{url} cannot be reached: {error or type(error).__name__}") from None
 

@@ -17,12 +17,13 @@ from . import squid, task
 from .network import Host, Network
 
 SITES = ("bern", "lyon", "oslo")
+MACHINES = """MURMUR_CLIENT_MACHINES='["gpu2"]'"""
 RECIPE = """
 name = "line"
 task = "line"
 rounds = 3
 seed = 1
-strategy.name = "fedavg"
+strategy.name = "scaffold"  # it keeps local state, which the second machine needs too
 train = {lr = 0.05, batch_size = 8, epochs = 1}
 """
 
@@ -67,12 +68,14 @@ def assert_model_of_simulation(network: Network) -> None:
 
     tasks = {site: task.Line(str(network.hosts[site].home / "rows.txt")) for site in SITES}
     simulated = murmur.simulate(tasks, load_recipe(hub.home / "recipe.toml"), backend="sequential")
-    torch.testing.assert_close(load_file(hub.home / "model.safetensors"), simulated.state_dict(), atol=1e-4, rtol=0)
+    model = load_file(hub.home / "model.safetensors")
+    for name, expected in simulated.state_dict().items():
+        torch.testing.assert_close(model[name], expected, atol=1e-4, rtol=0)
 
 
 @pytest.mark.slow
 def test_squid_and_two_machines_give_the_simulated_model_through_a_partition_and_a_power_loss(network: Network):
-    hub = start_federation(network, at_lyon="""MURMUR_CLIENT_MACHINES='["gpu2"]'""")
+    hub = start_federation(network, at_lyon=MACHINES)
     lyon, oslo, gpu2 = (network.hosts[name] for name in ("lyon", "oslo", "gpu2"))
     (join_command,) = set(re.findall("murmur client ranks --agent lyon", lyon.log("agent")))
     gpu2.start(join_command, "ranks")
@@ -87,10 +90,11 @@ def test_squid_and_two_machines_give_the_simulated_model_through_a_partition_and
     for host in (gpu2, oslo):
         (host.home / "hold").unlink()
     lyon.wait_for("agent", "a machine is gone machine=gpu2")
+    assert "gpu2 has not joined" in lyon.attempt(f"{MACHINES} murmur client status").stdout
     oslo.wait_for("agent", "coordinator not available")
     assert "through the proxy" in oslo.log("agent")
 
-    (copy_of_model,) = gpu2.folder.glob("tmp/murmur-ranks-*/*/model")
+    (copy_of_model,) = gpu2.folder.glob("tmp/murmur-ranks-*/*/received-model")
 
     network.reconnect(oslo)
     network.power_on("gpu2").start(join_command, "ranks")

@@ -50,6 +50,9 @@ def test_each_message_leads_through_inspection_and_sites_follow_a_move(network: 
     hub.start(
         "murmur coordinator serve --public-host new.test --port 443 --tls-cert chain.pem --tls-key key.pem", "new"
     )
+    hub.wait_for("new", "sign in")
+    assert "MURMUR_CA" in hub.attempt("murmur coordinator clients").stdout
+    hub.run("export MURMUR_CA=ca.pem; murmur coordinator clients; murmur coordinator health")
     for site in (bern, oslo):
         site.wait_for("agent", "followed the coordinator's move")
         site.wait_for("agent", "coordinator reachable again url=https://new.test")

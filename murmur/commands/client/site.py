@@ -13,6 +13,7 @@ from murmur.clients.agent.peer_keys import PeerKeys
 from murmur.clients.agent.work_folders import current_work
 from murmur.clients.checks.connection_check import check_connection
 from murmur.clients.identity import load_identity
+from murmur.clients.machines.roster import join_command, missing_machines
 from murmur.clients.settings import FILE, Settings, SitePolicy, load_settings
 from murmur.clients.site.record import FILE as RECORD
 from murmur.clients.site.record import Record
@@ -128,6 +129,8 @@ def _local_status(settings: Settings) -> list[CheckResult]:
     if pid := agent_pid(settings.directory):
         findings.append(green("agent", f"running, process {pid}"))
         findings += [green("work", _format_progress(work)) for work in current_work(settings.workdir)]
+        for name in missing_machines(settings):
+            findings.append(red("machines", f"{name} has not joined", f"there: {join_command(settings.machines_port)}"))
     else:
         findings.append(yellow("agent", "not running", command("join")))
 

@@ -290,11 +290,13 @@ model.command()(ask)
 
 
 def _warn_if_outdated(client: Client, run_id: str) -> None:
-    """Print the warnings of a study's result that a later change has outdated. Other runs have none."""
+    """Warn of a run that has failed, and of a study's result that a later change has outdated."""
     from murmur.protocol.errors import NotFound
     from murmur.protocol.run_kinds import RunKind
 
     run = client.run(run_id, rounds=0).run
+    if run.state == "failed":
+        err.print(plain(f"The run {run_id} has failed, so its model is unfinished."), style="yellow", soft_wrap=True)
     if run.recipe.run_kind is not RunKind.ANALYSIS or run.state != "finished":
         return
     with suppress(NotFound):  # without its study or its last version, there is nothing to compare

@@ -37,8 +37,8 @@ def greeting(roster: Roster, version: str = __version__):
     ("named", "version", "remedy"),
     [("127.0.0.2", __version__, "add 127.0.0.1 to `machines`"), (HERE, "0.0.1", "install the same")],
 )
-def test_only_a_named_machine_with_the_same_release_joins(named, version, remedy):
-    with closing(Roster([named], 0, wait_s=0)) as roster, greeting(roster, version) as messages:
+def test_only_a_named_machine_with_the_same_release_joins(named, version, remedy, tmp_path):
+    with closing(Roster([named], 0, tmp_path, wait_s=0)) as roster, greeting(roster, version) as messages:
         (refusal,) = messages
         assert remedy in refusal.why
         with pytest.raises(OperatorError, match=f"{named} has not joined this agent: run `murmur client ranks --agent"):
@@ -47,8 +47,8 @@ def test_only_a_named_machine_with_the_same_release_joins(named, version, remedy
             roster.wait_for_all(lambda: True)
 
 
-def test_a_machines_new_connection_replaces_its_old_one_and_a_port_scan_does_not():
-    with closing(Roster(["localhost"], 0)) as roster, greeting(roster) as first:
+def test_a_machines_new_connection_replaces_its_old_one_and_a_port_scan_does_not(tmp_path):
+    with closing(Roster(["localhost"], 0, tmp_path)) as roster, greeting(roster) as first:
         assert next(first) == Welcome()
         (member,) = roster.wait_for_all(lambda: False)
         with socket.create_connection((HERE, roster.port)) as scan:
@@ -63,7 +63,7 @@ def test_a_machines_new_connection_replaces_its_old_one_and_a_port_scan_does_not
 
 @pytest.mark.slow
 def test_the_group_equals_one_process_and_returns_after_each_loss(tmp_path):
-    roster = Roster([HERE], 0)
+    roster = Roster([HERE], 0, tmp_path)
     command = [sys.executable, "-m", "murmur", "client", "ranks", "--agent", f"{HERE}:{roster.port}"]
     machine = subprocess.Popen(command)
     job = make_job(tmp_path)
@@ -90,7 +90,7 @@ def test_the_group_equals_one_process_and_returns_after_each_loss(tmp_path):
             assert apart(job) <= 1e-6
 
         roster.close()  # the agent restarts
-        roster = Roster([HERE], roster.port)
+        roster = Roster([HERE], roster.port, tmp_path)
         with (
             Trainer(ROWS, {"fault": "raises on rank 1"}, workdir=tmp_path, machines=roster) as trainer,
             pytest.raises(TrainerFailed, match=f"(?s)on {HERE}: .*the drawer of rank 1 is empty"),

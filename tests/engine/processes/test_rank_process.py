@@ -27,6 +27,11 @@ def test_a_lost_peer_is_distinguished_from_an_own_error():
     assert describe_failure(lost, world=2)["echo"]
     assert describe_failure(raised(dist.DistBackendError("NCCL communicator was aborted on rank 0")), world=2)["echo"]
     assert not describe_failure(lost, world=1)["echo"]
+
+    of_a_script = OperatorError("train.py has failed before its loop")
+    assert "echo" not in describe_failure(of_a_script, world=2)
+    of_a_script.__cause__ = lost
+    assert describe_failure(of_a_script, world=2)["echo"]
     assert not describe_failure(raised(RuntimeError("mat1 and mat2 shapes cannot be multiplied")), world=2)["echo"]
     assert not describe_failure(raised(LookupError("the connection closed file is missing")), world=2)["echo"]
 

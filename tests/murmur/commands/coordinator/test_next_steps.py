@@ -199,6 +199,7 @@ def test_a_pending_site_is_approved_at_the_same_coordinator(monkeypatch: pytest.
     client = connected.return_value.__enter__.return_value
     client.clients.return_value = [site]
     monkeypatch.setattr("murmur.commands.coordinator.group.connected", connected)
+    monkeypatch.setattr("murmur.commands.coordinator.admission.connected", connected)
     monkeypatch.setattr("murmur.protocol.views.task_files.differing_tasks", lambda _: {})
 
     command = murmur("coordinator", "clients", "--data", DATA).out.partition("then: ")[2]
