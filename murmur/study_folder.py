@@ -20,11 +20,11 @@ from murmur.study_results import StudyResult
 from murmur.tables.columns import Source, event_of
 from murmur.tables.dictionaries import Imported, import_dictionary
 from murmur.tables.grid import find
-from murmur.tables.infer import names_follow_up
+from murmur.tables.infer import names_follow_up, without_missing
 from murmur.tables.joint_dictionary import MOST_CODES, NAMES_SITE, propose_jointly, site_columns
 from murmur.tables.matches import TableMatches, match_tables
 from murmur.tables.read import Table, read_table
-from murmur.tables.repeated_people import RepeatedPeople, find_repeated_people
+from murmur.tables.repeated_people import LEAST_REPEATS, RepeatedPeople, find_repeated_people
 from murmur.tables.study import (
     Mapping,
     Study,
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 DICTIONARY_FILE = "study.toml"
 QUESTIONS_FILE = "questions.toml"
 REPORT_FOLDER = "report"
+GUESSED = "# Guessed from the tables. While this line is here, `study try` adds the columns that a formula needs."
 _LARGEST_MEDIAN_COUNT = 10  # whole numbers with a higher median are more often scores or measurements
 
 
@@ -153,11 +154,13 @@ class StudyFolder:
         """Return a column that seems to identify people with several rows, unless the dictionary's person does so."""
         person = self.dictionary.person
         tables = [_read_site_table(site.map) for site in self.sites]
+        repeats = 0
         for site, table in zip(self.sites, tables, strict=True):
             match = site.columns.match(person)
-            identifiers = table.columns.get(match.header, []) if match else []
-            if len(set(identifiers)) < len(identifiers):
-                return None
+            identifiers = without_missing(table.columns.get(match.header, [])) if match else []
+            repeats += len(identifiers) - len(set(identifiers))
+        if repeats >= LEAST_REPEATS:
+            return None
         return find_repeated_people(tables, besides=self.needed_columns(formulas))
 
     def with_person(self, name: str) -> StudyFolder:
@@ -170,8 +173,9 @@ class StudyFolder:
         change_person(self.dictionary_file, name)
         for site in self.sites:  # what was guessed about it as a number no longer applies
             mapping = load_mapping(site.map)
-            source = Source.model_validate({"from": mapping.source(name).from_})
-            change_mapping(site.map, {"columns": mapping.columns | {name: source}})
+            source = Source.model_validate(mapping.source(name).model_dump(include={"from_", "missing", "values"}))
+            if source != mapping.source(name):
+                change_mapping(site.map, {"columns": mapping.columns | {name: source}})
 
         checked = prepare_study([site.table for site in self.sites], self.path)
         sites = [replace(site, columns=new.columns) for site, new in zip(self.sites, checked.sites, strict=True)]
@@ -201,7 +205,11 @@ class StudyFolder:
 
     def report(self, formulas: Sequence[str] = (), *, event: str = "", where: str = "") -> list[StudyResult]:
         """Do what `write_report` does, and return the results without the crude estimates."""
-        return self.write_report(formulas, event=event, where=where).results
+        results = self.write_report(formulas, event=event, where=where).results
+        outcome = self.dictionary.columns.get(self.dictionary.outcome)
+        if len(results) == 1 and not (formulas or event) and outcome and len(outcome.categories) > 2:
+            raise OperatorError(f'say which of {", ".join(outcome.categories)} is the event, as in event="A or B"')
+        return results
 
     def write_report(
         self,
@@ -437,8 +445,8 @@ def prepare_study(
 ) -> StudyFolder:
     """Create a study's dictionary and a map for each table in a folder, and check the tables.
 
-    A dictionary or map that the folder already has is kept, so a person can correct it between two calls. Without
-    `dictionary`, it gets the columns that the formulas need.
+    A dictionary or map that the folder already has is kept, so a person can correct it between two calls. Only a
+    guessed dictionary gets the columns that the formulas need.
 
     Args:
         tables: A file for each site.
@@ -468,7 +476,7 @@ def prepare_study(
     changed_columns: tuple[str, ...] = ()
     if not dictionary_file.exists():
         imported = _create_dictionary(dictionary_file, maps, dictionary, outcome, formulas)
-    elif formulas and not dictionary:
+    elif formulas and GUESSED in toml.decode(dictionary_file.read_bytes()):
         changed_columns = _adapt_dictionary(dictionary_file, maps, formulas)
     study = load_study(dictionary_file)
     if outcome and not find([study.outcome], outcome):
@@ -568,7 +576,7 @@ def _create_dictionary(
         first_table = next(iter(tables.values()))
         outcome = _find_outcome(outcome, formulas, [*first_table.columns])
         imported = propose_jointly(tables, outcome, has_formula=bool(formulas))
-        for name, column in columns_to_change(formulas, imported.columns, tables).items():
+        for name, column in columns_to_change(formulas, imported.columns, imported.person, tables).items():
             imported.left_out.pop(name, None)
             imported.add(name, column.model_dump(exclude_defaults=True))
 
@@ -579,7 +587,8 @@ def _create_dictionary(
     _refuse_left_out_terms(formulas, imported)
 
     study = make_study(study_name(file.resolve().parent.name), imported.columns, outcome, imported.person)
-    file.write_text(study_text(study), encoding="utf-8")
+    heading = "" if source else f"{GUESSED}\n"
+    file.write_text(heading + study_text(study), encoding="utf-8")
     return imported
 
 
@@ -588,17 +597,17 @@ def _adapt_dictionary(file: Path, maps: dict[Path, Path], formulas: Sequence[str
 
     A column stays as it is if someone has said more about it, such as its codes for missing values.
     """
-    columns = load_study(file).columns
+    study = load_study(file)
+    columns = study.columns
     tables = {table: _read_site_table(path) for table, path in maps.items()}
     sources = [entry for path in maps.values() for entry in load_mapping(path).columns.items()]
     renamed = {source.from_ for name, source in sources if source.from_ != name} - columns.keys()
     recoded = {name for name, source in sources if source.missing or source.values or source.times != 1}
 
     changed: list[str] = []
-    for name, column in columns_to_change(formulas, columns, tables).items():
-        old = columns.get(name, column)
-        if name not in renamed | recoded and (old.missing, old.unit) == (column.missing, column.unit):
-            put_column(file, name, column.model_copy(update={"label": old.label}))
+    for name, column in columns_to_change(formulas, columns, study.person, tables).items():
+        if name not in renamed | recoded:
+            put_column(file, name, column)
             changed.append(name)
     return tuple(changed)
 

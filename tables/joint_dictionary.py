@@ -34,7 +34,7 @@ from .redcap_export import STRUCTURE_NAMES
 MOST_CODES = 5  # whole numbers with no more distinct values may be the codes of categories
 NAMES_SITE = "it is constant within each table"  # why such a column is left out
 _UNORDERED = re.compile(r"race|ethnic(ity| ?group)?|region|religion|occupation|marital( ?status)?|histology|(.+ )?type")
-_SUBTYPE = re.compile(r"\d+([a-z].*)?")  # but not 10+ or <5, which are measurements
+_SUBTYPE = re.compile(r"\d{1,2}([A-Za-z]\S{0,3})?")  # such as 4a or 4ER+, but not a measurement such as 10+ or <5
 _GROUPINGS = ("sex", "gender", "race", "ethnicity", "arm", "group")
 MIN_PEOPLE_IN_STUDY = 30  # no sum has fewer; and with fewer rows, a measurement can differ in every row by chance
 
@@ -120,6 +120,7 @@ def propose_named(name: str, tables: Mapping[Path, Table], *, is_factor: bool) -
     """Propose a column that a formula names, from its values alone. Return None if they suit no term.
 
     The range of a factor is that of its codes. Numbers mixed with other codes, such as 3, 4a and 4b, are categories.
+    The dictionary gets published, so it lists no free text, and no value of what may name people.
     """
     headers = {file: header for file, table in tables.items() if (header := _header_of(table, name))}
     sites = [
@@ -130,18 +131,29 @@ def propose_named(name: str, tables: Mapping[Path, Table], *, is_factor: bool) -
         return None
 
     column = _joint_column(name, sites)
-    if isinstance(column, Column) and not (is_factor and column.range):
-        return column
-    if isinstance(column, Column) and column.type == "whole":
-        lowest, *_, highest = _distinct_numbers(sites)
-        if highest - lowest < MAX_CATEGORIES:
-            return column.model_copy(update={"range": (lowest, highest)})
+    if isinstance(column, Column) and column.range and all(site.fits(column) for site in sites):
+        return _with_range_of_codes(column, sites) if is_factor and column.type == "whole" else column
+    if PERSONAL.fullmatch(loosen_name(name)) or names_identifier(name):
+        return None
 
-    codes = {cell.casefold(): cell for site in sites for cell in site.distinct_cells}
-    are_subtypes = len(codes) <= FEW_CATEGORIES and all(map(_SUBTYPE.fullmatch, codes))
-    if are_subtypes or (is_factor and len(codes) <= MAX_CATEGORIES):
-        return Column(categories=tuple(in_order(codes.values())))
-    return None
+    counts = Counter(cell for site in sites for cell in without_missing(site.cells))
+    are_few = len(counts) <= min(FEW_CATEGORIES, counts.total() / ROWS_PER_CATEGORY)
+    if are_few and all(map(_SUBTYPE.fullmatch, counts)):
+        spellings = {cell.casefold(): cell for cell in counts}
+        return Column(categories=tuple(in_order(spellings.values())))
+    return column if isinstance(column, Column) else None
+
+
+def _with_range_of_codes(whole: Column, sites: Sequence[_SiteColumn]) -> Column:
+    """Narrow a range for `factor`, if that can help. A rare end is rounded outwards, so it is no patient's value."""
+    counts = Counter(int(number) for site in sites for number in known_numbers(site.header, whole, site.table))
+    lowest = min(counts)
+    highest = max(counts)
+    if counts[lowest] < ROWS_PER_CATEGORY:
+        lowest -= lowest % 10
+    if counts[highest] < ROWS_PER_CATEGORY:
+        highest += -highest % 10
+    return whole.model_copy(update={"range": (lowest, highest)}) if 0 < highest - lowest < MAX_CATEGORIES else whole
 
 
 def site_columns(tables: Sequence[Table], names: Iterable[str]) -> list[str]:

@@ -50,8 +50,9 @@ def find_repeated_people(tables: Sequence[Table], besides: Collection[str] = ())
         if column.max() + 1 >= AGREEMENT * people:  # hardly any value is in two tables
             is_candidate = bool(traits) or are_adjacent
         else:
-            pooled_repeats = _repeats(column, is_known=column >= 0)
-            is_candidate = not all(_agrees(varying[trait], *pooled_repeats) for trait in traits)
+            later, earlier = _repeats(column, is_known=column >= 0)
+            across = site_of_row[later] != site_of_row[earlier]
+            is_candidate = not all(_agrees(varying[trait], later[across], earlier[across]) for trait in traits)
         if is_candidate:
             candidates.append(RepeatedPeople(name, people, traits))
     return max(candidates, key=lambda candidate: (len(candidate.traits), candidate.people), default=None)

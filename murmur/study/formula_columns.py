@@ -7,7 +7,6 @@ from pathlib import Path
 
 from murmur.protocol.formula_syntax import Node, split_formula
 from murmur.tables.columns import Column
-from murmur.tables.infer import MAX_CATEGORIES
 from murmur.tables.joint_dictionary import propose_named
 from murmur.tables.read import Table
 
@@ -28,9 +27,9 @@ def without_dot(formula: str) -> str:
 
 
 def columns_to_change(
-    formulas: Sequence[str], columns: Mapping[str, Column], tables: Mapping[Path, Table]
+    formulas: Sequence[str], columns: Mapping[str, Column], person: str, tables: Mapping[Path, Table]
 ) -> dict[str, Column]:
-    """Return the columns that the formulas need and that the dictionary lacks, or has in a form that they can't use."""
+    """Return the formulas' columns that the dictionary lacks, and their factors whose range is still the wide guess."""
     headers = [*next(iter(tables.values())).columns]
     nodes: list[Node] = []
     for formula in formulas:
@@ -39,21 +38,21 @@ def columns_to_change(
     names = {name for node in nodes for name in node.names}
     factors = {name for node in nodes for name in _factors_in(node)}
 
-    missing = [name for name in headers if name in names and name not in columns]
-    unsuited = [name for name, column in columns.items() if name in factors and _has_no_levels(column)]
-    proposals = {name: propose_named(name, tables, is_factor=name in factors) for name in (*missing, *unsuited)}
-    return {name: column for name, column in proposals.items() if column}
+    changed: dict[str, Column] = {}
+    for name in (header for header in headers if header in names):
+        old = columns.get(name)
+        if old is None or old.type == "text":
+            new = propose_named(name, tables, is_factor=name in factors)
+        elif name in factors and old == propose_named(name, tables, is_factor=False):
+            new = propose_named(name, tables, is_factor=True)
+        else:
+            continue
+        if new and new != old and name != person:
+            changed[name] = new
+    return changed
 
 
 def _factors_in(node: Node) -> set[str]:
     if node.kind == "call" and node.value in FACTOR_CALLS:
         return {part.value for part in node.parts[:1] if part.kind == "name"}
     return set[str]().union(*map(_factors_in, node.parts))
-
-
-def _has_no_levels(column: Column) -> bool:
-    """Return whether a column is a number whose range gives `factor` no list of levels."""
-    if column.range is None:
-        return False
-    low, high = column.range
-    return column.type != "whole" or high - low >= MAX_CATEGORIES

@@ -18,7 +18,7 @@ from murmur.study_folder import prepare_study
 from murmur.tables.check import check_site
 from murmur.tables.columns import Column, likely_events
 from murmur.tables.read import read_table
-from murmur.tables.study import load_mapping, load_mapping_and_dictionary
+from murmur.tables.study import load_mapping, load_mapping_and_dictionary, put_column
 
 from ..command import Done, murmur
 
@@ -397,7 +397,7 @@ def test_a_status_with_three_codes_is_not_regressed_linearly():
 def test_a_formula_gets_its_columns_and_levels_whatever_was_guessed(is_second_call: bool):
     columns = {
         "motor": lambda rng: rng.randint(1, 6),
-        "dose": lambda rng: rng.choice([0, 250, 500]),
+        "dose": lambda rng: rng.choice([0, 5, 10]),
         "address": lambda rng: rng.randint(0, 30),
         "subtype": lambda rng: rng.choice([1, 2, 3, "4a", "4b", 5, 6, 7, 8, 9, 10]),
         "mass": lambda rng: round(rng.gauss(150, 20), 1),
@@ -415,7 +415,7 @@ def test_a_formula_gets_its_columns_and_levels_whatever_was_guessed(is_second_ca
     assert fit["estimates"][-1]["coefficient"] == pytest.approx(slope)
 
 
-@pytest.mark.parametrize("first_numbers", [(1, 1, 1), (1, 101, 201)])
+@pytest.mark.parametrize("first_numbers", [(1, 1, 1), (1, 101, 201), (1, 37, 73)])
 def test_visits_are_found_by_their_values_and_count_as_their_people(first_numbers: tuple[int, ...]):
     rng = random.Random(0)
     for table, first in zip(TABLES, first_numbers, strict=True):
@@ -435,6 +435,26 @@ def test_visits_are_found_by_their_values_and_count_as_their_people(first_number
     shutil.rmtree("heart")
     assert "num has 120 values" in try_study(*arguments, answers="y\n").out
     assert prepare_study(TABLES, "heart").dictionary.person == "num"
+
+
+def test_a_formula_puts_no_name_into_the_dictionary_and_changes_nothing_that_a_person_wrote():
+    write_trial(
+        {
+            "name": lambda rng: f"Patient {rng.randint(1, 15)}",
+            "address": lambda rng: rng.randint(0, 30),
+            "grade": lambda rng: rng.randint(1, 9),
+            "dose": lambda rng: rng.choice([0.5, 1, 2.5]),
+            "ill": lambda rng: rng.randint(0, 1),
+        }
+    )
+    file = prepare_study(TABLES, "heart", outcome="ill").dictionary_file
+    put_column(file, "grade", Column(type="whole", range=(1, 80)))
+    written = file.read_text()
+    prepare_study(TABLES, "heart", formulas=["ill ~ factor(name) + factor(grade) + factor(dose)"])
+    assert file.read_text() == written
+
+    prepare_study(TABLES, "agreed", dictionary=file)
+    assert "address" not in prepare_study(TABLES, "agreed", formulas=["ill ~ address"]).dictionary.columns
 
 
 def test_an_age_with_its_age_group_identifies_nobody():
