@@ -4,6 +4,9 @@ Raise a revision if the same data and options give another result, or if what si
 whichever file the change is in. Sites with another revision then stay out of a run, and unfinished runs of the old one
 can't continue, unless it is in `EARLIER_REVISIONS`. Analyses of studies start again instead. Other edits need nothing.
 tests/algorithms/test_revisions.py compares the results.
+
+There is one exception, because an unfinished evaluation can't start again: a correction of how the server reports its
+unchanged sums keeps the revision. List it in the errata, and record that evaluation's results again.
 """
 
 from __future__ import annotations
@@ -29,13 +32,13 @@ REVISIONS = {
     "power_of_choice": 2,
     "scaffold": 2,
     "server_validation": 1,
-    "study.curves": 6,
-    "study.network": 6,
-    "study.regression": 9,
+    "study.curves": 7,
+    "study.network": 7,
+    "study.regression": 10,
     "study.statistics": 7,
     "study.survival": 6,
     "study.table": 6,
-    "study.trees": 6,
+    "study.trees": 7,
 }
 
 # Earlier releases identify an algorithm by `sha256_hex` of its file. Revision 1 keeps that value, so their stored runs,
