@@ -406,7 +406,10 @@ class Channel:
                 message = f"a proxy refuses requests of {sent_bytes:,} bytes: raise its limit"
                 # The message has nothing of the site's data, so the agent may report it in full.
                 raise TooLarge(message, gateway=status).without_data()
-            raise Unavailable(f"an answer {status} that is not a coordinator's: is a proxy in between?", gateway=status)
+            hint = "is a proxy in between?"
+            if self._proxy_ca:
+                hint = "the coordinator is down, or the proxy that inspects TLS doesn't trust its certificate"
+            raise Unavailable(f"an answer {status} that is not a coordinator's: {hint}", gateway=status)
 
         if version != str(PROTOCOL_VERSION):
             raise ProtocolMismatch(

@@ -44,7 +44,7 @@ class MachineRanks(NodeRanks):
         host = members[0].wire.own_address
         link = self._local.start(places(self._part(0, port=0), host)[0], folder)
         link.poll(STORE_S)
-        super().__init__(link, task)
+        super().__init__(link, {**task, "has_copies_of_data": True})
         if self.greeting is None:
             self.end()
             raise OperatorError("the first training process has not started: see the agent's log")

@@ -37,10 +37,10 @@ from ..machine.gpu_check import log_unused_gpus
 from ..machine.launchers import LaunchedRank
 from ..task.job import Cancelled, Job
 from ..task.offline import explaining_missing_downloads, switch_off_downloads
-from ..task.task_code import task_code
 from .agent_link import AgentAddress, AgentLink, ListeningAgent
 from .rank_process import describe_device, describe_failure
 from .rendezvous import Rendezvous
+from .same_files import fingerprints
 from .task_runner import TaskRunner
 
 log = logging.getLogger(__name__)
@@ -156,7 +156,7 @@ def _run_jobs(ranks: Ranks, agent: AgentConnection | None, copies: JobFileCopies
         job = copies.localize(Job.from_json(request["job"]))
         task_key = json.dumps([request["task"], job.task_options, job.run])  # each run reads the current data
         if task is None or loaded_key != task_key:
-            _require_same_code(ranks, request["task"]["reference"])
+            _require_same_files(ranks, request["task"])
             task = TaskRunner(ranks, request["task"]["reference"], request["task"]["options"], job.task_options)
             loaded_key = task_key
 
@@ -172,12 +172,14 @@ def _run_jobs(ranks: Ranks, agent: AgentConnection | None, copies: JobFileCopies
             agent.answer(job, answer)
 
 
-def _require_same_code(ranks: Ranks, reference: str) -> None:
-    """Raise OperatorError on a rank whose copy of the task differs from rank 0's."""
-    own_code = task_code(reference).encode()
-    first_code = _broadcast(ranks, own_code)
-    if own_code and first_code and own_code != first_code:
-        raise OperatorError(f"the code of {reference} is not that on the agent's machine: copy it again")
+def _require_same_files(ranks: Ranks, task: Mapping[str, Any]) -> None:
+    """Raise OperatorError on the first rank of a machine whose copy of a file differs from rank 0's."""
+    options = task["options"] if task.get("has_copies_of_data") else {}
+    own = fingerprints(task["reference"], options) if ranks.local == 0 else {}
+    of_first_rank = json.loads(_broadcast(ranks, json.dumps(own).encode()))
+    for name, fingerprint in own.items():
+        if of_first_rank.get(name, fingerprint) != fingerprint:
+            raise OperatorError(f"this machine and the agent's have different copies of {name}: copy it again")
 
 
 def _progress_sender(agent: AgentConnection | None, job: Job) -> Callable[[Any], None] | None:

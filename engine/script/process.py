@@ -136,7 +136,7 @@ class ScriptProcess:
         except MurmurError:
             raise
         except Exception as error:
-            raise OperatorError(f"{self.command.file.name} has failed before its loop: {headline(error)}") from error
+            raise OperatorError(f"the script has failed before its loop: {headline(error)}") from error
 
         if waits_at == "loop":
             return AtLoop(*fields)

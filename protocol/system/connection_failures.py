@@ -72,7 +72,7 @@ def describe_failure(
         step = f"{host}:{port} does not answer"
         advice = "Check that the coordinator is running"
         if not is_loopback(host):
-            advice += ", and ask your IT department to allow outgoing connections to it"
+            advice += ", and ask your IT department to allow outgoing connections to it, or for a proxy (HTTPS_PROXY)"
 
     way = f"through the proxy {proxy_name(proxy)}" if proxy else "direct connection"
     return ConnectionFailure(step, way, detail, advice)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from murmur.protocol.views.roles import Role
 
 MOVE_HEADINGS = {
-    "uninformed": "Not yet informed of the move",
+    "uninformed": "No confirmation of the move since the coordinator started",
     "informed": "Informed of the move",
     "moved": "Moved",
 }

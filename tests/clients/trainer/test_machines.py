@@ -17,6 +17,7 @@ from murmur.engine.task.job import Cancelled
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.training import Train
 
+from ...hosts import task
 from ...waiting import wait_until
 from .jobs import ROWS, apart, make_job
 
@@ -101,3 +102,27 @@ def test_the_group_equals_one_process_and_returns_after_each_loss(tmp_path):
         roster.close()
         machine.kill()
         machine.wait()
+
+
+@pytest.mark.slow
+def test_a_stale_copy_of_the_data_is_refused_until_it_is_copied_again(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    there = tmp_path / "there"
+    there.mkdir()
+    (tmp_path / "rows.txt").write_text("1 2 3 1\n" * 8)
+    (there / "rows.txt").write_text("1 2 3 0\n" * 8)
+    reference = f"{task.__file__}:Line"
+    job = make_job(tmp_path, reference)
+
+    with closing(Roster([HERE], 0, tmp_path)) as roster:
+        command = [sys.executable, "-m", "murmur", "client", "ranks", "--agent", f"{HERE}:{roster.port}"]
+        machine = subprocess.Popen(command, cwd=there)
+        try:
+            with Trainer(reference, {"file": "rows.txt"}, workdir=tmp_path, machines=roster) as trainer:
+                with pytest.raises(OperatorError, match=f"on {HERE}: .* different copies of rows.txt"):
+                    trainer.run(job)
+                (there / "rows.txt").write_text("1 2 3 1\n" * 8)
+                assert trainer.run(job).examples == 8
+        finally:
+            machine.kill()
+            machine.wait()
