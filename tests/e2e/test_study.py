@@ -106,7 +106,7 @@ def test_a_study_tried_on_one_machine_continues_at_real_sites_where_questions_wa
 
         _, fitted = sites.told("study", "report", "heart", "--questions", "tried/questions.toml", "--to", "paper")
         assert "to_check" not in fitted
-        assert Path("paper/2-values.csv").read_text() == Path("tried/report/3-values.csv").read_text()
+        assert Path("paper/2-values.csv").read_text() == Path("tried/report/2-values.csv").read_text()
 
         # Sites that share their totals are named, with the estimates that their tables give on one machine.
         for hospital in HEADERS:
