@@ -188,7 +188,7 @@ class StudyFolder:
         if not means_all_columns(formula):
             return formula
         (roles,) = self._split([formula])
-        on_the_left = [name for node in (roles.outcome, roles.time, roles.entry) if node for name in node.names]
+        on_the_left = [name for node in roles.left_side for name in node.names]
         left_out = {*on_the_left, *self.unusable_columns()}
         return with_terms(formula, [quoted(name) for name in describable(self.dictionary) if name not in left_out])
 
@@ -324,7 +324,7 @@ class StudyFolder:
         """Return the columns without which there is no report: the person, the outcome, and those of the formulas."""
         names = {self.dictionary.person, self.dictionary.outcome}
         for roles in self._split(formulas):
-            for node in filter(None, (roles.outcome, roles.time, roles.entry, *roles.terms)):
+            for node in (*roles.left_side, *roles.terms):
                 names |= node.names
         return [name for name in self.dictionary.columns if name in names]
 

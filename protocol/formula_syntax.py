@@ -90,6 +90,11 @@ class Roles:
     entry: Node | None = None
     is_plain_sum: bool = False
 
+    @property
+    def left_side(self) -> list[Node]:
+        """The outcome, and its times if it has any."""
+        return [node for node in (self.outcome, self.time, self.entry) if node]
+
 
 def read(text: str) -> Node:
     """Return the tree of a formula, a filter or an expression.

@@ -157,12 +157,12 @@ class Moving:
     def _why_unconfirmed(self, move: Move, answer: Announcement, nonce: str) -> str:
         """Return why the answer from the announced address does not confirm a move, or ""."""
         next_keys = _keys_of_own_ca(move.ca)
-        now = answer.whereabouts
+        whereabouts = answer.whereabouts
         if not answer.is_signed_by(next_keys or self._known_keys(), nonce):
             return "the expected key has not signed its answer"
-        if move.ca and now.has_own_ca != bool(next_keys):
+        if move.ca and whereabouts.has_own_ca != bool(next_keys):
             return "the coordinator has not changed its certificate"
-        if move.url and now.move != move and urlsplit(move.url).hostname not in now.hosts:
+        if move.url and whereabouts.move != move and urlsplit(move.url).hostname not in whereabouts.hosts:
             return "the coordinator does not have this name"
         return ""
 

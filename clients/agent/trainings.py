@@ -195,14 +195,14 @@ class Trainings:
     def _bind_late_update(self, assignment: Assignment) -> tuple[Training, Result]:
         """Return the training that an assignment names. It is on disk first that no other round may have it."""
         asked = assignment.late[self._site.settings.name]
-        wanted = (assignment.run, assignment.task, assignment.round - asked.age, asked.computation)
+        asked_key = (assignment.run, assignment.task, assignment.round - asked.age, asked.computation)
         with self._lock:
             for kept in self._kept:
                 work = kept.training.work
                 earlier = work.facts.left_behind
                 if earlier is None or work.sent_marker.exists() or not assignment.may_be_late:
                     continue
-                is_wanted = (earlier.run, earlier.task, earlier.round, earlier.computation_sha256()) == wanted
+                is_wanted = (earlier.run, earlier.task, earlier.round, earlier.computation_sha256()) == asked_key
                 if not is_wanted or work.facts.later_round not in (None, assignment.round):
                     continue
                 if earlier.secure and self._site.journal.has_summed(earlier):

@@ -13,7 +13,6 @@ kept/<first assignment>.<fence>.d/   only the agent's user can read it; under up
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import os
@@ -33,7 +32,7 @@ from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.messages import Assignment, Kind, Progress
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.system.files import whole_file, write_json
+from murmur.protocol.system.files import file_sha256, whole_file, write_json
 
 from ..settings import Settings
 
@@ -127,7 +126,7 @@ class ResumableWork:
         """Record the result after its update is on disk. A disk error is ignored."""
         if not self.lasting:
             return
-        sha256 = _sha256(result.update) if result.update is not None else None
+        sha256 = file_sha256(result.update) if result.update is not None else None
         self.update_sha256 = sha256
         try:
             is_long = result.seconds >= DURABLE_S
@@ -149,7 +148,7 @@ class ResumableWork:
             result = Result.from_json({**stored["result"], "update": update})
             if stored["digest"] != self.digest:
                 raise ValueError("it belongs to other settings or another task")
-            if result.update is not None and _sha256(result.update) != stored["sha256"]:
+            if result.update is not None and file_sha256(result.update) != stored["sha256"]:
                 raise ValueError("the update was damaged on disk")
         except FileNotFoundError:
             return None
@@ -269,11 +268,6 @@ def _write(path: Path, values: Any, *, durable: bool) -> None:
         write_json(path, values)
     else:
         path.write_text(json.dumps(values))
-
-
-def _sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _delete(path: Path) -> None:

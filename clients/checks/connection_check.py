@@ -18,7 +18,7 @@ from murmur.protocol.messages import Accepted
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.proxies import proxy_for
 
-from ..agent.connection import tls_context
+from ..agent.connection import read_certificates, tls_context
 from ..agent.coordinator_api import Link
 from ..identity import load_identity
 from ..settings import Settings
@@ -45,7 +45,8 @@ def check_connection(
         transport: A replacement for the network, for tests.
     """
     try:
-        tls_context(None, settings.proxy_ca_file)
+        if settings.proxy_ca_file:
+            read_certificates(settings.proxy_ca_file)
     except MurmurError as error:
         report.add(red("TLS", error.detail, "correct proxy_ca in client.toml"))
         return

@@ -42,7 +42,8 @@ class MachineRanks(NodeRanks):
 
         # Rank 0 comes first, because it chooses the store's port.
         host = members[0].wire.own_address
-        link = self._local.start(places(self._part(0, port=0), host)[0], folder)
+        first_place = places(self._part(0, port=0), host)[0]
+        link = self._local.start(first_place, folder)
         link.poll(STORE_S)
         super().__init__(link, {**task, "has_copies_of_data": True})
         if self.greeting is None:

@@ -267,7 +267,8 @@ class AgentConnection:
             self.send({"failed": report})
         else:
             # The coordinator reads the reason, so the error's text, which has addresses, is only logged.
-            log.warning("another rank is gone", extra={"why": report.get("problem", report)["detail"].splitlines()[-1]})
+            detail = report.get("problem", report)["detail"]
+            log.warning("another rank is gone", extra={"why": detail.splitlines()[-1]})
             self.report_lost_ranks("a process on this client's nodes is gone")
 
     def report_lost_ranks(self, reason: str) -> None:

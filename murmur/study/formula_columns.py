@@ -34,7 +34,7 @@ def columns_to_change(
     nodes: list[Node] = []
     for formula in formulas:
         roles = split_formula(formula, [*columns, *headers])
-        nodes += filter(None, (roles.outcome, roles.time, roles.entry, *roles.terms))
+        nodes += [*roles.left_side, *roles.terms]
     names = {name for node in nodes for name in node.names}
     factors = {name for node in nodes for name in _factors_in(node)}
 

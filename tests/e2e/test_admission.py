@@ -5,8 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from murmur.commands.client import start
-
 from ..command import murmur
 from ..hosts import task
 from .sites import begun
@@ -17,7 +15,7 @@ pytestmark = pytest.mark.slow
 def test_people_keep_their_say_about_data_consent_and_fingerprints(tmp_path: Path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     started = []
-    monkeypatch.setattr(start, "run_agent", lambda arguments: started.append(arguments) or 0)
+    monkeypatch.setattr("murmur.clients.agent.agent.main", lambda arguments: started.append(arguments) or 0)
     Path("line.py").write_text(Path(task.__file__).read_text())
     Path("rows.txt").write_text("".join(f"{n / 40} {n % 3} {n % 5} {n / 7}\n" for n in range(40)))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import shutil
 import subprocess
 import sys
@@ -16,6 +15,7 @@ import typer
 
 from murmur.commands.output import err, exit_on_error, out, plain, shell_command
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.files import file_sha256
 from murmur.protocol.system.platforms import needs_linux, other_system
 from murmur.protocol.system.task_files import copy_readable, required_modules, task_files
 
@@ -48,7 +48,7 @@ def bundle(
     with exit_on_error(), err.status("packing"):
         size_bytes = pack(to, for_, task or [], model or [], packages=package or [], images=image or [])
 
-    out.print(f"[bold]{plain(to)}[/] has {size_bytes / 1e6:,.0f} MB, SHA-256 {_sha256(to)}", soft_wrap=True)
+    out.print(f"[bold]{plain(to)}[/] has {size_bytes / 1e6:,.0f} MB, SHA-256 {file_sha256(to)}", soft_wrap=True)
     out.print("On the other machine, this installs it:")
     folder_argument = " FOLDER_OF_THE_INVITATION" if image and for_ == "client" else ""
     out.print(f"{shell_command('tar', 'xf', to.name)} && sh murmur-{for_}/install.sh{folder_argument}", soft_wrap=True)
@@ -123,7 +123,7 @@ def pack(
 def _write_checksums(folder: Path) -> None:
     """Write SHA256SUMS for all files in the folder. install.sh checks it before it installs anything."""
     files = sorted(path for path in folder.rglob("*") if path.is_file())
-    lines = (f"{_sha256(path)}  {path.relative_to(folder).as_posix()}\n" for path in files)
+    lines = (f"{file_sha256(path)}  {path.relative_to(folder).as_posix()}\n" for path in files)
     (folder / "SHA256SUMS").write_text("".join(lines), encoding="utf-8", errors="surrogateescape")
 
 
@@ -217,8 +217,3 @@ def _download_model(name: str, cache: Path) -> None:
     copy_readable(files, model_folder / "snapshots" / snapshot.name)
     (model_folder / "refs").mkdir()
     (model_folder / "refs" / "main").write_text(snapshot.name)
-
-
-def _sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from murmur.clients.agent.agent import main as run_agent
 from murmur.clients.agent.enrolment import is_invited
 from murmur.clients.identity import load_identity
 from murmur.clients.settings import FILE, TaskEntry, change_settings, load_settings, with_tasks
 from murmur.clients.site.policy_text import describe_participation
-from murmur.commands.client.check_report import check_command, find_site
 from murmur.commands.output import FAILED, confirms, out, plain, shell_command
 from murmur.protocol.joining import parse_join
 
@@ -41,6 +39,9 @@ def _choose(key: str, old: object, new: object) -> object:
 
 def check_and_start(directory: Path) -> int:
     """Check each task, show what the site agrees to, and run its agent. Return the exit code."""
+    from murmur.clients.agent.agent import main as run_agent
+    from murmur.commands.client.check_report import check_command, find_site
+
     settings = load_settings(directory)
     for task in sorted(settings.tasks.keys() - settings.studies.keys()):
         site = find_site(directory, task, None, {}, limit=EXAMPLES_CHECKED, show=False)

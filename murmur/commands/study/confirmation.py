@@ -130,18 +130,18 @@ def _ask_for_events(question: str, name: str, column: Column) -> str:
 
 def choose_person(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> StudyFolder:
     """Ask about a column that seems to identify people, if the dictionary is new. Otherwise, warn of it."""
-    found = study.repeated_people(formulas)
-    if found is None:
+    candidate = study.repeated_people(formulas)
+    if candidate is None:
         return study
 
-    evidence = f"{found.column} has {found.people} values in several rows"
-    if found.traits:
-        evidence += f", with the same {', '.join(found.traits[:MOST_NAMED])} each"
+    evidence = f"{candidate.column} has {candidate.people} values in several rows"
+    if candidate.traits:
+        evidence += f", with the same {', '.join(candidate.traits[:MOST_NAMED])} each"
     if asks and study.imported:
         is_person = typer.confirm(f"{evidence}. Does it identify people?", default=None)
-        return study.with_person(found.column) if is_person else study
+        return study.with_person(candidate.column) if is_person else study
 
-    remedy = shell_command("--person", found.column)
+    remedy = shell_command("--person", candidate.column)
     warning = f"{plain(evidence)}. If it identifies people, the p values are wrong until you add {remedy}"
     out.print(warning, soft_wrap=True, style="yellow")
     return study
