@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import click
 import typer
 
 from murmur.cli import app
-from murmur.commands.layout import SECTIONS
+from murmur.commands.layout import OLD_SPELLINGS, SECTIONS
 
 HEAD = """# Commands
 
-This page lists the commands by role. For the options of a command, run it with `--help`. Some options mean the same in
-every command that has them:
+This page lists the commands by role, with their arguments and options. Some options mean the same in every command that
+has them:
 
 | Option | Meaning |
 |---|---|
@@ -23,8 +24,6 @@ every command that has them:
 | `--set` | Overrides a setting of the recipe, for example `train.lr=0.1`. |
 | `--option`, `-o` | Passes an argument to the task's class, for example `data=patients.csv`. |
 | `--json` | Prints JSON instead of a table. Commands that follow a run print JSON Lines. |
-
-`murmur --install-completion` sets up completion in your shell.
 
 | Exit code | Meaning |
 |---|---|
@@ -37,26 +36,68 @@ every command that has them:
 """
 
 
-def commands(found: click.Command, path: str) -> Iterator[tuple[str, str]]:
-    """Each command with its arguments, and the first paragraph of its help."""
-    if isinstance(found, click.Group):
-        for name, inner in found.commands.items():
-            yield from commands(inner, f"{path} {name}")
-        return
-    arguments = [p for p in found.params if isinstance(p, click.Argument)]
-    words = " ".join(p.make_metavar(click.Context(found)) for p in arguments)
-    yield f"{path} {words}".strip(), (found.help or "").split("\n\n")[0].replace("\n", " ")
-
-
 def page() -> str:
     root = typer.main.get_command(app)
     assert isinstance(root, click.Group)
-    lines = [HEAD]
+
+    blocks = [HEAD, "`murmur` itself has these options:\n", parameter_table(root, "")]
     for title, names in SECTIONS[""].items():
-        lines.append(f"\n## {title}\n\n| Command | Description |\n|---|---|\n")
+        blocks.append(f"## {title}\n")
         for name in names.split():
-            lines += [f"| `{usage}` | {text} |\n" for usage, text in commands(root.commands[name], f"murmur {name}")]
-    return "".join(lines)
+            blocks += command_blocks(root.commands[name], name)
+    return "\n".join(blocks)
+
+
+def command_blocks(command: click.Command, path: str) -> Iterator[str]:
+    """Yield the heading, summary and table of a command, or of each command in a group."""
+    if command.hidden:
+        return
+    if isinstance(command, click.Group):
+        for name, subcommand in command.commands.items():
+            yield from command_blocks(subcommand, f"{path} {name}")
+        return
+
+    summary = (command.help or "").split("\n\n")[0]
+    yield f"### murmur {path}\n"
+    yield f"{to_markdown(summary)}\n"
+    if command.params:
+        yield parameter_table(command, path)
+
+
+def parameter_table(command: click.Command, path: str) -> str:
+    """The arguments and options that `--help` shows, with their defaults and ranges."""
+    context = click.Context(command, show_default=True)
+    old_spellings = OLD_SPELLINGS.get(path, ())[1:]
+
+    rows = ["| Argument or option | Meaning |\n|---|---|\n"]
+    for parameter in command.params:
+        record = parameter.get_help_record(context)
+        if record is None:  # hidden
+            continue
+        usage, meaning = record
+        if isinstance(parameter, click.Option):
+            usage = option_usage(parameter, old_spellings, context)
+        rows.append(f"| `{usage}` | {to_markdown(meaning)} |\n")
+    return "".join(rows)
+
+
+def option_usage(option: click.Option, old_spellings: tuple[str, ...], context: click.Context) -> str:
+    """An option's names and its value, such as `--option, -o TEXT` or `--store, --no-store`."""
+    names = ", ".join(name for name in (*option.opts, *option.secondary_opts) if name not in old_spellings)
+    if option.is_flag:
+        return names
+
+    # GitHub and MkDocs disagree on how to escape a bar within code in a table.
+    value = option.make_metavar(context).removesuffix(" RANGE").replace("|", " / ")
+    return f"{names} {value}"
+
+
+def to_markdown(help_text: str) -> str:
+    """Put a help text on one line, and escape what Markdown would take for markup outside of code."""
+    line = " ".join(help_text.replace("\\[", "[").split())
+    parts = line.split("`")
+    parts[::2] = [re.sub(r"[*|\[]", r"\\\g<0>", prose).replace("<", "&lt;") for prose in parts[::2]]
+    return "`".join(parts)
 
 
 if __name__ == "__main__":
