@@ -67,8 +67,8 @@ def test_every_variable_in_the_code_is_a_setting_or_is_listed(sources: list[str]
     assert used - settings - listed == set()
 
 
-def test_the_changelog_lists_every_old_spelling() -> None:
-    page = (ROOT / "CHANGELOG.md").read_text()
+def test_the_upgrade_guide_lists_every_old_spelling() -> None:
+    page = (ROOT / "docs" / "upgrading.md").read_text()
     for command, (spelling, *old_spellings) in OLD_SPELLINGS.items():
         old = ", ".join(f"`{old_spelling}`" for old_spelling in old_spellings)
         assert f"| `murmur {command}` | {old} | `{spelling}` |" in page
