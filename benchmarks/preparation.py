@@ -29,10 +29,10 @@ from torch.utils.data import default_collate
 from murmur.engine.task.task import load_task
 from murmur.protocol.task_references import CACHE_OPTION
 from murmur.tasks.bases import register
-from murmur.tasks.examples import Array, Case
 from murmur.tasks.options import library
-from murmur.tasks.problems import Problems
-from murmur.tasks.segmentation import Windows
+from murmur.tasks.reading.examples import Array, Case
+from murmur.tasks.reading.problems import Problems
+from murmur.tasks.scans.segmentation import Windows
 
 SIZE = (224, 224)
 CT_SHAPE = (512, 512, 300)

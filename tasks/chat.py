@@ -19,10 +19,9 @@ from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
 
-from .cases import Cases, Site
-from .chat_replies import Replies
-from .chat_template import ChatTemplate
-from .conversations import (
+from .language.chat_replies import Replies
+from .language.chat_template import ChatTemplate
+from .language.conversations import (
     MESSAGE_COLUMNS,
     PROMPT_COLUMNS,
     REASONING_KEYS,
@@ -33,14 +32,15 @@ from .conversations import (
     unused_columns,
     with_lists_as_messages,
 )
-from .damaged_text import report_damage
-from .devices import on_best_device
-from .examples import Array, Case, Example, Input
+from .language.tokens import check_vocabulary, normalized, review_tokens
+from .networks.devices import on_best_device
+from .networks.pretrained import Logits, Pretrained
 from .options import library
-from .pretrained import Logits, Pretrained
-from .problems import LeftOut, Problems, Rule
-from .rows import Rows, as_table, is_json, read_rows, with_parsed_lists
-from .tokens import check_vocabulary, normalized, review_tokens
+from .reading.cases import Cases, Site
+from .reading.damaged_text import report_damage
+from .reading.examples import Array, Case, Example, Input
+from .reading.problems import LeftOut, Problems, Rule
+from .reading.rows import Rows, as_table, is_json, read_rows, with_parsed_lists
 
 # B = conversations, T = tokens, V = vocabulary
 

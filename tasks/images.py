@@ -25,16 +25,12 @@ from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 from murmur.tables.grid import find
 
-from . import pictures as pictures_module
-from .class_folders import cases_in
-from .classifier import Classifier
-from .examples import Array, Case, Example, Input, fingerprint
-from .file_names import IMAGE_SUFFIX
-from .image_arrays import array_cases, has_one_array, is_array_file, pictures_of
-from .image_files import contrast_remedy, is_faint, person_in, read_image_file, refuse_blank, study_in
-from .normalization import Normalization, measure_normalization, stated_normalization
-from .options import check_flips, library
-from .parquet_images import (
+from .folders.class_folders import cases_in
+from .imaging import pictures as pictures_module
+from .imaging.image_arrays import array_cases, has_one_array, is_array_file, pictures_of
+from .imaging.image_files import contrast_remedy, is_faint, person_in, read_image_file, refuse_blank, study_in
+from .imaging.normalization import Normalization, measure_normalization, stated_normalization
+from .imaging.parquet_images import (
     PackedImage,
     cases_of_tables,
     is_one_of_several,
@@ -43,12 +39,16 @@ from .parquet_images import (
     unpack_pictures,
     with_packed_image,
 )
-from .parts import Parts
-from .pictures import PLANES, Pictures, UnusableFile, is_scan, slices_of
-from .problems import UNREADABLE_TABLE, Problems, Unusable
-from .rows import Rows, filled_cell, with_renamed_column
-from .scan_files import TILE, contact_sheet
-from .stored_arrays import FlippedArrays
+from .imaging.pictures import PLANES, Pictures, UnusableFile, is_scan, slices_of
+from .imaging.scan_files import TILE, contact_sheet
+from .networks.classifier import Classifier
+from .networks.parts import Parts
+from .options import check_flips, library
+from .prepared.stored_arrays import FlippedArrays
+from .reading.examples import Array, Case, Example, Input, fingerprint
+from .reading.file_names import IMAGE_SUFFIX
+from .reading.problems import UNREADABLE_TABLE, Problems, Unusable
+from .reading.rows import Rows, filled_cell, with_renamed_column
 
 RESAMPLE = Image.Resampling.BICUBIC
 FLIPPED_AXES = {"vertical": 0, "horizontal": 1}
@@ -283,7 +283,7 @@ class Images(Classifier):
 
     def _read_scan(self, case: Case, problems: Problems) -> Pictures:
         """Return the slices of a NIfTI file, after the checks of its header that `volumes` has."""
-        volume_files = library("murmur.tasks.volume_files")  # only scans need nibabel
+        volume_files = library("murmur.tasks.scans.volume_files")  # only scans need nibabel
         volume = volume_files.Volume.read(case.files)
         if len(volume.values_CXYZ) > 1:
             raise Unusable("a scan has several volumes", "export one of them")

@@ -20,18 +20,18 @@ from murmur.protocol.errors import OperatorError
 from murmur.tables.files.text import decode
 from murmur.tables.grid import find
 
-from .class_folders import text_cases_in
-from .classifier import Classifier
-from .columns import find_columns
-from .damaged_text import report_damage
-from .examples import Array, Case, Example, Input
-from .final_labels import final_labels_or_rows
-from .labelled_lines import table_or_labelled_lines
-from .parallel_lines import read_parallel_lines
-from .problems import UNREADABLE_TABLE, LeftOut, Problems, Unusable
-from .rows import Row, Rows, as_table, cell, filled_cell, with_constant_column
-from .text_folders import tables_in, with_a_text_on_each_line, with_named_splits
-from .tokens import check_vocabulary, normalized, review_tokens
+from .folders.class_folders import text_cases_in
+from .folders.text_folders import tables_in, with_a_text_on_each_line, with_named_splits
+from .language.final_labels import final_labels_or_rows
+from .language.labelled_lines import table_or_labelled_lines
+from .language.parallel_lines import read_parallel_lines
+from .language.tokens import check_vocabulary, normalized, review_tokens
+from .networks.classifier import Classifier
+from .reading.columns import find_columns
+from .reading.damaged_text import report_damage
+from .reading.examples import Array, Case, Example, Input
+from .reading.problems import UNREADABLE_TABLE, LeftOut, Problems, Unusable
+from .reading.rows import Row, Rows, as_table, cell, filled_cell, with_constant_column
 
 NO_TEXT = "a case has no text and is left out", "fill it in if you can"
 

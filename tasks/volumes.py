@@ -22,13 +22,7 @@ from torch.utils.data import Dataset, TensorDataset
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 
-from .cards import usage_section
-from .cases import Cases
-from .devices import on_best_device
-from .examples import Case, Example, Input, fingerprint
-from .itk_files import data_files
-from .masks import has_mask_for_each_class, mask_files, read_mask
-from .nnunet_folders import (
+from .folders.nnunet_folders import (
     IGNORE_LABEL,
     DatasetFile,
     are_named_after,
@@ -41,14 +35,28 @@ from .nnunet_folders import (
     labelled_cases,
     read_dataset_file,
 )
+from .folders.scan_pairing import NO_CASES, ScanPairing
+from .imaging.scan_files import VOLUME_SUFFIX
+from .networks.cards import usage_section
+from .networks.devices import on_best_device
 from .options import check_class_weights, check_flips, check_label_map, library
-from .problems import NO_LABEL, LeftOut, Problems, Unusable
-from .rows import cell, filled_cell
-from .scan_files import VOLUME_SUFFIX
-from .scan_inputs import DEFAULT_CT_WINDOW, Plan, is_ct, model_input, normalize, preview, warn_of_equal_channels
-from .scan_measures import OTHER_SCALE, Scan, describe_people, describe_site, deviations, measure_scan, on_other_scale
-from .scan_pairing import NO_CASES, ScanPairing
-from .segmentation import (
+from .reading.cases import Cases
+from .reading.examples import Case, Example, Input, fingerprint
+from .reading.problems import NO_LABEL, LeftOut, Problems, Unusable
+from .reading.rows import cell, filled_cell
+from .scans.itk_files import data_files
+from .scans.masks import has_mask_for_each_class, mask_files, read_mask
+from .scans.scan_inputs import DEFAULT_CT_WINDOW, Plan, is_ct, model_input, normalize, preview, warn_of_equal_channels
+from .scans.scan_measures import (
+    OTHER_SCALE,
+    Scan,
+    describe_people,
+    describe_site,
+    deviations,
+    measure_scan,
+    on_other_scale,
+)
+from .scans.segmentation import (
     AXES,
     IGNORED,
     FixedPatches,
@@ -59,8 +67,8 @@ from .segmentation import (
     dice_of_cases,
     dice_terms,
 )
-from .volume_card import PREDICTION_CODE
-from .volume_files import Volume
+from .scans.volume_card import PREDICTION_CODE
+from .scans.volume_files import Volume
 
 PLAN = ("spacing", "size", "intensity", "patch", "widths")
 MAX_FOREGROUND_VOXELS = 1000  # positions in a case's mask that are kept, as centers of patches

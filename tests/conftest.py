@@ -189,5 +189,5 @@ def compiled_once(common: Path) -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _nothing_prepared() -> None:
     """Many tests have the same tiny base and images, whose features a process would compute only once."""
-    if cache := sys.modules.get("murmur.tasks.cache"):
+    if cache := sys.modules.get("murmur.tasks.prepared.cache"):
         cache._temporary_cache.cache_clear()

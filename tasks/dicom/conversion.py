@@ -17,10 +17,10 @@ import nibabel as nib
 import numpy as np
 from pydicom import uid
 
-from ..pictures import render_dicom
-from ..problems import Unusable
-from ..scan_files import reading
-from ..volume_files import Volume
+from ..imaging.pictures import render_dicom
+from ..imaging.scan_files import reading
+from ..reading.problems import Unusable
+from ..scans.volume_files import Volume
 from .geometry import BY_HAND, is_on_grid, require_regular_grid, with_even_slices
 from .headers import EXPORT_AGAIN, Header, read_dataset
 from .series import Series

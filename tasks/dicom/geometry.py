@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from ..examples import Array
-from ..problems import Unusable
+from ..reading.examples import Array
+from ..reading.problems import Unusable
 from .headers import Plane
 from .series import Series
 

@@ -11,8 +11,8 @@ import numpy as np
 import pydicom
 from pydicom import uid
 
-from ..problems import Unusable
-from ..scan_files import reading
+from ..imaging.scan_files import reading
+from ..reading.problems import Unusable
 
 KEYS = ("SeriesInstanceUID", "StudyInstanceUID", "AccessionNumber", "PatientID")  # from the most specific to the least
 SLICE_MODALITIES = ("CT", "MR", "PT")  # their series are stacks of slices

@@ -6,8 +6,8 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 
-from ..problems import Unusable
-from ..rows import names_nobody
+from ..reading.problems import Unusable
+from ..reading.rows import names_nobody
 from .series import Series
 from .sheet import Row
 

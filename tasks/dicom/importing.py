@@ -13,7 +13,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import escape_cell
 from murmur.tables.values import unambiguous
 
-from ..problems import Unusable
+from ..reading.problems import Unusable
 from .conversion import write_series
 from .identifiers import People, doubts_about_people
 from .matching import match

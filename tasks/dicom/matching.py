@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from ..problems import Unusable
+from ..reading.problems import Unusable
 from .identifiers import Identifiers, is_placeholder
 from .report import Outcome, Report
 from .series import Series

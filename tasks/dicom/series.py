@@ -11,8 +11,8 @@ from pathlib import Path
 
 import numpy as np
 
-from ..problems import Unusable
-from ..scan_files import files_in, reading
+from ..imaging.scan_files import files_in, reading
+from ..reading.problems import Unusable
 from .headers import EXPORT_AGAIN, SLICE_MODALITIES, Header, Plane, read_dataset, read_header
 from .report import Entry, Outcome, Report
 

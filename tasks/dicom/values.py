@@ -15,10 +15,10 @@ from typing import Any
 import nibabel as nib
 import numpy as np
 
-from ..examples import Array
-from ..pictures import is_shown_inverted, padding_mask, real_world_values, rescaling
-from ..problems import Unusable
-from ..scan_files import reading
+from ..imaging.pictures import is_shown_inverted, padding_mask, real_world_values, rescaling
+from ..imaging.scan_files import reading
+from ..reading.examples import Array
+from ..reading.problems import Unusable
 from .geometry import OTHER_SERIES, voxels_of
 from .headers import EXPORT_AGAIN, Plane, read_dataset
 

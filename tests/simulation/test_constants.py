@@ -21,7 +21,7 @@ from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.privacy import Dp
-from murmur.tasks.pretrained import Logits
+from murmur.tasks.networks.pretrained import Logits
 from tests.gpu.training import make_job
 
 from .script_loop import assert_equals_script, called_once, fills_table, frozen_norm, pairwise, run, warnings_of

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from murmur.tasks.image_files import is_faint
-from murmur.tasks.pictures import Window, read_pictures
+from murmur.tasks.imaging.image_files import is_faint
+from murmur.tasks.imaging.pictures import Window, read_pictures
 
 from .dicom_files import lookup_table
 from .scans import dicom

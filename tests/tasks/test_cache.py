@@ -17,8 +17,8 @@ import torch
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.task_references import CACHE_OPTION
-from murmur.tasks import cache, stored_arrays
 from murmur.tasks.images import Images
+from murmur.tasks.prepared import cache, stored_arrays
 from murmur.tasks.volumes import Volumes
 
 from .scans import PLAN, images, picture, save, scan, tiny_base, volumes
@@ -131,7 +131,7 @@ def test_features_are_computed_once_for_each_base_and_equal_those_without_cache(
 KILLED_START = """
 import json, os, signal, sys
 from murmur.engine.task.task import load_task, show_activity
-from murmur.tasks import cache
+from murmur.tasks.prepared import cache
 cache.SAVE_EVERY_S = 0.0
 show_activity(lambda activity: activity.done == 7 and os.kill(os.getpid(), signal.SIGKILL))
 load_task("images", json.loads(sys.argv[1])).site

@@ -13,7 +13,7 @@ from PIL import Image
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import OperatorError
 from murmur.tasks.images import Images
-from murmur.tasks.splits import SPLITS, position_of
+from murmur.tasks.reading.splits import SPLITS, position_of
 
 from .scans import PLAN, dicom, picture, save, scan, write_table
 from .tiny_text import CLASSES, make_base

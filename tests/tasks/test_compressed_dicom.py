@@ -14,7 +14,7 @@ from pydicom import uid
 from pydicom.encaps import encapsulate
 
 from murmur.tasks.dicom.importing import import_export
-from murmur.tasks.image_files import read_image
+from murmur.tasks.imaging.image_files import read_image
 
 from .dicom_files import COLUMNS, ROWS, assert_same_scan, save, scan
 

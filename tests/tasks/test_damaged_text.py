@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from murmur.engine.task.task import load_task
-from murmur.tasks.damaged_text import CUT_BY_SPREADSHEET, NO_VALUE, WRONG_ENCODING, report_damage
-from murmur.tasks.problems import Problems, Rule
+from murmur.tasks.reading.damaged_text import CUT_BY_SPREADSHEET, NO_VALUE, WRONG_ENCODING, report_damage
+from murmur.tasks.reading.problems import Problems, Rule
 
 from .scans import write_table
 from .tiny_text import CLASSES, make_base

@@ -20,7 +20,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.tables.read import read_table
 from murmur.tasks.dicom import conversion
 from murmur.tasks.dicom.importing import ImportResult, import_export
-from murmur.tasks.image_files import read_image
+from murmur.tasks.imaging.image_files import read_image
 
 from ..command import murmur
 from .dicom_files import COLUMNS, ROWS, assert_same_scan, enhanced, image, make_uid, radiograph, save, scan

@@ -11,7 +11,7 @@ from pydicom import uid
 
 from murmur.tasks.dicom import conversion
 from murmur.tasks.dicom.importing import ImportResult, import_export
-from murmur.tasks.pictures import read_pictures
+from murmur.tasks.imaging.pictures import read_pictures
 
 from .dicom_files import enhanced, image, lookup_table, radiograph, save, scan
 

@@ -9,11 +9,11 @@ from pydicom import Dataset, uid
 
 from murmur.clients.agent.failure_report import describe
 from murmur.protocol.errors import OperatorError
-from murmur.tasks.examples import Case, fingerprint
-from murmur.tasks.image_files import read_image
 from murmur.tasks.images import Images
-from murmur.tasks.problems import Problems
-from murmur.tasks.scan_files import Unusable
+from murmur.tasks.imaging.image_files import read_image
+from murmur.tasks.imaging.scan_files import Unusable
+from murmur.tasks.reading.examples import Case, fingerprint
+from murmur.tasks.reading.problems import Problems
 
 from .dicom_files import lookup_table
 from .scans import dicom, images

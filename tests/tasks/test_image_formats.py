@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from murmur.tasks.image_files import MORE_CONTRAST, OTHER_WINDOW, contrast_remedy, read_image, read_image_file
-from murmur.tasks.problems import Unusable
+from murmur.tasks.imaging.image_files import MORE_CONTRAST, OTHER_WINDOW, contrast_remedy, read_image, read_image_file
+from murmur.tasks.reading.problems import Unusable
 
 GRAY = np.arange(0, 256, 4, dtype=np.uint8).reshape(4, 16)
 DEEP = GRAY.astype(np.uint16) * 16  # 12 bits

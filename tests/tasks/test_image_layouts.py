@@ -9,9 +9,9 @@ import torch
 from PIL import Image
 
 from murmur.protocol.errors import OperatorError
-from murmur.tasks.image_files import read_image
 from murmur.tasks.images import Images
-from murmur.tasks.problems import Unusable
+from murmur.tasks.imaging.image_files import read_image
+from murmur.tasks.reading.problems import Unusable
 
 from .scans import picture, write_table
 

@@ -7,8 +7,8 @@ import pytest
 import SimpleITK as itk
 import torch
 
-from murmur.tasks.problems import Unusable
-from murmur.tasks.volume_files import Volume
+from murmur.tasks.reading.problems import Unusable
+from murmur.tasks.scans.volume_files import Volume
 from murmur.tasks.volumes import Volumes
 
 from .scans import AFFINE, PLAN, save, scan, volumes

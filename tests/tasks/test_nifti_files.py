@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from murmur.tasks.images import Images
-from murmur.tasks.pictures import UnusableFile, read_pictures
-from murmur.tasks.problems import Unusable
-from murmur.tasks.volume_files import Volume
+from murmur.tasks.imaging.pictures import UnusableFile, read_pictures
+from murmur.tasks.reading.problems import Unusable
+from murmur.tasks.scans.volume_files import Volume
 
 from . import dicom_files
 from .scans import save

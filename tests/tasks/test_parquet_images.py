@@ -11,7 +11,7 @@ import pytest
 from PIL import Image
 
 from murmur.tasks.images import Images
-from murmur.tasks.problems import Problems
+from murmur.tasks.reading.problems import Problems
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ import pytest
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import OperatorError
 from murmur.tables.files import limits
+from murmur.tasks.folders.nnunet_folders import channel_files
 from murmur.tasks.images import Images
-from murmur.tasks.nnunet_folders import channel_files
 
 from ..command import murmur
 from .scans import PLAN, picture, save, scan, tiny_base, write_table

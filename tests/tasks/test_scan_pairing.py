@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.tasks.problems import Problems
-from murmur.tasks.scan_pairing import ScanPairing
+from murmur.tasks.folders.scan_pairing import ScanPairing
+from murmur.tasks.reading.problems import Problems
 from murmur.tasks.volumes import Volumes
 
 from .scans import PLAN, save, scan, volumes

@@ -12,7 +12,7 @@ from murmur.clients.agent.failure_report import describe
 from murmur.protocol.errors import OperatorError
 from murmur.tables.read import read_table
 from murmur.tasks.chat import Chat
-from murmur.tasks.problems import Problems
+from murmur.tasks.reading.problems import Problems
 from murmur.tasks.texts import Texts
 
 TEXTS = ['"Fever, chills', "a cough ; no pain", 'one, two, "three"', "rest"]

@@ -10,8 +10,8 @@ from torch import nn
 
 from murmur.clients.agent.failure_report import describe
 from murmur.protocol.errors import OperatorError
-from murmur.tasks.problems import Unusable
-from murmur.tasks.volume_files import Volume, draw_slices
+from murmur.tasks.reading.problems import Unusable
+from murmur.tasks.scans.volume_files import Volume, draw_slices
 from murmur.tasks.volumes import Patches, Volumes
 
 from .scans import AFFINE, PLAN, save, scan, volumes

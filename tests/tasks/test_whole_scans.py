@@ -14,9 +14,9 @@ from murmur.engine.training.loop import run_job
 from murmur.engine.training.predictions import predict
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.task_references import SHARE_OPTION
-from murmur.tasks.segmentation import IGNORED, Patches, Windows
+from murmur.tasks.scans.segmentation import IGNORED, Patches, Windows
+from murmur.tasks.scans.whole_scans import logits_by_plane
 from murmur.tasks.volumes import Volumes
-from murmur.tasks.whole_scans import logits_by_plane
 
 from .scans import PLAN, job_for, volumes
 

@@ -1,0 +1,1 @@
+"""Turns the files of `images` into pictures."""

@@ -1,0 +1,1 @@
+"""Pretrained networks, their new heads, and what these predict."""
