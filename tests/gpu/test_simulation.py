@@ -1,6 +1,6 @@
 """A simulation on a GPU gives the results of the CPU, and leaves the user's objects where they were.
 
-The zoo and the training in lockstep are tested in tests/simulation.
+The zoo and the steps of vectorized training are tested in tests/simulation.
 """
 
 from __future__ import annotations
@@ -428,7 +428,7 @@ def test_clients_train_one_after_the_other_if_their_data_does_not_fit_together()
 
 
 @pytest.mark.stand_in_gpu
-def test_recorded_steps_free_the_gpus_memory_without_the_garbage_collector() -> None:
+def test_vectorized_training_frees_the_gpus_memory_without_the_garbage_collector() -> None:
     simulate(sites(), **SETTINGS, backend="vectorized")  # imports leave cycles that hold their callers
     gc.collect()
     bytes_before = torch.cuda.memory_allocated()

@@ -14,14 +14,10 @@ from torch import Tensor, nn
 from murmur.aggregation.optimizers import build
 from murmur.protocol.recipes.training import Train
 
-from .cuda_graph import replays
-
 Sums = dict[str, Tensor]  # by parameter: weighted sums of the clients' changes, float64
 
 # Optimizers of torch.optim that update each element separately, so they can update stacked copies.
 ELEMENTWISE = frozenset({"SGD", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta", "ASGD"})
-# Their steps don't read tensor values on the host, and zeroed state equals a new optimizer.
-REPLAYED = frozenset({"SGD", "Adam", "AdamW", "RMSprop"})
 
 
 class ClientParameters:
@@ -59,21 +55,6 @@ class ClientParameters:
         options = train.optimizer_options
         # There is nothing to optimize here if all layers use the low-rank form.
         self._optimizer = build(train.optimizer, parameters, train.lr, options, foreach=None) if start else None
-        # On a GPU, the steps may be recorded as a CUDA graph and replayed.
-        if self._optimizer and train.optimizer in REPLAYED and replays(next(iter(parameters)).device):
-            self._optimizer.param_groups[0]["capturable"] = True  # keeps the step counters on the device
-
-    @torch.no_grad()
-    def restart(self) -> None:
-        """Reset all clients to the version's weights, and the optimizer, without allocating memory."""
-        for name, parameter in self.values.items():
-            parameter.copy_(self._start[name])
-        if not self._optimizer:
-            return
-        for state in self._optimizer.state.values():
-            for tensor in state.values():
-                if isinstance(tensor, Tensor):
-                    tensor.zero_()
 
     def narrow(self, active: int) -> None:
         """Continue with only the first `active` clients. The others keep their values."""

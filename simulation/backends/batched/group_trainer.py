@@ -5,7 +5,6 @@ K = clients of a group, A = those still training, R = rows of all of them in a s
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from operator import attrgetter
@@ -21,7 +20,6 @@ from murmur.protocol.tensors import Layout
 
 from ..base import Unsuited
 from .client_parameters import Sums
-from .cuda_graph import replays
 from .group import Buffers, Group
 from .model import BatchedModel
 from .step_loss import StepLoss
@@ -116,9 +114,6 @@ class GroupTrainer:
         remaining = sorted(range(len(trainings)), key=lambda k: trainings[k].size, reverse=True)
         while remaining:
             group_size = model.fits(trainings[remaining[0]])
-            if replays(self._device):  # on a GPU: groups of equal size, so that few CUDA graphs are recorded
-                group_count = math.ceil(len(remaining) / group_size)
-                group_size = math.ceil(len(remaining) / group_count)
             yield remaining[:group_size]
             remaining = remaining[group_size:]
 
@@ -131,7 +126,7 @@ class GroupTrainer:
         sums: Sums,
         losses: list[Tensor],
     ) -> float:
-        """Train one group, with replayed steps on a GPU if possible, and otherwise step by step.
+        """Train one group, and add its results to those of the earlier groups.
 
         Args:
             sums: The clients' weighted changes are added to these.
@@ -140,15 +135,6 @@ class GroupTrainer:
         Returns:
             The denominator of these losses.
         """
-        # In a lockstep, all clients take every step, so that one recorded CUDA graph can be replayed for each.
-        row_loss = self._loss.of_rows([training.client for training in trainings]) if replays(self._device) else None
-        if lockstep := row_loss and model.lockstep(trainings, row_loss):
-            # A recorded lockstep may have more places than clients. The last client fills them, with the weight 0.
-            spare_places = lockstep.clients - len(trainings)
-            group = self._make_group(trainings + trainings[-1:] * spare_places, round)
-            losses.append(lockstep.train(group, weights + [0.0] * spare_places, sums))
-            return sum(len(training.order) for training in trainings)
-
         count = 0.0
         with _threads_for(model, trainings):
             for loss, counts in self._take_steps(model, self._make_group(trainings, round), by_client=False):

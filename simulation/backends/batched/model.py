@@ -6,7 +6,6 @@ K = clients of a group, A = those still training, B = rows of one client in a st
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -20,12 +19,9 @@ from ..base import Diverged, Unsuited
 from .batch_norm import statistics_of, without_running_statistics
 from .client_parameters import ClientParameters, Sums, add_weighted
 from .conv_prefix import ConvPrefix
-from .cuda_graph import replays
 from .examples import Member
-from .gpu_steps import Lockstep, can_replay_optimizer
 from .group import Buffers, Group, GroupStep
 from .layers import GroupState, attention_by_products, by_layers, by_vmap, first_linear, layers_after
-from .losses import Loss
 from .low_rank import FirstLayer, LowRank, Sgd
 from .trainings import Tensors, Training
 
@@ -35,10 +31,6 @@ STACKED_BYTES = {"cpu": 16 << 20, "cuda": 1 << 29}  # stacked copies of the para
 GROUP_BYTES = {"cpu": 1 << 30, "cuda": 1 << 32}  # all memory of a group
 KEPT_BYTES = 2_500_000  # activations that a client's step saves for its backward pass; above, batching has no benefit
 FEW = 8  # if fewer clients fit in a group, batching has no benefit
-
-# A recorded lockstep for up to this many times the number of clients is used instead of recording a new one.
-MAX_LOCKSTEP_OVERSIZE = 1.25
-MAX_LOCKSTEPS = 4  # recorded locksteps that are kept, with their memory
 
 MAX_SMALL_OUTPUTS = 1 << 15  # numbers; torch divides larger additions among threads
 MAX_SMALL_PRODUCTS = 1 << 18  # multiplications in a step; with more, two threads are at least a tenth faster
@@ -71,11 +63,10 @@ class BatchedModel:
         self._recipe = recipe
         self._buffers = buffers
         self._device = device
-        self._state = GroupState(convolve_at_once=replays(device), uses_kernels=uses_kernels)
+        self._state = GroupState(convolve_at_once=device.type == "cuda", uses_kernels=uses_kernels)
         self._parameters = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
         self._has_dropout = any(isinstance(layer, nn.Dropout) and layer.p for layer in module.modules())
         self._statistics = statistics_of(module)
-        self._locksteps: list[tuple[tuple[Any, ...], Lockstep]] = []  # each with the shape of its steps, newest first
 
         # `choose_method` sets the rest.
         self._batched_forward: Callable[[Tensor], Tensor] = module  # a module with replaced layers, or vmap's function
@@ -119,7 +110,6 @@ class BatchedModel:
     def change_learning_rate(self, recipe: Recipe) -> None:
         """Switch to a recipe that differs only in the learning rate, without a new trial step."""
         self._recipe = recipe
-        self._locksteps.clear()
         self._low_rank.clear()
         self._first_layer = None
         self._later_layers = nn.Sequential()
@@ -155,41 +145,6 @@ class BatchedModel:
         is_large = activation_bytes > KEPT_BYTES or self.fits(training) < FEW
         uses_vmap = not isinstance(self._batched_forward, nn.Module)
         return is_large and self._device.type == "cpu" and (uses_vmap or bool(self._statistics))
-
-    def lockstep(self, trainings: Sequence[Training], loss: Loss) -> Lockstep | None:
-        """Return a `Lockstep` with places for these clients, and make the model's layers use its weights.
-
-        A `Lockstep` trains a fixed number of clients on a GPU by replaying one recorded step. A cached one is reused if
-        its steps have the same shape and it has at most a few places too many.
-
-        Args:
-            loss: A function that returns the loss of each row. It must be the same in all calls.
-
-        Returns:
-            None if the steps can't be recorded as a CUDA graph, because of dropout, BatchNorm or the optimizer.
-        """
-        train = self._recipe.train
-        if self._has_dropout or self._statistics or not can_replay_optimizer(train):
-            return None
-
-        client = trainings[0].client
-        example = [(tensor.shape[1:], tensor.dtype) for tensor in (client.inputs, client.targets)]
-        step_shape = max(training.width for training in trainings), example
-        clients = len(trainings)
-        reusable = (
-            cached
-            for shape, cached in self._locksteps
-            if shape == step_shape and clients <= cached.clients <= MAX_LOCKSTEP_OVERSIZE * clients
-        )
-        lockstep = next(reusable, None)
-        if lockstep is None:
-            lockstep = Lockstep(self._batched_forward, loss, self._parameters, clients, train, self._recipe.strategy.mu)
-            self._locksteps = [(step_shape, lockstep), *self._locksteps][:MAX_LOCKSTEPS]
-
-        self._state.values = lockstep.values
-        self._state.active = lockstep.clients
-        self._state.sizes = (1,)  # a placeholder: only dropout and the low-rank form need the real sizes
-        return lockstep
 
     def has_small_steps(self, trainings: Sequence[Training]) -> bool:
         """Return whether a step of these clients is so small that torch's threads would mostly wait for each other."""
@@ -320,13 +275,13 @@ class BatchedModel:
     def _find_low_rank_layers(self) -> None:
         """Prepare the low-rank form for each linear layer that the trial step used exactly once.
 
-        This needs SGD without clipping and SCAFFOLD, and is not done with vmap or CUDA graphs. If one of these layers
+        This needs SGD without clipping and SCAFFOLD, and is not done with vmap or on a GPU. If one of these layers
         takes the examples themselves, it becomes a `FirstLayer`.
         """
         sgd = Sgd.of(self._recipe.train, self._recipe.strategy.mu)
         if sgd is None or self._recipe.strategy.algorithm == "scaffold":
             return
-        if not isinstance(self._batched_forward, nn.Module) or replays(self._device):
+        if not isinstance(self._batched_forward, nn.Module) or self._device.type == "cuda":
             return
 
         for name in self._state.rows_per_example:

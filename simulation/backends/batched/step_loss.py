@@ -15,10 +15,9 @@ from murmur.engine.loss.objective import Objective
 
 from ..base import Unsuited
 from .examples import Member
-from .gpu_steps import cross_entropies, make_row_loss
 from .group import Group, GroupStep
 from .loss_check import check_all_targets, check_joint_loss
-from .losses import Loss, cross_entropy, is_cross_entropy, supports_fast_cross_entropy
+from .losses import cross_entropy, is_cross_entropy, supports_fast_cross_entropy
 
 
 class StepLoss:
@@ -26,21 +25,6 @@ class StepLoss:
 
     def __init__(self, objective: Objective) -> None:
         self._objective = objective
-        self._row_loss: Loss | None = None
-
-    def of_rows(self, members: Sequence[Member]) -> Loss | None:
-        """Return a function that gives the loss of each row of these clients, or None if there is none.
-
-        The loss must be a sum over rows, be divided by the number of examples, and be the same for all clients.
-        Cross-entropy is recognized here. Any other loss qualifies once `compute` has checked these clients.
-        """
-        if not all(client.counts_examples for client in members):
-            return None
-        if is_cross_entropy(self._objective.total):
-            self._row_loss = cross_entropies
-            for client in members:
-                client.loss_verified = client.loss_verified or is_cross_entropy(client.objective.total)
-        return self._row_loss if all(client.loss_verified for client in members) else None
 
     def compute(
         self, output_R: Tensor, group: Group, step: GroupStep, *, by_client: bool
@@ -128,8 +112,7 @@ class StepLoss:
     ) -> None:
         """Check in a group's first step that the joint loss can replace each client's own, and mark them as verified.
 
-        If all losses are known to be cross-entropy, no numbers are compared. After a comparison, the loss is also
-        turned into a function of single rows, so that later groups can train in lockstep.
+        If all losses are known to be cross-entropy, no numbers are compared.
 
         Args:
             client_rows: The rows of each client in the output and the target.
@@ -154,7 +137,6 @@ class StepLoss:
             for client, rows in zip(group.members, client_rows, strict=True):
                 if not client.loss_verified:
                     check_all_targets(client, objective, output_R[rows].detach())
-            self._row_loss = make_row_loss(objective.loss, output_R, target_R)
 
         for client in group.members:
             client.loss_verified = True
