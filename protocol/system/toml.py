@@ -1,9 +1,8 @@
-"""Read and write TOML; Python's standard library only reads it."""
+"""Read TOML with tomllib, and write it with tomlkit, which is imported on first use so that commands start fast."""
 
 from __future__ import annotations
 
 import codecs
-import json
 import re
 import tomllib
 import unicodedata
@@ -106,39 +105,26 @@ def flat(values: Mapping[str, Any], table: str = "") -> Iterator[tuple[str, Any]
 
 def document(values: Mapping[str, Any]) -> str:
     """Return a TOML document: first the plain values, then a table for each mapping, recursively."""
-    return "\n".join(_table_lines(values, table="")).strip("\n") + "\n"
+    import tomlkit
 
-
-def _table_lines(values: Mapping[str, Any], table: str) -> list[str]:
-    """Return the lines of a table and its subtables. `table` is its dotted name; empty for the document itself."""
-    subtables = {name: entry for name, entry in values.items() if isinstance(entry, Mapping)}
-    lines = [f"{key(name)} = {value(entry)}" for name, entry in values.items() if name not in subtables]
-
-    # A table that has only subtables needs no header, because theirs imply it.
-    if table and (lines or not subtables):
-        lines = ["", f"[{table}]", *lines]
-
-    for name, subtable in subtables.items():
-        dotted_name = f"{table}.{key(name)}" if table else key(name)
-        lines += _table_lines(subtable, dotted_name)
-    return lines
+    return tomlkit.dumps(_table_items(values)) or "\n"
 
 
 def key(name: str) -> str:
     """Return a key as TOML, quoted if it needs to be."""
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else value(name)
+    import tomlkit
+
+    return tomlkit.key(name).as_string()
 
 
 def value(python_value: Any) -> str:
-    """Return one value as TOML, on one line. Raise OperatorError if TOML has no such type."""
+    """Return one value as TOML, on one line. Raise OperatorError for a type that settings don't have, such as None."""
+    import tomlkit
+
+    # Lists and dicts are joined here, because tomlkit builds them in quadratic time: 4 s for a column's 3,000 codes.
     match python_value:
-        case bool():
-            return "true" if python_value else "false"
-        case int() | float():
-            return repr(python_value)
-        case str():
-            # JSON's escapes are valid in TOML, which also requires one for DEL.
-            return json.dumps(python_value, ensure_ascii=False).replace("\x7f", "\\u007f")
+        case bool() | int() | float() | str():
+            return tomlkit.item(python_value).as_string()
         case list() | tuple():
             return "[" + ", ".join(map(value, python_value)) + "]"
         case dict():
@@ -146,3 +132,12 @@ def value(python_value: Any) -> str:
             return "{" + ", ".join(pairs) + "}"
         case _:
             raise OperatorError(f"TOML cannot hold {python_value!r}")
+
+
+def _table_items(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a table for tomlkit: its plain values, each kept on one line, and then its subtables."""
+    import tomlkit
+
+    subtables = {name: _table_items(entry) for name, entry in values.items() if isinstance(entry, Mapping)}
+    plain_items = {name: tomlkit.value(value(entry)) for name, entry in values.items() if name not in subtables}
+    return plain_items | subtables

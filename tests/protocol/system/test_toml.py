@@ -1,3 +1,4 @@
+from datetime import date
 from pathlib import Path
 
 import pytest
@@ -31,3 +32,28 @@ def test_a_mistake_that_editors_hide_is_named(tmp_path: Path, line: bytes, cause
     (tmp_path / "a.toml").write_bytes(b"a = 1\n" + line)
     with pytest.raises(OperatorError, match=cause):
         toml.read(tmp_path / "a.toml", missing="")
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ((True, 1, 1e-05, float("inf")), "[true, 1, 1e-05, inf]"),
+        ('é "a"\\\n\x1b\x7f', r'"é \"a\"\\\n\u001b\u007f"'),
+        ([{"a.b": {"c": []}, "d": {}}], '[{"a.b" = {c = []}, d = {}}]'),
+    ],
+)
+def test_a_value_is_written_on_one_line(value: object, text: str):
+    assert toml.value(value) == text
+
+
+def test_a_document_has_plain_values_before_tables_and_no_needless_header():
+    values = {"tasks": {"my task": {"layers": [{"width": 2}]}}, "rounds": 3, "empty": {}}
+    text = toml.document(values)
+    assert text == 'rounds = 3\n\n[tasks."my task"]\nlayers = [{width = 2}]\n\n[empty]\n'
+    assert toml.parse(text) == values
+
+
+@pytest.mark.parametrize("value", [None, date(2020, 1, 2)])
+def test_a_type_that_settings_do_not_have_is_refused(value: object):
+    with pytest.raises(OperatorError, match="TOML cannot hold"):
+        toml.value({"a": [value]})
