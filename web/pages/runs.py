@@ -19,7 +19,7 @@ from ..paper.report import section_html
 from ..text import labels
 from ..text.language import _
 from . import compare, content, recipe_form, run_table
-from .run_curves import MAX_RUNS, inks, standings
+from .run_curves import MAX_RUNS, best_scores, inks, standings
 from .tagged_runs import compare_tagged
 
 RUNS_OFFERED = 60  # newest runs that can be selected for comparison
@@ -114,7 +114,7 @@ class Listing:
             runs=runs,
             tab=tab,
             metrics=metrics,
-            standings=standings(selected, main_metric, ink_by_run),
+            standings=standings(selected, main_metric, best_scores(selected, main_metric), ink_by_run),
             charts=charts,
             costs=costs,
             left_out=left_out,

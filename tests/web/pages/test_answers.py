@@ -81,9 +81,22 @@ def test_the_list_draws_the_best_of_its_runs(console: Service, federation: Feder
 def test_best_means_the_best_version_in_legend_and_table(viewer: TestClient, federation: Federation) -> None:
     add_sweep(federation, 2, 5)
     federation.overwrite(tables.result, tables.result.c.run == "sweep-1", best_version=1, best=0.9)
-    for path in ("/", "/runs", "/runs/compare?id=sweep-1&id=sweep-2"):
+    for path in ("/runs", "/runs/compare?id=sweep-1&id=sweep-2"):
         assert re.search(r"lr 0\.1 Best 0\.900 .{,70} version 1", text_of(viewer.get(path).text)), path
     assert "0.900 version 1" in text_of(viewer.get("/runs").text)
+
+
+def test_the_overview_shows_the_newest_value_as_the_runs_page_does(viewer: TestClient, federation: Federation) -> None:
+    add_sweep(federation, 2, 5)
+    federation.overwrite(tables.result, tables.result.c.run == "sweep-1", best_version=1, best=0.9)
+    run_page = viewer.get("/runs/sweep-1").text
+    newest_value = re.findall(r'<p class="value">(.+?)</p>', run_page)[0]
+    assert newest_value != "0.900"
+
+    overview = text_of(viewer.get("/").text)
+    assert "with each run's newest version" in overview
+    assert f"lr 0.1 {newest_value}" in overview
+    assert "lr 0.2 Best" in overview
 
 
 def test_an_untrained_version_ranks_last(console: Service, federation: Federation) -> None:
