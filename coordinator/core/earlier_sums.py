@@ -1,4 +1,26 @@
-"""Finds the sums that earlier ones forbid: by the sites' own rules, and by combinations that no site can see."""
+"""Prevents differencing attacks: refuses to unmask a sum that, with earlier sums, would reveal a site's update.
+
+Secure aggregation reveals only the sum of a cohort's updates. But a site that trains from the same model twice sends
+nearly the same update, even with another seed. So sums from the same model can be subtracted. Suppose that these runs
+of one task start from the same model, at the sites a to g:
+
+    run   cohort of round 1   decision
+    1     a b c d e f g       allowed
+    2     a b c d e f         refused: sum 1 - sum 2 is g's update
+    3     a b c               allowed: sum 1 - sum 3 still mixes four sites
+    4           d e f         refused: sum 1 - sum 3 - sum 4 is g's update
+    5     a b c d e f g       allowed: the cohort is that of sum 1
+
+The two refusals come from different checks:
+
+- The sites would refuse sum 2 themselves, because each remembers the sums that it was in (`privacy/sum_history.py`).
+  The coordinator predicts this, so that it can choose another cohort or wait for g before anyone trains.
+- No site would refuse sum 4, because d, e and f were not in sum 3. Only the coordinator knows all sums, so it checks
+  their linear combinations (`privacy/subtraction.py`). This protects g from users who download the runs' models, but
+  not from a malicious coordinator.
+
+Statistics, such as counts, are checked in the same way, against the task's earlier sums of the same algorithm.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +56,9 @@ class Refusal(NamedTuple):
     """Why a sum must not be unmasked.
 
     Attributes:
-        earlier: The newest earlier sum that causes it.
-        detail: What a site would say, or for a statistic the coordinator; otherwise empty.
-        revealed: The sites that a combination of sums would isolate, if that is the cause.
+        earlier: The newest earlier sum that conflicts with it.
+        detail: The message with which a site would refuse, or the coordinator's own for a statistic; otherwise empty.
+        revealed: The sites that a linear combination of sums would reveal, if that is the cause: g for sum 4 above.
     """
 
     earlier: UnmaskedSum
@@ -45,12 +67,16 @@ class Refusal(NamedTuple):
 
 
 class EarlierSums:
-    """The sums that bind an attempt's clients, at one moment.
+    """A snapshot of the unmasked sums that could be subtracted from an attempt's sum.
+
+    A run's first round must also respect sums that are still to come. Suppose that a, b, c and d made version 5 of run
+    A, which is about to train round 6. If run B started from that version with only a, b and c and finished first, A's
+    round would reveal d and be refused. So the cohort of A's round 5 counts as the expected one of its round 6.
 
     Attributes:
-        all: These sums, newest first; last, those that stand for what open runs will still train from the same model.
-            A study's analysis has none, because its release fixes its sites.
-        of_this_round: Those of earlier attempts at the same round.
+        all: The earlier sums, newest first, followed by the expected ones. It is empty without masks, and for a study's
+            analysis, whose sites are fixed by the study's release.
+        of_this_round: The sums of earlier attempts at the same round.
     """
 
     def __init__(self, store: Store, attempt: Attempt) -> None:
@@ -67,7 +93,11 @@ class EarlierSums:
         self.of_this_round = [earlier for earlier in self.all if _is_same_round(earlier.attempt, attempt)]
 
     def refusal(self, *groups: Collection[str]) -> Refusal | None:
-        """Return why the sums over these groups of clients must not be unmasked; None if they may."""
+        """Return why the attempt's sums must not be unmasked; None if they may.
+
+        Args:
+            groups: The clients of each sum. An attempt has one sum, unless its recipe sets `secure.groups`.
+        """
         if not self.all:
             return None
         for members in groups:
@@ -81,14 +111,15 @@ class EarlierSums:
         return self._refusal_of_combined_statistics(new_sums)
 
     def _refusal_by_site(self, clients: Collection[str]) -> Refusal | None:
-        """Return why one of these clients would refuse a sum over them; None if all would accept it."""
+        """Predict whether one of these clients would refuse to unmask their sum, like sum 2 above; None if not."""
         # A site only knows the sums that it was in. Sites with the same sums and policy decide alike.
         viewpoints: dict[tuple[tuple[UnmaskedSum, ...], frozenset[str]], None] = {}
         for name in sorted(clients):
             known_sums = tuple(earlier for earlier in self.all if name in earlier.members)
             viewpoints[known_sums, self._agreed.get(name, frozenset())] = None
 
-            # A site that has refused a sum of this round may have a higher `min_clients`. A repetition satisfies any.
+            # A site that has refused in this round may have a higher `min_clients` than we assume. Only a cohort that
+            # it has accepted before is sure to pass.
             has_refused = known_sums and name in self._refusers
             if has_refused and frozenset(clients) not in {earlier.members for earlier in known_sums}:
                 return Refusal(earlier=known_sums[0])
@@ -100,7 +131,12 @@ class EarlierSums:
         return None
 
     def _why_refused(self, known_sums: Sequence[UnmaskedSum], clients: Collection[str], agreed: frozenset[str]) -> str:
-        """Return the refusal of a site that knows these sums and does not protect `agreed`; empty if it accepts."""
+        """Run a site's own check on the sum over `clients`, and return its message; empty if it accepts.
+
+        Args:
+            known_sums: The earlier sums that the site was in, newest first.
+            agreed: The sites whose totals may be revealed according to its policy.
+        """
         history = SumHistory(totals_agreed=agreed)
         for earlier in reversed(known_sums):
             history.add(_entries_of(earlier))
@@ -112,9 +148,9 @@ class EarlierSums:
         return ""
 
     def _refusal_of_combined_versions(self, groups: Sequence[frozenset[str]]) -> Refusal | None:
-        """Return a refusal if these sums and those of other runs from the same model would isolate a site.
+        """Return a refusal if these sums and other runs' versions would together reveal a site, like sum 4 above.
 
-        From one model, a site trains nearly the same update with any seed and settings.
+        Sums of failed attempts don't count, because users can't download a version of them.
         """
         clients = set[str]().union(*groups)
         if self._attempt.kind != Kind.TRAIN or len(clients) > MAX_NAMED_CLIENTS:
@@ -154,7 +190,7 @@ class EarlierSums:
 
     @cached_property
     def _agreed(self) -> dict[str, frozenset[str]]:
-        """For each site, those that it does not protect from subtraction in this kind of run."""
+        """For each site, the sites whose totals it allows to be revealed in this kind of run."""
         is_evaluation = self._attempt.recipe.run_kind is RunKind.EVALUATION
         answers = self._store.totals_answers.by_site() if is_evaluation else {}
         return {
@@ -164,7 +200,7 @@ class EarlierSums:
 
     @cached_property
     def _refusers(self) -> set[str]:
-        """The sites that have refused a sum of this round. For a statistic, their refusal names the remedy instead."""
+        """The sites that have refused a sum of this round. Empty for a statistic: there, the user gets the refusal."""
         if not trains_model(self._attempt):
             return set()
         return self._store.rounds.unmasked_sums.refusers(self._attempt.key)
@@ -177,11 +213,15 @@ def trains_model(attempt: Attempt) -> bool:
 
 
 def remedy(attempt: Attempt, earlier: UnmaskedSum | None = None) -> Reason:
-    """Return how a training gets past an earlier sum without its clients. `earlier` is None if that sum is unknown."""
+    """Return what the user can do if a run can't get the cohort that an earlier sum requires.
+
+    For example, if g has left for good, run 2 above can start from another model. `earlier` is None if the coordinator
+    does not know the conflicting sum.
+    """
     key = attempt.key
     if attempt.kind == Kind.EVALUATE:  # no setting changes what a site measures
         return Why.SKIP_MEASURING()
-    if earlier and earlier.attempt.base != attempt.base:  # it stands for that run's next sum
+    if earlier and earlier.attempt.base != attempt.base:  # an expected sum: see `EarlierSums`
         return Why.STOP_OTHER_RUN(run=earlier.attempt.key.run)
     if earlier and _is_version_of_other_run(earlier, attempt):
         return Why.USE_OTHER_MODEL(run=earlier.attempt.key.run)
@@ -193,7 +233,7 @@ def remedy(attempt: Attempt, earlier: UnmaskedSum | None = None) -> Reason:
 
 
 def _refusal_for(sites: Collection[str], sums: Sequence[UnmaskedSum]) -> Refusal:
-    """Return the refusal to reveal these sites. It blames the newest sum that has one of them, or else the newest."""
+    """Return a refusal that cites the newest sum with one of the revealed sites, or else the newest of all."""
     causes = (earlier for earlier in sums if not earlier.members.isdisjoint(sites))
     return Refusal(earlier=next(causes, sums[0]), revealed=frozenset(sites))
 
