@@ -1,5 +1,6 @@
 """The docs: valid links, and complete settings."""
 
+import ast
 import re
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
@@ -17,6 +18,7 @@ PAGES = sorted(
     page for pattern in ("*.md", "docs/**/*.md", "examples/**/*.md", "benchmarks/*.md") for page in ROOT.glob(pattern)
 )
 LINK = re.compile(r"""\]\(([^)\s]+)\)|(?:src|srcset|href)="([^"]+)\"""")
+CODE_PATH = re.compile(r"`((?:[a-z_0-9]+/)*[a-z_0-9]+(?:\.py|/))`")  # of a Python file or a folder
 
 
 def anchors(page: Path) -> set[str]:
@@ -47,9 +49,24 @@ def test_every_link_leads_somewhere(page: Path):
 def test_every_file_that_the_architecture_names_is_there():
     pages = ("architecture.md", "contributing/internals.md", "contributing/engine.md", "contributing/simulation.md")
     text = "".join((ROOT / "docs" / page).read_text() for page in pages)
-    named = re.findall(r"`((?:[a-z_0-9]+/)*[a-z_0-9]+\.py)`", text)
+    named = CODE_PATH.findall(text)
     folders = (ROOT, ROOT / "simulation" / "backends" / "batched")
     assert named and not [name for name in named if not any((folder / name).exists() for folder in folders)]
+
+
+def test_every_file_that_a_packages_docstring_names_is_there():
+    """A path starts at the package or at the repository's root."""
+    top_folders = [file.parent for file in ROOT.glob("*/__init__.py")]
+    named: list[tuple[Path, str]] = []
+    for folder in top_folders:
+        for file in folder.rglob("__init__.py"):
+            docstring = ast.get_docstring(ast.parse(file.read_text())) or ""
+            named += [(file.parent, name) for name in CODE_PATH.findall(docstring)]
+
+    missing = [
+        package / name for package, name in named if not (package / name).exists() and not (ROOT / name).exists()
+    ]
+    assert named and not missing
 
 
 def script(name: str) -> Any:
