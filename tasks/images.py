@@ -25,7 +25,8 @@ from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
 from murmur.tables.grid import find
 
-from .folders.class_folders import cases_in
+from .folders.class_folders import cases_in, fitting_files
+from .folders.patterns import Pattern
 from .imaging import pictures as pictures_module
 from .imaging.image_arrays import array_cases, has_one_array, is_array_file, pictures_of
 from .imaging.image_files import contrast_remedy, is_faint, person_in, read_image_file, refuse_blank, study_in
@@ -165,6 +166,8 @@ class Images(Classifier):
         if not files or not all(map(is_parquet, files)):
             return self.labelled_files(folder, cases_in, problems)
 
+        if self.pattern:
+            files = [case.files[0] for case in fitting_files(cases_in(path), Pattern(self.pattern), problems)]
         try:
             return cases_of_tables(path, files, lambda table: self.table_cases(str(table), problems, ""))
         except (OperatorError, OSError) as error:  # it may quote a table, so it stays at the site like a name

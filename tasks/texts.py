@@ -20,7 +20,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.tables.files.text import decode
 from murmur.tables.grid import find
 
-from .folders.class_folders import text_cases_in
+from .folders.class_folders import fitting_files, text_cases_in
+from .folders.patterns import Pattern
 from .folders.text_folders import tables_in, with_a_text_on_each_line, with_named_splits
 from .language.final_labels import final_labels_or_rows
 from .language.labelled_lines import table_or_labelled_lines
@@ -111,9 +112,9 @@ class Texts(Classifier):
 
     def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
         """Return the cases of a folder's tables, or of its text files with the labels and splits that paths name."""
-        if folder and (tables := tables_in(Path(folder).expanduser())):
+        if folder and (tables := tables_in(Path(folder).expanduser(), self.ignore)):
             try:
-                cases = self._cases_of_tables(folder, with_named_splits(tables, problems), problems)
+                cases = self._cases_of_tables(folder, with_named_splits(tables, self.split_map, problems), problems)
             except (OperatorError, OSError) as error:  # it may quote a table, so it stays at the site like a name
                 problems.errors[UNREADABLE_TABLE].append(str(error))
                 return []
@@ -218,11 +219,13 @@ class Texts(Classifier):
         for case in self.labelled_files(folder, partial(text_cases_in, labels=self.site_labels), problems):
             with problems.reading(case.name):
                 cells = {**case.cells, "text": _read_text(*case.files)}
-                cases.append(Case(name=case.name, cells=cells, row=cells))
+                cases.append(Case(name=case.name, path=case.path, cells=cells, row=cells))
         return cases
 
     def _cases_of_tables(self, folder: str, tables: list[Case], problems: Problems) -> list[Case]:
         """Return the cases of several tables. If none has a column of labels, each one's path names its class."""
+        if self.pattern:
+            tables = fitting_files(tables, Pattern(self.pattern), problems)
         rows_by_name = {table.name: self.labelled_rows(table.files[0], problems) for table in tables}
         label_column = str(self.renamed_columns().get("label", "label"))
         if self.outcome == "class" and not any(find(rows.columns, label_column) for rows in rows_by_name.values()):
@@ -236,8 +239,10 @@ class Texts(Classifier):
 
             split = table.cells.get("split", "")
             for case in self.cases_of_rows(table.files[0], rows, problems, split):
-                cells = {"split": split, **case.cells} if split else case.cells
-                cases.append(replace(case, name=f"{case.name} of {table.name}", cells=cells))
+                cells = {name: table.cells[name] for name in ("person", "split") if name in table.cells} | {
+                    **case.cells
+                }
+                cases.append(replace(case, name=f"{case.name} of {table.name}", path=table.path, cells=cells))
         return cases
 
     def _read_table_or_lines(self, table: Path, problems: Problems) -> Rows:

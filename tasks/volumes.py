@@ -35,7 +35,10 @@ from .folders.nnunet_folders import (
     labelled_cases,
     read_dataset_file,
 )
+from .folders.patterns import as_list
+from .folders.scan_folders import scan_cases
 from .folders.scan_pairing import NO_CASES, ScanPairing
+from .folders.scan_patterns import ScanPatterns
 from .imaging.scan_files import VOLUME_SUFFIX
 from .networks.cards import usage_section
 from .networks.devices import on_best_device
@@ -79,6 +82,8 @@ class Volumes(Cases):
 
     Attributes:
         folder: The folder with the scans and their masks, and with dataset.json if there is one.
+        pattern: The paths of the scans in that folder, as in `{person}/ct.nii.gz`, or those of each channel.
+        mask_pattern: The paths of their masks, or those of each class.
         classes: The structures to segment, without the background.
         label_map: The class, or "background", for each number in the site's masks. It replaces dataset.json's labels.
         channels: The name of each channel. A channel called CT keeps its units.
@@ -101,6 +106,8 @@ class Volumes(Cases):
     final_split: ClassVar[str] = "whole test scans"
 
     folder: str = ""
+    pattern: str | tuple[str, ...] = ""
+    mask_pattern: str | tuple[str, ...] = ""
     classes: tuple[str, ...] = Field(default=(), max_length=IGNORED - 1)
     label_map: dict[int, str] = Field(default_factory=dict[int, str])
     channels: tuple[str, ...] = ()
@@ -119,6 +126,19 @@ class Volumes(Cases):
         check_flips(self.flips, self.classes)
         if self.classes:
             check_label_map(self.label_map.values(), ("background", *self.classes, IGNORE_LABEL))
+        return self
+
+    @model_validator(mode="after")
+    def _check_patterns(self) -> Self:
+        scans = as_list(self.pattern)
+        masks = as_list(self.mask_pattern)
+        self.check_patterns([*scans, *masks])
+        if bool(scans) != bool(masks):
+            raise ValueError("pattern and mask_pattern need each other")
+        if self.channels and len(scans) not in (0, 1, len(self.channels)):
+            raise ValueError(f"give one pattern, or one for each of {', '.join(self.channels)}")
+        if self.classes and len(masks) not in (0, 1, len(self.classes)):
+            raise ValueError(f"give one mask_pattern, or one for each of {', '.join(self.classes)}")
         return self
 
     @property
@@ -150,15 +170,17 @@ class Volumes(Cases):
     def folder_cases(self, folder: str, problems: Problems) -> list[Case]:
         if not folder:
             raise OperatorError(NO_CASES).without_data()
-        path = dataset_folder(Path(folder).expanduser())
-        if has_nnunet_layout(path):
-            return labelled_cases(path, problems)
+        stated = ScanPatterns(as_list(self.pattern), as_list(self.mask_pattern)) if self.pattern else None
+        path = Path(folder).expanduser()
+        if not stated and has_nnunet_layout(dataset_folder(path)):
+            return labelled_cases(dataset_folder(path), problems)
 
         self._require_classes()
-        pairing = ScanPairing(
-            self.classes, self.channels, ignore=self.ignore, mask_name=str(self.label), names_people=not self.person
-        )
-        return pairing.cases(path, problems)
+        pairing = ScanPairing(self.classes, self.channels, mask_name=str(self.label), names_people=not self.person)
+        return scan_cases(path, stated, pairing, problems, ignore=self.ignore)
+
+    def caption(self, example: Example) -> str:
+        return ", ".join(map(str, mask_files(example.case)))
 
     def read_targets(self, cases: list[Case], problems: Problems) -> Iterator[tuple[Case, None]]:
         """Yield the cases that have a mask. It is read with the image, whose grid it must have."""
@@ -366,7 +388,8 @@ class Volumes(Cases):
         cases = [example.case for example in examples]
         has_file_for_each_class = bool(cases) and all(map(has_mask_for_each_class, cases))
         has_assumed_labels = not (self.label_map or has_file_for_each_class)
-        has_assumed_channels = not all(are_named_after(case.files, self.channels) for case in cases)
+        has_named_channels = all(are_named_after(case.files, self.channels) for case in cases)
+        has_assumed_channels = not has_named_channels and len(as_list(self.pattern)) < 2
 
         has_labels_to_confuse = has_assumed_labels and len(self.classes) > 1
         if has_labels_to_confuse or (has_assumed_channels and len(self.channels) > 1):

@@ -23,6 +23,7 @@ class CheckResult:
         todo: What to do about it; empty if green.
         picture: A PNG file in base64 that shows some of the data, for the site's page. It is not part of a report.
         cases: A CSV file of all cases with a problem, if the lines name only some. It is not part of a report.
+        table: A CSV file of the cases that were read from a folder. It is not part of a report.
     """
 
     subject: str
@@ -31,13 +32,14 @@ class CheckResult:
     todo: str = ""
     picture: str = ""
     cases: str = ""
+    table: str = ""
 
     def __str__(self) -> str:
         return f"{self.said}: {self.todo}" if self.todo else self.said
 
     def to_json(self) -> dict[str, Any]:
         fields = asdict(self)
-        for attachment in ("picture", "cases"):
+        for attachment in ("picture", "cases", "table"):
             if not fields[attachment]:
                 del fields[attachment]
         return fields

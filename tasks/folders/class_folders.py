@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from murmur.protocol.errors import OperatorError
 
 from ..imaging.scan_files import files_in
 from ..reading.examples import Case
 from ..reading.file_names import IMAGE_SUFFIX, have_same_content
-from ..reading.problems import Problems, Unusable
+from ..reading.problems import LeftOut, Problems, Unusable
 from ..reading.site_labels import SiteLabels
 from ..reading.splits import SPELLINGS, closest_split, split_in
+from .patterns import KEEP, MISFIT, Pattern, any_folders, option_text
 from .stray_masks import without_masks
+
+Folders = tuple[str, ...]  # of one path
 
 # Other files count as images, because DICOM files may have any name.
 DOCUMENT = re.compile(
@@ -28,20 +32,41 @@ TABLE_SUFFIXES = "csv|tsv|jsonl?|ndjson|xlsx?|ods|parquet"
 TEXT_SUFFIX = re.compile(rf"\.(txt|{TABLE_SUFFIXES})(\.gz)?$", re.IGNORECASE)
 SEVERAL_FOLDERS = (
     "a class has several folders, which are all used",
-    "if they are people, set the option person; if one has altered copies, list it in the option ignore",
+    "copy the proposed pattern into the options, with {person} for the * that is the person, if one is; list folders "
+    "that should not be used in the option ignore",
 )
 UNLABELLED_FOLDER = re.compile(r"(.*[-_. ])?(pred|predict|predictions?|unlabell?ed|unsup)", re.IGNORECASE)
 NO_LABEL_IN_PATH = (
     "no folder or file is named after a class of the recipe's [model]",
-    "set the option table, or label_map if folders have other names, or label to a regular expression for the part "
-    r"of a file's name that is its label, such as '_(\d)\.png'",
+    "set the option table, or label_map if folders have other names, or pattern to the files' paths, such as "
+    '"{person}_{label}.png"',
 )
+
+
+class PathRules(NamedTuple):
+    """What a site's options say about its paths.
+
+    Attributes:
+        pattern: Which files are cases, and perhaps where their paths have the label, the person and the split.
+        label_regex: A regular expression for the label. Without either, a folder or the file is named after it.
+        has_people: Whether the option `person` is set.
+        split_names: The keys of `split_map`.
+    """
+
+    pattern: Pattern | None
+    label_regex: str
+    has_people: bool
+    split_names: tuple[str, ...]
+
+    @property
+    def has_label_field(self) -> bool:
+        return self.pattern is not None and "label" in self.pattern.fields
 
 
 def all_cases_in(folder: Path) -> list[Case]:
     """Return a case for each file below a folder, named by its path from there."""
     names = {file: file.relative_to(folder).as_posix() for file in files_in(folder)}
-    return [Case(name=name, cells={"file": name}, files=(file,)) for file, name in names.items()]
+    return [Case(name=name, path=name, cells={"file": name}, files=(file,)) for file, name in names.items()]
 
 
 def cases_in(folder: Path) -> list[Case]:
@@ -53,65 +78,94 @@ def text_cases_in(folder: Path, labels: SiteLabels) -> list[Case]:
     """Return a case for each file below a folder, apart from a README and others beside the classes' folders."""
     cases = [case for case in all_cases_in(folder) if not README.fullmatch(case.name)]
     with_subfolders = {_folders_of(case)[:depth] for case in cases for depth in range(len(_folders_of(case)))}
-    beside_classes = {folders for folders in with_subfolders if _class_depth(folders, labels) is None}
+    beside_classes = {folders for folders in with_subfolders if not any(map(labels.is_known, folders))}
     return [case for case in cases if _folders_of(case) not in beside_classes]
 
 
-def labelled_by_paths(
-    files: list[Case], labels: SiteLabels, pattern: str, problems: Problems, *, has_people: bool
-) -> list[Case]:
+def fitting_files(files: list[Case], pattern: Pattern, problems: Problems) -> list[Case]:
+    """Return the files that fit a pattern, with its label, person and split. The others are listed as left out."""
+    cases = list[Case]()
+    for case in files:
+        with problems.catching(case.name):
+            match = pattern.match(case.path)
+            if match is None:
+                raise LeftOut(*MISFIT)
+            cases.append(replace(case, cells={**case.cells, **match.cells("label", "person", "split")}))
+    return cases
+
+
+def labelled_by_paths(files: list[Case], labels: SiteLabels, rules: PathRules, problems: Problems) -> list[Case]:
     """Return the cases of a folder, each with the label and any split that its path names.
 
-    Args:
-        files: A case for each file, named by its path. Classes and splits may be at any depth in that.
-        labels: Knows the classes, and what the site ignores.
-        pattern: A regular expression for the label in a path. Without it, a folder or the file is named after it.
-        problems: Gets the files that are left out, and what was assumed.
-        has_people: Whether the site names its people, who may each have folders for the classes.
+    `files` has a case for each file, named by its path. Without a pattern, classes and splits may be at any depth.
     """
     cases = [case for case in files if not any(map(labels.is_ignored, _folders_of(case)))]
     problems.left_out += len(files) - len(cases)
     cases = [*without_masks([*_without_second_copy(cases, problems)], labels, problems)]
 
-    if pattern and not any(_matched_label(case, pattern) for case in cases):
+    regex = rules.label_regex
+    if regex and not any(_matched_label(case, regex) for case in cases):
         problems.notes.append(("no file's path matches the option label", "correct it or remove it"))
-        pattern = ""
+        regex = ""
 
-    if pattern:
-        cases = [_with_label(case, _matched_label(case, pattern)) for case in cases]
+    test_files = [case for case in cases if closest_split(_folders_of(case)) == "test"]
+    if rules.pattern:
+        cases = fitting_files(cases, rules.pattern, problems)
+
+    if rules.has_label_field:
+        if not any(closest_split(_folders_of(case)) == "test" for case in cases):  # a challenge withholds their labels
+            cases += [_with_label(case, "") for case in test_files]
+    elif regex:
+        cases = [_with_label(case, _matched_label(case, regex)) for case in cases]
     elif any(labels.is_known(name) for case in cases for name in _folders_of(case)):
-        parents_by_class = _parents_by_class(cases, labels)
-        if not has_people and any(map(_are_more_than_splits, parents_by_class.values())):
-            problems.notes.append(SEVERAL_FOLDERS)
-        above_classes = {name for parents in parents_by_class.values() for parent in parents for name in parent}
-        cases = _labelled_by_folders(cases, labels, above_classes, problems)
+        depths = _class_depths(cases, labels)
+        cases = _labelled_by_folders(cases, labels, depths, problems)
+        if not rules.pattern:
+            _propose_pattern(depths, rules, problems)
     else:
         cases = _labelled_by_names(cases, labels, problems)
-    cases = _with_splits(cases, labels)
-    return _without_unlabelled_test(cases, pattern, problems)
+    return _without_unlabelled_test(_with_splits(cases), regex, problems)
 
 
-def _parents_by_class(cases: list[Case], labels: SiteLabels) -> dict[str, set[tuple[str, ...]]]:
-    parents_by_class = defaultdict[str, set[tuple[str, ...]]](set)
-    for case in cases:
-        folders = _folders_of(case)
-        if (depth := _class_depth(folders, labels)) is not None:
-            parents_by_class[folders[depth].casefold()].add(folders[:depth])
-    return parents_by_class
+def _class_depths(cases: list[Case], labels: SiteLabels) -> dict[Folders, int]:
+    """Return the position of the class in each path that has one.
+
+    In `001/0/a.png`, the patient 001 looks like the class 1. So the depth wins at which most paths have a class.
+    """
+    paths = {*map(_folders_of, cases)}
+    possible = {path: [depth for depth, name in enumerate(path) if labels.is_known(name)] for path in paths}
+    names_by_depth = defaultdict[int, Counter[str]](Counter)
+    for path, depths in possible.items():
+        for depth in depths:
+            names_by_depth[depth][path[depth]] += 1
+
+    ranks = {depth: (names.total(), len(names)) for depth, names in names_by_depth.items()}
+    return {path: max(depths, key=ranks.__getitem__) for path, depths in possible.items() if depths}
 
 
-def _are_more_than_splits(parents: set[tuple[str, ...]]) -> bool:
-    splits = {closest_split(parent) for parent in parents} - {""}
-    return len(parents) > max(1, len(splits))
+def _propose_pattern(depths: dict[Folders, int], rules: PathRules, problems: Problems) -> None:
+    """Show the pattern of class folders, and warn if it has folders that are neither classes nor splits."""
+    above = any_folders([path[:depth] for path, depth in depths.items()])
+    below = any_folders([path[depth + 1 :] for path, depth in depths.items()])
+    pattern = "**/*" if above == below == "**/" else f"{above}{{label}}/{below}*"
+    problems.remarks.append(f"{KEEP}: {option_text('pattern', [pattern])}")
+
+    def split_of(path: Folders) -> str:
+        return next((name for name in path if name in rules.split_names), closest_split(path))
+
+    folder_counts = Counter((path[depth].casefold(), split_of(path)) for path, depth in depths.items())
+    if max(folder_counts.values()) > 1 and not rules.has_people:
+        problems.notes.append(SEVERAL_FOLDERS)
 
 
 def _labelled_by_folders(
-    cases: list[Case], labels: SiteLabels, above_classes: set[str], problems: Problems
+    cases: list[Case], labels: SiteLabels, depths: dict[Folders, int], problems: Problems
 ) -> list[Case]:
+    above_classes = {name for path, depth in depths.items() for name in path[:depth]}
     labelled = list[Case]()
     for case in cases:
         folders = _folders_of(case)
-        depth = _class_depth(folders, labels)
+        depth = depths.get(folders)
         if depth is None and any(map(UNLABELLED_FOLDER.fullmatch, folders)):
             problems.assume("a folder for predictions or of unlabelled cases is not used")
             continue
@@ -122,15 +176,10 @@ def _labelled_by_folders(
 
         label, *subfolders = folders[depth:]
         labelled.append(_with_label(case, label))
-        if any(name.casefold() in SPELLINGS or labels.is_known(name) for name in subfolders if name != label):
-            rule = "a folder below a class has the name of a split or class", "use SPLIT/CLASS/file, or a table"
+        if any(labels.is_known(name) for name in subfolders if name != label):
+            rule = "a folder below a class has the name of a class", "say where the {label} is with the option pattern"
             problems.warnings[rule].append(case.name)
     return labelled
-
-
-def _class_depth(folders: tuple[str, ...], labels: SiteLabels) -> int | None:
-    """Return the position of the first folder that is a class, or None."""
-    return next((depth for depth, name in enumerate(folders) if labels.is_known(name)), None)
 
 
 def _labelled_by_names(cases: list[Case], labels: SiteLabels, problems: Problems) -> list[Case]:
@@ -160,14 +209,14 @@ def _with_label(case: Case, label: str) -> Case:
     return replace(case, cells={**case.cells, "label": label})
 
 
-def _with_splits(cases: list[Case], labels: SiteLabels) -> list[Case]:
+def _with_splits(cases: list[Case]) -> list[Case]:
     """Add the split that the closest folder above each class names. A lone `train_images` is only a folder's name."""
-    splits = [closest_split(folders[: _class_depth(folders, labels)]) for folders in map(_folders_of, cases)]
+    splits = [closest_split(_folders_above_label(case)) for case in cases]
     has_folder_of_split = any(name.casefold() in SPELLINGS for case in cases for name in _folders_of(case)[:1])
     if len({*splits} - {""}) < 2 and not has_folder_of_split:
         return cases
     pairs = zip(cases, splits, strict=True)
-    return [replace(case, cells={**case.cells, "split": split}) if split else case for case, split in pairs]
+    return [replace(case, cells={"split": split, **case.cells}) if split else case for case, split in pairs]
 
 
 def _without_unlabelled_test(cases: list[Case], pattern: str, problems: Problems) -> list[Case]:
@@ -206,7 +255,13 @@ def _without_second_copy(cases: list[Case], problems: Problems) -> Iterator[Case
             yield case
 
 
-def _folders_of(case: Case) -> tuple[str, ...]:
+def _folders_above_label(case: Case) -> Folders:
+    folders = _folders_of(case)
+    label = case.cells["label"]
+    return folders[: folders.index(label)] if label in folders else folders
+
+
+def _folders_of(case: Case) -> Folders:
     return tuple(case.name.split("/")[:-1])
 
 

@@ -91,7 +91,8 @@ def labelled_cases(folder: Path, problems: Problems) -> list[Case]:
                 if name not in images or name not in masks:
                     raise Unusable("an image has no mask, or a mask no image", "add the other file or remove this one")
                 cells = {"file": name, "label": masks[name]} | stated_split
-                cases.append(replace(case, cells=cells, files=images[name]))
+                path = images[name][0].relative_to(folder).as_posix()
+                cases.append(replace(case, cells=cells, path=path, files=images[name]))
 
     if (folder / "splits_final.json").exists():
         problems.notes.append(

@@ -1,22 +1,18 @@
-"""Pairs scans with their masks by their names and folders, for data that has neither a table nor nnU-Net's layout."""
+"""Finds the scans and masks whose names suggest that they belong together, from which patterns are proposed."""
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import takewhile
-from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from murmur.protocol.errors import OperatorError
 
-from ..imaging.scan_files import NIFTI_SUFFIX, VOLUME_SUFFIX, files_in
-from ..reading.examples import Case
+from ..imaging.scan_files import NIFTI_SUFFIX, VOLUME_SUFFIX
 from ..reading.problems import Problems, Unusable
-from ..reading.splits import closest_split
-from ..scans.masks import has_mask_for_each_class, mask_files
 
 Words = tuple[str, ...]
 
@@ -24,39 +20,43 @@ MASK_WORD = re.compile(r"(mask|msk|seg|segm|segmentation|label|gt|truth|groundtr
 SCAN_WORD = re.compile(r"(image|img|imaging|volume|vol|scan|data|raw|org|orig|ct|mri?)s?(tr|ts|va)?|derivatives")
 BIDS_DETAIL = re.compile(r"_(label|desc)-[a-z\d]+", re.IGNORECASE)  # says what a mask shows
 CONTRAST = re.compile(r"t[12](w|c|ce|gd|n|f|star|starw)?|flair|dwi|adc|pdw?|mts")  # of MRI
-USE_TABLE = "set the option table to a table with each case's scan and mask in the columns file and label"
+MODALITY = re.compile(r"ct|mri?")
+WORD_BREAK = re.compile(r"(?<=[^\W\d_]{3})(?=\d)")  # `label0001` has two words, but `T1ce` is one
+USE_PATTERNS = 'set the options pattern and mask_pattern, as in "{person}/ct.nii.gz" and "{person}/liver.nii.gz"'
 NO_CASES = (
     "the task's option folder must name a folder with imagesTr and labelsTr, or with scans and masks that have "
     "a word such as seg, mask or label in their paths. If they have another word, set the option label to it. "
-    f"For another layout, {USE_TABLE}"
+    f"For another layout, {USE_PATTERNS}"
 )
-OTHER_FORMAT = (
-    "the task's folder has no NIfTI, NRRD or MetaImage file. Convert DICOM series with murmur images import. Other "
-    "formats, such as HDF5, NumPy's or PNG slices, don't state a scan's spacing and orientation: save them as NIfTI"
-)
-NO_SCAN = "no scan belongs to a mask", USE_TABLE
+NO_SCAN = "no scan belongs to a mask", USE_PATTERNS
 SEVERAL_MASKS = (
     "a scan has several masks",
-    "set the option label to a word that only the right paths have",
+    f"set the option label to a word that only the right paths have, or {USE_PATTERNS}",
 )
-MISSING_MASK = "a case lacks the mask of a class", "add it, if need be as an empty one"
 UNCLEAR_CHANNELS = (
     "a mask doesn't have exactly one scan for each channel",
-    "call the recipe's channels as the files do, or list a word from the paths of the other scans in the option ignore",
+    f"list a word from the paths of the other scans in the option ignore, or {USE_PATTERNS}",
 )
+
+
+class Pair(NamedTuple):
+    """The paths of a case's scans and masks, and whether the first scan's name tells it from other cases."""
+
+    scans: tuple[str, ...]
+    masks: tuple[str, ...]
+    names_its_case: bool
 
 
 @dataclass(frozen=True, slots=True)
 class _File:
     """A scan or a mask, with its path from the site's folder, and the words of its name and of each of its folders."""
 
-    path: Path
     name: str
     words: Words
     folders: tuple[Words, ...]
 
     def mentions(self, name: str) -> bool:
-        return any(_without(words, _words_of(name)) != words for words in (*self.folders, self.words))
+        return any(_without(words, words_of(name)) != words for words in (*self.folders, self.words))
 
 
 class ScanPairing:
@@ -67,28 +67,23 @@ class ScanPairing:
         classes: Sequence[str],
         channels: Sequence[str],
         *,
-        ignore: Sequence[str] = (),
         mask_name: str = "",
         names_people: bool = True,
     ) -> None:
         """Only files with `mask_name` in their paths are masks. With `names_people`, a case's folder is its person."""
-        self._mask_name = mask_name
-        self._classes = classes
+        self.mask_name = mask_name
+        self.classes = classes
         self._channels = channels
-        self._ignore = ignore
-        self._names_people = names_people
+        self.channel_names = [*channels, *(f"{channel}w" for channel in channels)]  # BIDS calls T2 `T2w`
+        self.names_people = names_people
 
-    def cases(self, folder: Path, problems: Problems) -> list[Case]:
-        """Return the cases, each with its mask as its label, or with a tuple that has a mask for each class.
+    def pairs(self, paths: Sequence[str], problems: Problems) -> tuple[list[Pair], set[str]]:
+        """Return the clear pairs, and the files of the others, which are added to `problems`.
 
         Raises:
-            OperatorError: The folder has no scan or no mask.
+            OperatorError: There is no scan or no mask.
         """
-        paths = files_in(folder)
-        files = [_parse(path, folder) for path in paths if VOLUME_SUFFIX.search(path.name)]
-        if paths and not files:
-            raise OperatorError(OTHER_FORMAT).without_data()
-        files = [file for file in files if not any(map(file.mentions, self._ignore))]
+        files = [*map(_parse, paths)]
 
         # Beside scans and masks in NIfTI, other formats are usually the originals of the same cases.
         scans, masks = self._scans_and_masks([file for file in files if NIFTI_SUFFIX.search(file.name)])
@@ -97,17 +92,18 @@ class ScanPairing:
         if not masks or not scans:
             raise OperatorError(NO_CASES).without_data()
 
-        cases = list[Case]()
+        pairs = list[Pair]()
+        unclear = set[str]()
         masks = self._without_masks_of_other_scans(masks, scans)
         for own_scans, own_masks in self._group(scans, masks):
             if own_scans and all(map(self._has_other_contrast, own_scans)):
                 continue
-            with problems.catching(own_masks[0].name):
-                cases.append(self._make_case(own_scans, own_masks))
-
-        cases = _without_incomplete_masks(cases, problems) if len(self._classes) > 1 else cases
-        _report(cases, files, problems)
-        return _with_splits(cases)
+            try:
+                pairs.append(self._make_pair(own_scans, own_masks))
+            except Unusable as error:
+                problems.record_unusable({error.args: [own_masks[0].name]}, count=1)
+                unclear.update(file.name for file in (*own_scans, *own_masks))
+        return pairs, unclear.difference(*(pair.scans for pair in pairs))
 
     def _scans_and_masks(self, files: list[_File]) -> tuple[list[_File], list[_File]]:
         shared_depth = _count_shared_folders(files)  # a folder above all files says nothing about masks
@@ -117,8 +113,8 @@ class ScanPairing:
 
     def _is_mask(self, file: _File, shared_depth: int) -> bool:
         words = [word for words in (*file.folders[shared_depth:], file.words) for word in words]
-        has_mask_word = any(map(MASK_WORD.fullmatch, words)) or file.mentions(self._mask_name)
-        return has_mask_word or file.words in map(_words_of, self._classes)
+        has_mask_word = any(map(MASK_WORD.fullmatch, words)) or file.mentions(self.mask_name)
+        return has_mask_word or file.words in map(words_of, self.classes)
 
     def _without_masks_of_other_scans(self, masks: list[_File], scans: list[_File]) -> list[_File]:
         """Leave out `CT_mask` beside `CT_image` if the recipe asks for PET, and the same folder has `PET_mask`."""
@@ -145,7 +141,7 @@ class ScanPairing:
             identity = self._identity(mask.words)
             place = self._place(mask)
             own_scans = by_path.get((place, identity))
-            if not own_scans and _has_number(identity):
+            if not own_scans and has_number(identity):
                 own_scans = [scan for scan in by_name.get(identity, ()) if _folder_numbers(mask) <= _path_numbers(scan)]
             if not own_scans and (neighbors := by_place.get(place)):
                 own_scans = [scan for scan in neighbors if self._may_be_same_case(scan, mask)]
@@ -162,8 +158,8 @@ class ScanPairing:
 
     def _identity(self, words: Words) -> Words:
         """Return the words that tell cases apart: not those for scans, masks, channels and classes."""
-        for name in (*self._channels, *(f"{channel}w" for channel in self._channels), *self._classes, self._mask_name):
-            words = _without(words, _words_of(name))
+        for name in (*self.channel_names, *self.classes, self.mask_name):
+            words = _without(words, words_of(name))
         return tuple(word for word in words if not (MASK_WORD.fullmatch(word) or SCAN_WORD.fullmatch(word)))
 
     def _place(self, file: _File) -> tuple[Words, ...]:
@@ -177,19 +173,17 @@ class ScanPairing:
 
     def _is_wanted(self, mask: _File) -> bool:
         """Return whether a mask has the stated name, or else is not one of the whole brain for preprocessing."""
-        if self._mask_name:
-            return mask.mentions(self._mask_name)
-        wants_brain = any("brain" in _words_of(name) for name in self._classes)
+        if self.mask_name:
+            return mask.mentions(self.mask_name)
+        wants_brain = any("brain" in words_of(name) for name in self.classes)
         return wants_brain or _without(mask.words, ("brain", "mask")) == mask.words
 
-    def _make_case(self, scans: tuple[_File, ...], masks: list[_File]) -> Case:
+    def _make_pair(self, scans: tuple[_File, ...], masks: list[_File]) -> Pair:
         if not scans:
             raise Unusable(*NO_SCAN)
         channels = self._choose_channels(scans)
-        cells: dict[str, Any] = {"file": channels[0].name, "label": self._choose_masks(masks)}
-        if self._names_people and (person := self._person_of(channels[0])):
-            cells["person"] = person
-        return Case(name=channels[0].name, cells=cells, files=tuple(scan.path for scan in channels))
+        names_its_case = bool(self._identity(channels[0].words))
+        return Pair(tuple(scan.name for scan in channels), self._choose_masks(masks), names_its_case)
 
     def _choose_channels(self, scans: tuple[_File, ...]) -> list[_File]:
         if len(scans) == 1:  # it may hold all channels
@@ -199,66 +193,33 @@ class ScanPairing:
             raise Unusable(*UNCLEAR_CHANNELS)
         return [scan for (scan,) in by_channel]
 
-    def _choose_masks(self, masks: list[_File]) -> Path | tuple[Path, ...]:
+    def _choose_masks(self, masks: list[_File]) -> tuple[str, ...]:
         """Return a mask for each class if they are named after them, or else the only mask."""
-        by_class = [_named_after(name, masks) for name in self._classes]
-        paths = tuple(named[0].path for named in by_class if len(named) == 1)
-        if len(masks) > 1 and len({*paths}) == len(self._classes):
+        by_class = [_named_after(name, masks) for name in self.classes]
+        paths = tuple(named[0].name for named in by_class if len(named) == 1)
+        if len(masks) > 1 and len({*paths}) == len(self.classes):
             return paths
         if len(masks) > 1:
             raise Unusable(*SEVERAL_MASKS)
-        return masks[0].path
-
-    def _person_of(self, scan: _File) -> str:
-        """Return the first numbered folder with which a scan's name begins, or its own if its name has no number."""
-        names = scan.name.split("/")[:-1]
-        for depth, words in enumerate(scan.folders):
-            if _has_number(words) and scan.words[: len(words)] == words:
-                return names[depth]
-        is_own_folder = scan.folders and _has_number(scan.folders[-1]) and not self._identity(scan.words)
-        return "/".join(names) if is_own_folder else ""
+        return (masks[0].name,)
 
 
-def _without_incomplete_masks(cases: list[Case], problems: Problems) -> list[Case]:
-    """If classes have their own masks, return the cases that have all. A lone one would be read as the first class."""
-    complete = [case for case in cases if has_mask_for_each_class(case)]
-    incomplete = [case.name for case in cases if not has_mask_for_each_class(case)]
-    if not complete or not incomplete:
-        return cases
-    problems.record_unusable({MISSING_MASK: incomplete}, len(incomplete))
-    return complete
+def mentions(path: str, name: str) -> bool:
+    """Return whether a file's name, or one of its folders, has these words."""
+    return _parse(path).mentions(name)
 
 
-def _report(cases: list[Case], files: list[_File], problems: Problems) -> None:
-    if not cases:
-        return
-    names = {file.path: file.name for file in files}
-    used = {path for case in cases for path in (*case.files, *mask_files(case))}
-    pairing = "scans and masks are paired by their names and folders"
-    if unused := [name for path, name in names.items() if path not in used]:
-        pairing += f"; files that are not used: {len(unused):,}"
-        problems.remarks.append(f"the first file that is not used: {unused[0]}")
-    problems.assume(pairing)
-
-    scan_names, mask_names = (", ".join(map(names.__getitem__, own)) for own in (cases[0].files, mask_files(cases[0])))
-    problems.remarks.append(f"the first case is {scan_names}, with the mask {mask_names}")
+def is_role_word(word: str) -> bool:
+    """Return whether a word only says that a file is a scan or a mask, and not of what."""
+    word = word.casefold()
+    return bool(MASK_WORD.fullmatch(word) or SCAN_WORD.fullmatch(word)) and not MODALITY.fullmatch(word)
 
 
-def _with_splits(cases: list[Case]) -> list[Case]:
-    """Add the splits that folders name, if there is labelled test data. Challenges withhold its masks."""
-    splits = [closest_split(case.name.split("/")[:-1]) for case in cases]
-    if not {"train", "test"} <= {*splits}:
-        splits = [split if split == "validation" and "train" in splits else "" for split in splits]
-    pairs = zip(cases, splits, strict=True)
-    return [replace(case, cells={**case.cells, "split": split}) if split else case for case, split in pairs]
-
-
-def _parse(path: Path, folder: Path) -> _File:
-    relative = path.relative_to(folder)
-    stem = VOLUME_SUFFIX.sub("", relative.name)
+def _parse(path: str) -> _File:
+    *folders, stem = VOLUME_SUFFIX.sub("", path).split("/")
     has_label_entity = "_label-" in stem
-    words = _words_of(BIDS_DETAIL.sub("", stem)) + (("label",) if has_label_entity else ())
-    return _File(path, relative.as_posix(), words, tuple(map(_words_of, relative.parent.parts)))
+    words = words_of(BIDS_DETAIL.sub("", stem)) + (("label",) if has_label_entity else ())
+    return _File(path, words, tuple(map(words_of, folders)))
 
 
 def _count_shared_folders(files: list[_File]) -> int:
@@ -274,7 +235,7 @@ def _index(files: list[_File], key: Callable[[_File], Any]) -> dict[Any, list[_F
 
 
 def _named_after(name: str, masks: list[_File]) -> list[_File]:
-    return [mask for mask in masks if mask.words == _words_of(name)] or [mask for mask in masks if mask.mentions(name)]
+    return [mask for mask in masks if mask.words == words_of(name)] or [mask for mask in masks if mask.mentions(name)]
 
 
 def _without_role(words: Words) -> Words:
@@ -284,12 +245,12 @@ def _without_role(words: Words) -> Words:
 
 def _is_channel(scan: _File, channel: str) -> bool:
     """Return whether a scan is named after a channel. BIDS calls T2 `T2w`."""
-    return any(_without(scan.words, _words_of(name)) != scan.words for name in (channel, f"{channel}w"))
+    return any(_without(scan.words, words_of(name)) != scan.words for name in (channel, f"{channel}w"))
 
 
-def _words_of(name: str) -> Words:
-    """Return a name's words in lowercase. `label0001` has two, but `T1ce` is one."""
-    separated = re.sub(r"(?<=[^\W\d_]{3})(?=\d)", " ", name.casefold())
+def words_of(name: str) -> Words:
+    """Return a name's words in lowercase."""
+    separated = WORD_BREAK.sub(" ", name.casefold())
     return tuple(re.findall(r"[^\W_]+", separated))
 
 
@@ -309,8 +270,8 @@ def _path_numbers(file: _File) -> set[str]:
 
 
 def _numbers_in(words: Iterable[str]) -> set[str]:
-    return {word for word in words if _has_number((word,)) and not CONTRAST.fullmatch(word)}
+    return {word for word in words if has_number((word,)) and not CONTRAST.fullmatch(word)}
 
 
-def _has_number(words: Words) -> bool:
+def has_number(words: Words) -> bool:
     return any(re.search(r"\d", word) for word in words)

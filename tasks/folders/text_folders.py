@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from ..reading.examples import Case
 from ..reading.problems import Problems
+from ..reading.site_splits import SAY_WHICH, mapped_split
 from ..reading.splits import closest_split
 from .class_folders import TABLE_SUFFIXES, all_cases_in
 
@@ -17,24 +19,27 @@ ABOUT_THE_DATA = re.compile(r"(readme|licen[cs]e).*|.*\.(md|pdf|py|ipynb|png|jpe
 LEAST_LINES = 10  # in the only file of a class; with fewer, it rather is one text
 
 
-def tables_in(folder: Path) -> list[Case]:
+def tables_in(folder: Path, ignore: Sequence[str]) -> list[Case]:
     """Return a case for each table below a folder, or none if most files are texts, which a table only describes."""
     files = [case for case in all_cases_in(folder) if not ABOUT_THE_DATA.fullmatch(case.files[0].name)]
     tables = [case for case in files if TABLE.fullmatch(case.name)]
-    return tables if 2 * len(tables) >= len(files) else []
+    if 2 * len(tables) < len(files):
+        return []
+    ignored = {name.casefold() for name in ignore}
+    return [table for table in tables if ignored.isdisjoint(table.path.casefold().split("/"))]
 
 
-def with_named_splits(tables: list[Case], problems: Problems) -> list[Case]:
+def with_named_splits(tables: list[Case], split_map: Mapping[str, str], problems: Problems) -> list[Case]:
     """Return the tables with the splits that their paths name, if there are several.
 
     A table without a split is then left out, because it usually has the rows of all the others again.
     """
-    splits = [closest_split(table.name.split("/")) for table in tables]
+    splits = [mapped_split(table, split_map) or closest_split(table.name.split("/")) for table in tables]
     if "train" not in splits or len({*splits} - {""}) < 2:
         return tables
-    if "" in splits:
-        problems.assume("files that name no split are not used")
-    pairs = zip(tables, splits, strict=True)
+    pairs = [*zip(tables, splits, strict=True)]
+    if unnamed := [table.name for table, split in pairs if not split]:
+        problems.warnings["a table names no split, and is left out", SAY_WHICH] += unnamed
     return [replace(table, cells={**table.cells, "split": split}) for table, split in pairs if split]
 
 
@@ -52,7 +57,7 @@ def with_a_text_on_each_line(cases: list[Case], problems: Problems) -> list[Case
     for case, lines in zip(cases, lines_by_case, strict=True):
         for number, line in lines.items():
             cells = {name: value for name, value in case.cells.items() if name != "file"} | {"text": line}
-            line_cases.append(Case(name=f"line {number} of {case.name}", cells=cells, row=cells))
+            line_cases.append(Case(name=f"line {number} of {case.name}", path=case.path, cells=cells, row=cells))
     return line_cases
 
 

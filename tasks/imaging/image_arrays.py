@@ -60,6 +60,9 @@ def array_cases(path: Path, label_file: Path | None, findings: Sequence[str], pr
             cells |= {"split": split} if split else {}
             cases.append(Case(name=name, cells=cells, files=(path,), pixels=images[index], number=len(cases) + 1))
 
+    if "" in by_split and len(by_split) > 1:
+        note = f"{path.name}: the arrays that name no split are divided by test_share"
+        problems.notes.append((note, "if they are test data, call them test_images and test_labels"))
     if len(findings) > 1:
         problems.assume("the columns of the labels are taken for the recipe's findings, in their order")
     return cases

@@ -111,7 +111,7 @@ def cases_of_tables(folder: Path, tables: list[Path], read_cases: Callable[[Path
 
     by_split = defaultdict[str, list[Case]](list)
     for table, split in splits.items():
-        by_split[split] += read_cases(table)
+        by_split[split] += [replace(case, path=table.relative_to(folder).as_posix()) for case in read_cases(table)]
     has_test_labels = any(case.cells.get("label") != "" for case in by_split["test"])
 
     cases = list[Case]()

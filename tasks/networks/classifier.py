@@ -19,7 +19,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.export import write_rows
 from murmur.protocol.metrics import MAJORITY
 
-from ..folders.class_folders import labelled_by_paths
+from ..folders.class_folders import PathRules, labelled_by_paths
+from ..folders.patterns import Pattern, as_list
 from ..language.parallel_lines import find_label_file, label_file_of_test
 from ..options import check_class_weights, check_label_map
 from ..prepared.features import cached_features
@@ -41,6 +42,7 @@ class Classifier(Pretrained, Cases):
         classes: The names of the classes or findings, or the name of the number.
         range: The lowest and the highest number that a label may be.
         class_weights: The weight in the loss of each class, or of the cases that have each finding.
+        pattern: The paths of the cases in a folder, as in `{label}/{person}/*.png`.
         label_map: The class for each of the site's labels that the recipe calls otherwise. `*` stands for all others.
         empty_cell: What an empty cell means in the site's column of a finding.
         minus_one: What -1 means there.
@@ -61,6 +63,7 @@ class Classifier(Pretrained, Cases):
     classes: tuple[str, ...] = ()
     range: tuple[float, float] | None = None
     class_weights: tuple[PositiveFloat, ...] = ()
+    pattern: str = ""
     label_map: dict[str, str | int] = Field(default_factory=dict[str, str | int])
     empty_cell: Meaning | None = None
     minus_one: Meaning | None = None
@@ -86,6 +89,7 @@ class Classifier(Pretrained, Cases):
         if self.label_map and self.outcome != "class":
             raise ValueError('label_map needs outcome = "class"')
         check_label_map(self.label_map.values(), self.classes)
+        self.check_patterns(as_list(self.pattern))
         check_class_weights(self.class_weights, self.classes)
         return self
 
@@ -135,10 +139,15 @@ class Classifier(Pretrained, Cases):
         if not folder or not path.is_dir():
             raise OperatorError("set the task's option folder to a folder that exists, or set table").without_data()
 
-        pattern = "" if self.label == "label" else str(self.label)
-        if self.outcome != "class" and not pattern:
+        rules = PathRules(
+            pattern=Pattern(self.pattern) if self.pattern else None,
+            label_regex="" if self.label == "label" else str(self.label),
+            has_people=bool(self.person),
+            split_names=(*self.split_map,),
+        )
+        if self.outcome != "class" and not (rules.label_regex or rules.has_label_field):
             raise OperatorError("findings and numbers need a table: set the task's option table").without_data()
-        return labelled_by_paths(list_cases(path), self.site_labels, pattern, problems, has_people=bool(self.person))
+        return labelled_by_paths(list_cases(path), self.site_labels, rules, problems)
 
     def read_targets(self, cases: list[Case], problems: Problems) -> Iterable[tuple[Case, Any]]:
         self._require_classes()

@@ -6,6 +6,7 @@ predictions all read through this class, so they apply the same rules.
 
 from __future__ import annotations
 
+import io
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -17,8 +18,10 @@ from pydantic import Field, model_validator
 
 from murmur import CheckResult, report_progress
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.export import write_rows
 from murmur.tables.grid import find
 
+from ..folders.patterns import Pattern
 from ..prepared.cache import Cache
 from ..prepared.caching import Caching
 from ..prepared.preparation import Preparation, Source
@@ -31,7 +34,8 @@ from .people import named_person, review_people
 from .problems import UNREADABLE_TABLE, Problems, Unusable
 from .repeats import Repeats
 from .rows import Row, Rows, cell, is_plain_text, read_rows
-from .splits import SPLITS, named_split, position_of, split_in
+from .site_splits import mapped_split, with_site_splits
+from .splits import SPLITS, Split, named_split, position_of, split_in
 
 VALIDATION_AS_TEST = "there is no test data, so the validation data is also the test data: don't select a version on it"
 
@@ -53,6 +57,7 @@ class Cases(Caching):
         test_folder: The folder of the test's files, if they have their own.
         test_share: The share of the people that is held out for the test, unless the site chooses its test data.
         validation_share: The share of the people that is held out for validation.
+        split_map: The split for each of the site's own names of folders, files or splits.
         columns: The table's own names for the columns that the task uses; their positions if it has no header.
         ignore: The table's columns and labels that should not be used, nor reported as unused.
         label: Short for `columns = {label = …}`.
@@ -70,6 +75,7 @@ class Cases(Caching):
     test_folder: str = ""
     test_share: float = Field(default=0.2, ge=0, lt=1)
     validation_share: float = Field(default=0.0, ge=0, lt=1)
+    split_map: dict[str, Split] = Field(default_factory=dict[str, Split])
     columns: dict[str, str | int] = Field(default_factory=dict[str, str | int])
     ignore: tuple[str, ...] = ()
     label: str | int = ""
@@ -86,6 +92,14 @@ class Cases(Caching):
         if self.test_share + self.validation_share >= 1:
             raise ValueError("test_share and validation_share leave no training data")
         return self
+
+    def check_patterns(self, patterns: list[str]) -> None:
+        """Raise ValueError if a pattern is invalid, or if another option says the same."""
+        if patterns and (self.table or self.file):
+            raise ValueError("a pattern describes a folder without a table: remove one")
+        for pattern in map(Pattern, patterns):
+            if self.person and "person" in pattern.fields:
+                raise ValueError("the pattern has {person}: remove the option person")
 
     # What a task defines
 
@@ -150,6 +164,10 @@ class Cases(Caching):
         """Return a table's rows with a column `label`, if they say the same in another way."""
         return rows
 
+    def caption(self, example: Example) -> str:
+        """Return an example's label in words."""
+        return ""
+
     def notable_columns(self) -> tuple[str, ...]:
         """Return the names of columns that deserve a warning if they are not used."""
         return ()
@@ -184,7 +202,8 @@ class Cases(Caching):
         examples, problems = self.site
         yield from problems.results()
         if examples:
-            yield CheckResult("splits", "green", _describe_splits(examples))
+            table = "" if self.table or self.file else self._table_of_cases(examples)
+            yield CheckResult("splits", "green", _describe_splits(examples), table=table)
 
     @cached_property
     def site(self) -> Site:
@@ -242,12 +261,13 @@ class Cases(Caching):
 
         if not table:
             cases = self.folder_cases(self.files_folder(), problems)
+        cases = with_site_splits(cases, self.split_map, problems)
         if self.test_folder and not self.test_file:
             cases += [_in_test_folder(case) for case in self.folder_cases(self.test_folder, problems)]
         for case in test_cases:
             name = f"{case.name} of {Path(self.test_file).name}"
             with problems.catching(name):
-                if named_split(cell(case.cells, "split") or "test") != "test":
+                if named_split(mapped_split(case, self.split_map) or cell(case.cells, "split") or "test") != "test":
                     raise Unusable("a row of test_file has another split", "move it, or list split in ignore")
                 cases.append(replace(case, name=name, cells={**case.cells, "split": "test"}))
         return cases
@@ -315,6 +335,13 @@ class Cases(Caching):
                     refuse_controls(cells)
                 cases.append(self.with_files(case, partial(file_names.find, split=row_split, problems=problems)))
         return cases
+
+    def _table_of_cases(self, examples: list[Example]) -> str:
+        """Return a CSV file that shows how a folder was read."""
+        rows = [(example.case.name, self.caption(example), example.person, example.split) for example in examples]
+        text = io.StringIO()
+        write_rows(text, [("case", "label", "person", "split"), *rows])
+        return text.getvalue()
 
     # Reading
 

@@ -12,6 +12,7 @@ from .problems import Problems
 from .rows import Rows, with_renamed_column
 from .splits import SPELLINGS
 
+MOST_SPLITS = 5
 MOST_ROWS_PER_PERSON = 10  # on average; an identifier with more rows rather stands for a class, a device or a ward
 
 
@@ -115,7 +116,8 @@ def _may_name_people(name: str, cells: Sequence[str]) -> bool:
 
 def _names_splits(cells: Sequence[str]) -> bool:
     splits = {SPELLINGS.get(cell.strip().casefold()) for cell in cells}
-    return len(splits - {None}) > 1
+    is_beside_training = "train" in splits and 1 < len({*cells}) <= MOST_SPLITS
+    return is_beside_training or len(splits - {None}) > 1
 
 
 def _without(columns: Sequence[str], names: Collection[str]) -> list[str]:

@@ -25,6 +25,7 @@ class Case:
     Attributes:
         name: Its name in messages, which must stay at the site.
         cells: The values that the task uses, by their standard names, such as file, label, person and split.
+        path: The path of its file from the site's folder, which may name a split. Empty for the option `table`.
         files: The image, or one file for each channel.
         pixels: The image itself, if its file has many: its values, or its encoded bytes.
         number: The number of its row, if it has one.
@@ -33,6 +34,7 @@ class Case:
 
     name: str
     cells: Row
+    path: str = ""
     files: tuple[Path, ...] = ()
     pixels: Array | None = field(default=None, compare=False)
     number: int = 0

@@ -5,9 +5,11 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
+from typing import Literal
 
 from .problems import Unusable
 
+Split = Literal["train", "validation", "test"]
 SPLITS = ("train", "validation", "test")
 SPELLINGS = {
     **dict.fromkeys(("train", "training"), "train"),
@@ -19,16 +21,20 @@ SPELLINGS = {
 def named_split(name: str) -> str:
     """Return the split that a cell or a folder names. Raises Unusable if it names none."""
     if name.casefold() not in SPELLINGS:
-        remedy = "correct the column split, or list it in the option ignore"
+        remedy = 'name it in the option split_map, as in {holdout = "test"}, or list the column split in ignore'
         raise Unusable("a split is not train, test or validation", remedy)
     return SPELLINGS[name.casefold()]
 
 
 def split_in(names: Iterable[str]) -> str:
     """Return the split that words in these names stand for, as in `seg_train` or `TestSet`; "" unless there is one."""
-    words = [word.casefold() for name in names for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)]
+    words = [word for name in names for word in words_in(name)]
     splits = {SPELLINGS[word] for word in words if word in SPELLINGS}
     return splits.pop() if len(splits) == 1 else ""
+
+
+def words_in(name: str) -> list[str]:
+    return [word.casefold() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)]
 
 
 def closest_split(folders: Sequence[str]) -> str:

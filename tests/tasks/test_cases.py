@@ -126,7 +126,7 @@ def test_a_placeholder_for_all_patients_is_reported_and_the_option_person_replac
     folder = write_slices(tmp_path, PatientID="Anonymous")
     assert lines(images(folder=folder), "yellow")[0].startswith("most cases have the same person")
     named = images(folder=folder, person=r"IM(\d)")
-    assert "10 people" in lines(named, "green")[0]
+    assert "10 people" in lines(named, "green")[1]
     assert lines(named, "yellow")[0].startswith("the same PatientID is in two splits")
 
 
@@ -179,7 +179,10 @@ def test_a_column_split_with_another_meaning_is_refused_until_it_is_ignored(tmp_
 
 def test_splits_below_the_classes_folders_are_reported(tmp_path: Path):
     picture(tmp_path / "hot" / "test" / "a.png", 0)
-    assert lines(images(folder=str(tmp_path)), "yellow")[0].startswith("a folder below a class has the name of a split")
+    picture(tmp_path / "hot" / "train" / "a.png", 1)
+    assert "a folder or table may be test data, and is left out: test" in lines(images(folder=str(tmp_path)), "yellow")
+    site = images(folder=str(tmp_path), pattern="{label}/{split}/*")
+    assert [example.split for example in site.site.examples] == ["test", "train"]
 
 
 def table_of(folder: Path, **columns: list[str]) -> str:

@@ -135,6 +135,7 @@ def test_a_site_without_a_class_numbers_the_others_as_the_recipe_does(tmp_path):
     site = task(folder=str(images(tmp_path, ("gray", "light"))))
     assert site.labels("test") == [1, 1, 2, 2]
     assert [line.said for line in site.findings(False)] == [
+        'to keep this reading, add to the options: pattern = "*/{label}/*"',
         "train 8, test 4; no person is known, so splits and intervals assume independent examples",
         "dark 0, gray 6, light 6",
     ]

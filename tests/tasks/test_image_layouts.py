@@ -85,12 +85,13 @@ def test_a_name_that_only_contains_a_class_is_not_its_label(tmp_path: Path):
 
 def test_a_pattern_and_a_map_give_the_labels_as_the_refusal_says(tmp_path: Path):
     folder = make(tmp_path, "x/CXR_01_0.png", "x/CXR_02_1.png")
-    with pytest.raises(OperatorError, match="label to a regular expression"):
+    with pytest.raises(OperatorError, match="pattern to the files"):
         read(images(folder=folder))
     with pytest.raises(OperatorError, match="set the option label_map"):
         read(images(folder=folder, label=r"_(\d)\.png"))
-    site = images(folder=folder, label=r"_(\d)\.png", label_map={"0": "hot", "1": "wet"})
-    assert read(site) == ["train hot CXR_01_0.png", "train wet CXR_02_1.png"]
+    for options in ({"label": r"_(\d)\.png"}, {"pattern": "x/CXR_{person}_{label}.png"}):
+        site = images(folder=folder, label_map={"0": "hot", "1": "wet"}, **options)
+        assert read(site) == ["train hot CXR_01_0.png", "train wet CXR_02_1.png"]
 
 
 def test_a_star_maps_all_other_labels_but_no_missing_one(tmp_path: Path):

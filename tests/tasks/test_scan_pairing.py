@@ -1,5 +1,6 @@
 """Scans and masks in the folders in which they are published, without a table."""
 
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -7,7 +8,6 @@ import numpy as np
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.tasks.folders.scan_pairing import ScanPairing
 from murmur.tasks.reading.problems import Problems
 from murmur.tasks.volumes import Volumes
 
@@ -34,8 +34,13 @@ def pair(folder: Path, names: list[str], channels: list[str], **options: Any) ->
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / f"{name}.nii.gz").touch()
     problems = Problems()
-    pairing = ScanPairing(["lesion"], channels, **options)
-    return pairing.cases(folder, problems), problems
+    task = Volumes(**{"folder": str(folder), "classes": ["lesion"], "channels": channels} | options)
+    return task.folder_cases(str(folder), problems), problems
+
+
+def proposed(problems: Problems) -> dict[str, Any]:
+    (options,) = (line.partition("options: ")[2] for line in problems.remarks if "options: " in line)
+    return tomllib.loads(f"options = {{{options}}}")["options"]
 
 
 @pytest.mark.parametrize(("channels", "files", "person"), LAYOUTS)
@@ -48,13 +53,72 @@ def test_each_mask_finds_its_scans(tmp_path: Path, channels: str, files: str, pe
     assert [[*case.files, case.cells["label"]] for case in cases] == expected
     assert cases[0].cells.get("person") == person and not problems.errors and len(problems.assumptions) == 1
 
+    stored, problems = pair(tmp_path, [], channels.split(), **proposed(problems))
+    assert stored == cases and not problems.errors and not problems.notes and not problems.assumptions
+
+
+@pytest.mark.parametrize(
+    ("usual", "lacking"),
+    [("PET mask_lesion mask_liver", "PET mask_liver"), ("PET CT mask", "CT mask")],
+)
+def test_no_file_stands_in_for_one_that_most_cases_lack(tmp_path: Path, usual: str, lacking: str):
+    names = [f"p{number}/{name}" for number in range(5) for name in (usual if number < 2 else lacking).split()]
+    _, problems = pair(tmp_path, names, ["PET"])
+    assert [len(names) for names in problems.errors.values()] == [3]
+
+    cases, problems = pair(tmp_path, [], ["PET"], **proposed(problems))
+    assert [case.name for case in cases] == ["p0/PET.nii.gz", "p1/PET.nii.gz"]
+    assert not problems.errors and problems.left_out == 3
+
+
+def test_two_layouts_with_the_same_words_are_both_read(tmp_path: Path):
+    stems = ["sub-1/sub-1_T2w", "sub-2/sub-2_T2w", "sub-3/ses-1/sub-3_ses-1_T2w"]
+    cases, problems = pair(tmp_path, [stem + end for stem in stems for end in ("", "_seg")], ["T2"])
+    assert [case.cells["person"] for case in cases] == ["sub-1", "sub-2", "sub-3"] and not problems.errors
+
+
+def test_predictions_do_not_stand_in_for_reviewed_masks(tmp_path: Path):
+    names = ["a1", "a2", "a3", "labels/final/a1", "labels/final/a2", "labels/original/a3"]
+    cases, problems = pair(tmp_path, names, ["CT"])
+    assert len(cases) == 2 and [*problems.errors.values()] == [["a3.nii.gz"]]
+
+
+def test_names_that_differ_from_the_recipe_need_a_confirmation(tmp_path: Path):
+    _, problems = pair(tmp_path, ["p1/CT", "p1/mask_liver", "p2/CT", "p2/mask_liver"], ["PET"])
+    assert [note.split()[1] for note, _ in problems.notes] == ["scans", "masks"]
+
+
+def test_cases_may_differ_in_their_depth_and_in_words_for_the_same_thing(tmp_path: Path):
+    names = ["north/7/image", "north/7/seg", "south/ge/8/img", "south/ge/8/mask"]
+    cases, problems = pair(tmp_path, names, ["CT"])
+    assert [case.cells["person"] for case in cases] == ["north/7", "south/ge/8"] and not problems.errors
+
+
+@pytest.mark.parametrize(("outer", "inner", "people"), [(4, 2, 4), (2, 4, 8)])
+def test_two_levels_of_folders_are_asked_about(tmp_path: Path, outer: int, inner: int, people: int):
+    names = [f"a{a}/b{b}/{name}" for a in range(outer) for b in range(inner) for name in ("ct", "seg")]
+    cases, problems = pair(tmp_path, names, ["CT"])
+    assert len({case.cells["person"] for case in cases}) == people and "who the person is" in problems.notes[0][0]
+
+    patterns = {"pattern": "*/{person}/ct.nii.gz", "mask_pattern": "*/{person}/seg.nii.gz"}
+    cases, problems = pair(tmp_path, [], ["CT"], **patterns)
+    assert len(cases) == 8 and len({case.cells["person"] for case in cases}) == inner and not problems.notes
+    assert all(case.files[0].parent == case.cells["label"].parent for case in cases)
+
+
+def test_a_pattern_that_fits_two_files_of_a_case_chooses_neither(tmp_path: Path):
+    patterns = {"pattern": "{person}/ct*.nii.gz", "mask_pattern": "{person}/seg.nii.gz"}
+    cases, problems = pair(tmp_path, ["p/ct1", "p/ct2", "p/seg", "q/other"], ["CT"], **patterns)
+    assert not cases and [*problems.errors.values()] == [["p/ct1.nii.gz"]]
+    assert [*problems.warnings.values()] == [["q/other.nii.gz"]]
+
 
 def test_the_masks_of_two_raters_are_refused_until_one_is_named(tmp_path: Path):
     names = ["case1/image", "case1/mask_anna", "case1/mask_ben"]
     _, problems = pair(tmp_path, names, ["CT"])
     with pytest.raises(OperatorError, match=r"several masks .* option label"):
         problems.raise_if_any()
-    for options in ({"mask_name": "anna"}, {"ignore": ["ben"]}):
+    for options in ({"label": "anna"}, {"ignore": ["ben"]}):
         (case,), _ = pair(tmp_path, names, ["CT"], **options)
         assert case.cells["label"].name == "mask_anna.nii.gz"
 
@@ -63,7 +127,7 @@ def test_masks_with_an_unusual_name_are_refused_until_it_is_stated(tmp_path: Pat
     names = ["case1/T1", "case1/OT"]
     with pytest.raises(OperatorError, match="set the option label to it"):
         pair(tmp_path, names, ["T1"])
-    (case,), _ = pair(tmp_path, names, ["T1"], mask_name="OT")
+    (case,), _ = pair(tmp_path, names, ["T1"], label="OT")
     assert case.cells["label"].name == "OT.nii.gz"
 
 
@@ -89,7 +153,7 @@ def test_each_class_can_have_a_mask_and_a_case_needs_all(tmp_path: Path):
 
     save(scan(1)[0], tmp_path / "s2" / "mri.nii")
     save((mask == 2).astype("u1"), tmp_path / "s2" / "segmentations" / "right.nii")
-    with pytest.raises(OperatorError, match="lacks the mask of a class"):
+    with pytest.raises(OperatorError, match="lacks a file that the others have"):
         site(tmp_path).examples_of("train")
 
 
@@ -129,7 +193,7 @@ def test_each_modality_may_have_its_own_mask(tmp_path: Path, channel: str):
             (tmp_path / "STS_003").mkdir(exist_ok=True)
             (tmp_path / "STS_003" / f"{modality}_{role}.nii.gz").touch()
     problems = Problems()
-    (case,) = ScanPairing(["tumor"], [channel]).cases(tmp_path, problems)
+    (case,) = Volumes(classes=["tumor"], channels=[channel]).folder_cases(str(tmp_path), problems)
     assert case.name.endswith(f"{channel}_image.nii.gz") and case.cells["label"].name.endswith(f"{channel}_mask.nii.gz")
     assert not problems.errors
 
