@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import Roles, quoted, split_formula
-from murmur.protocol.questions import FitQuestion, Question, StatsQuestion
+from murmur.protocol.questions import FitQuestion, Question, StatsQuestion, SurvivalQuestion
 from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.system import toml
 from murmur.study.formula_columns import columns_to_change, means_all_columns, with_terms, without_dot
 from murmur.study.site_terms import WithoutSiteTerms, remove_site_terms
+from murmur.study.stored_answers import StoredAnswers
 from murmur.study_results import StudyResult
 from murmur.tables.columns import Source, event_of
 from murmur.tables.dictionaries import Imported, import_dictionary
@@ -140,15 +141,32 @@ class StudyFolder:
         return replace(self, dictionary=load_study(self.dictionary_file))
 
     def with_named_event(self, formulas: Sequence[str], event: str) -> StudyFolder:
-        """Record the event of each outcome with two categories that has none yet, so that later commands know it."""
+        """Record the event of each outcome that has none yet, so that later commands know it."""
         from murmur.studies.formulas.categories import find_category
+        from murmur.study.first_report import named_events
 
         study = self
         for name in self.outcomes_without_event(formulas):
             column = self.dictionary.columns[name]
             if len(column.categories) == 2 and (code := find_category(name, column, event)):
                 study = study.with_event(name, code)
+            elif len(column.categories) > 2:
+                stored = StoredAnswers.load(self.path)
+                named_events(name, column, event)  # refuses an unknown category
+                stored.events[name] = event
+                stored.save(self.path)
         return study
+
+    def with_order(self, name: str, categories: Sequence[str]) -> StudyFolder:
+        """Record the order along which a column's rare levels are merged, and return the changed study."""
+        change_column(self.dictionary_file, name, {"categories": [*categories], "ordered": True})
+        return replace(self, dictionary=load_study(self.dictionary_file))
+
+    def rule_out_person(self, name: str) -> None:
+        """Record that a column doesn't identify people, so that `repeated_people` no longer proposes it."""
+        stored = StoredAnswers.load(self.path)
+        stored.not_people.append(name)
+        stored.save(self.path)
 
     def repeated_people(self, formulas: Sequence[str] = ()) -> RepeatedPeople | None:
         """Return a column that seems to identify people with several rows, unless the dictionary's person does so."""
@@ -161,7 +179,8 @@ class StudyFolder:
             repeats += len(identifiers) - len(set(identifiers))
         if repeats >= LEAST_REPEATS:
             return None
-        return find_repeated_people(tables, besides=self.needed_columns(formulas))
+        not_people = StoredAnswers.load(self.path).not_people
+        return find_repeated_people(tables, besides=[*self.needed_columns(formulas), *not_people])
 
     def with_person(self, name: str) -> StudyFolder:
         """Record in the dictionary which column identifies people, and return the changed study."""
@@ -293,6 +312,11 @@ class StudyFolder:
         answers.results += new_results
         answers.requested += new_results
 
+        fits = [question for question in (*requested, *questions) if isinstance(question, FitQuestion)]
+        cox = next((fit for fit in fits if fit.formula.lstrip().startswith("Surv(")), None)
+        if cox and not any(isinstance(question, SurvivalQuestion) for question in questions):
+            report.add_curves(cox)
+
         if not formulas and self.dictionary.outcome:
             on_all_columns = report.add_crude_estimates(template)
             if all_columns and on_all_columns and has_only_statistics:
@@ -304,6 +328,10 @@ class StudyFolder:
             answers.unanswered += [Unanswered(name, reason) for name, reason in unusable.items()]
         if not answers.results and not (answers.crude and answers.crude.fits):
             raise OperatorError("\n  ".join(["nothing can be computed:", *reason_sentences(answers.unanswered)]))
+
+        if candidate := self.repeated_people(formulas):
+            doubt = f"{candidate.column} may identify people, but the p values assume that all rows are independent"
+            answers.unanswered.append(Unanswered("Standard errors for repeated people", doubt))
 
         for question in new_questions:
             _append_question(questions_file, question)
@@ -370,10 +398,10 @@ class StudyFolder:
         return counts
 
     def times_without_unit(self, formulas: Sequence[str] = ()) -> list[str]:
-        """Return the follow-up times without a unit: those of the formulas, and in a new dictionary also by name."""
+        """Return the follow-up times without a unit: those of the formulas, or else in a new dictionary by name."""
         columns = self.dictionary.columns
         names = {roles.time.value for roles in self._split(formulas) if roles.time and roles.time.kind == "name"}
-        if self.imported:
+        if self.imported and not formulas:
             names |= {self.dictionary.time, *(name for name in columns if names_follow_up(name))}
         return [name for name, column in columns.items() if name in names and column.range and not column.unit]
 

@@ -93,6 +93,7 @@ from murmur.studies.inference.meta_analysis import MetaAnalysis
 from murmur.studies.likelihood import Sample
 from murmur.studies.newton import MOST_STEPS
 from murmur.studies.result import outcome_fields, read_dictionary
+from murmur.studies.unordered_levels import without_unordered_merges
 
 # P = terms
 
@@ -575,7 +576,7 @@ class Regression(Merging):
         if self.site_effects and not (design.family.robust or design.has_risk_differences):
             one_outcome_sites = state["facts"]["sites"] - state["informative"]
 
-        return Fit(
+        result = Fit(
             kind=self.kind,
             study=self.study,
             dictionary=self.parsed_dictionary.values,
@@ -603,6 +604,7 @@ class Regression(Merging):
             estimates=estimates,
             tests=fitted[MAIN].tests(),
         )
+        return without_unordered_merges(result, self.asked_formula.variables)
 
     def _outcome_fields(self, design: Design) -> dict[str, Any]:
         """Return the result's fields about the outcome, which may be a derived variable."""

@@ -30,7 +30,8 @@ from murmur.studies.disclosure.rare_levels import Merging
 from murmur.studies.formulas.expressions import Variable, derived_columns
 from murmur.studies.formulas.formula import Formula, parse_formula
 from murmur.studies.formulas.merged import with_merged
-from murmur.tables.columns import Column
+from murmur.studies.unordered_levels import no_partner
+from murmur.tables.columns import Column, has_given_order
 
 # N = rows, G = groups, T = times of the grid, E = distinct times of events
 
@@ -115,7 +116,11 @@ class Survival(Merging):
             by_outcome = torch.stack([census.cells[key].total for key in ("events", "censored")], 1)
             levels = Levels.of(replace(groups, total=by_outcome))
         remaining_groups = int((levels.has_people & ~levels.is_rare).sum())
-        return [*self.merge(variables[0], levels)] if remaining_groups >= 2 else []
+        merges = [*self.merge(variables[0], levels)] if remaining_groups >= 2 else []
+        asked = self.asked_formula.variables[0]
+        if merges and not has_given_order(asked.column):
+            raise OperatorError(f"{no_partner(asked.name)}: write ~ 1 for one curve")
+        return merges
 
     def begin(self, server: Server, census: Census) -> None:
         """Refuse repeated people and small groups. Otherwise keep each group's numbers of rows and events."""

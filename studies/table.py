@@ -268,7 +268,10 @@ class Table(Filtered):
 
         groups = site_tables.groups(self.statistics, server, total, pooled_lines=server.state[TOTAL + "lines"])
         differences = {name: standardized_difference([site.columns[name] for site in groups]) for name in table.columns}
-        return table.model_copy(update={"groups": groups, "differences": differences})
+        columns = table.columns
+        if sum(site.rows for site in groups) == table.rows:
+            columns = {name: _with_sums(columns[name], [site.columns[name] for site in groups]) for name in columns}
+        return table.model_copy(update={"columns": columns, "groups": groups, "differences": differences})
 
     def _with_factors(self, data: SiteData) -> SiteData:
         """Return the data with a column for each factor, which `Statistics` then describes like any other."""
@@ -347,6 +350,19 @@ def _hide_across_groups(server: Server, census: Census, parts: Sequence[str], co
             if groups_too_similar or not published_in_all:
                 for group in groups:
                     tensors[group + key][index] = 0
+
+
+def _with_sums(total: ColumnSummary, sites: Sequence[ColumnSummary]) -> ColumnSummary:
+    """Return the total with each suppressed count that all sites publish, because any reader can add these."""
+    if total.hidden or any(site.hidden for site in sites):
+        return total
+
+    def filled(count: int | None, parts: list[int | None]) -> int | None:
+        return sum(filter(None, parts)) if count is None and None not in parts else count
+
+    known = filled(total.known, [site.known for site in sites])
+    counts = {code: filled(count, [site.counts[code] for site in sites]) for code, count in total.counts.items()}
+    return total.model_copy(update={"known": known, "counts": counts} if counts else {"known": known})
 
 
 def _table_columns(summary: Summary, hidden_reason: str = "") -> dict[str, ColumnSummary]:

@@ -48,6 +48,10 @@ def _code_as_text(value: Any) -> Any:
 Code = Annotated[str, BeforeValidator(_code_as_text)]
 
 
+# A category that states its rank, such as 2, 20-50, T1a, or Stage IIb.
+_GRADE = re.compile(r"(?P<word>[^\W\d]*?[ _]?)([<>≤≥=(\[ ]*(?P<number>-?\d+(\.\d+)?).*|(I{1,3}|IV|VI{0,3})[A-Ca-c]?)")
+
+
 class Column(BaseModel):
     """A column of a study: what its values mean, the same at every site."""
 
@@ -64,6 +68,9 @@ class Column(BaseModel):
     missing: tuple[Code, ...] = Field(default=(), description="Codes that mean `not known`, for example -9")
     label: str = Field(default="", description="Name in results")
     event: Code = Field(default="", description="Which of two categories is the event, if the column is an outcome")
+    ordered: bool = Field(
+        default=False, description="Whether the categories' order is meant, although it is alphabetical"
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -115,6 +122,19 @@ class Column(BaseModel):
         if self.event and (len(self.categories) != 2 or self.event not in self.categories):
             raise ValueError(f"event is {self.event!r}: it must be one of exactly two categories")
         return self
+
+
+def has_given_order(column: Column) -> bool:
+    """Return whether a person or numeric codes have ordered the categories, and not just the alphabet."""
+    categories = [*column.categories]
+    if column.ordered or categories not in (sorted(categories), sorted(categories, key=str.casefold)):
+        return True
+
+    grades = [match for category in categories if (match := _GRADE.fullmatch(category))]
+    if len(grades) < len(categories) or len({grade["word"] for grade in grades}) > 1:
+        return False
+    numbers = [float(grade["number"]) for grade in grades if grade["number"]]
+    return not numbers or (len(numbers) == len(grades) and numbers == sorted(numbers))
 
 
 def event_of(column: Column) -> str | None:

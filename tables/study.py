@@ -154,7 +154,7 @@ def change_mapping(path: Path, changes: Dict[str, Any]) -> None:
         file.write(mapping_text(mapping, {}).encode())
 
 
-def change_column(path: Path, name: str, changes: Dict[str, str]) -> None:
+def change_column(path: Path, name: str, changes: Dict[str, Any]) -> None:
     """Set keys of one column in study.toml."""
     with _editing(path) as document:
         document["columns"][name].update(changes)

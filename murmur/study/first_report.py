@@ -10,7 +10,7 @@ from pathlib import Path
 from murmur.protocol.category_names import in_quotes, spell_code
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import Node, formula_of, quoted, split_formula
-from murmur.protocol.questions import FitQuestion, Question, StatsQuestion
+from murmur.protocol.questions import FitQuestion, Question, StatsQuestion, SurvivalQuestion
 from murmur.protocol.studies import SiteStatus
 from murmur.protocol.study_results import Fit, Summary
 from murmur.studies.formulas.arguments import MOST_CATEGORIES
@@ -41,6 +41,7 @@ class Answers:
         unanswered: The questions and columns without a result, apart from those in `crude`.
         requested: Of the results, the regressions that this call's formulas ask for.
         on_all_columns: Of the results, the regression on all columns, if it was added just now.
+        curves: The Kaplan-Meier curves that accompany the Cox regressions.
     """
 
     results: list[StudyResult] = field(default_factory=list[StudyResult])
@@ -48,11 +49,12 @@ class Answers:
     unanswered: list[Unanswered] = field(default_factory=list[Unanswered])
     requested: list[StudyResult] = field(default_factory=list[StudyResult])
     on_all_columns: StudyResult | None = None
+    curves: list[StudyResult] = field(default_factory=list[StudyResult])
 
     @property
     def in_report_order(self) -> list[StudyResult | CrudeEstimates]:
         """The results, with the crude estimates after the first one, which is usually Table 1."""
-        return [*self.results[:1], *filter(None, [self.crude]), *self.results[1:]]
+        return [*self.results[:1], *filter(None, [self.crude]), *self.results[1:], *self.curves]
 
     def reveals_missing_values(self, fit: Fit) -> bool:
         """Return whether subtracting a regression's rows and events from others can give a suppressed count."""
@@ -118,6 +120,19 @@ class FirstReport:
 
         self.answers.results.append(result)
         return result
+
+    def add_curves(self, cox: FitQuestion) -> None:
+        """Add Kaplan-Meier curves for a Cox regression: by its first term if that has groups, or else for all rows."""
+        left_side = cox.formula.partition("~")[0].strip()
+        terms = split_formula(cox.formula, self._study.columns).terms
+        reason = ""
+        for groups in (*map(_first_term, terms[:1]), "1"):
+            question = SurvivalQuestion(formula=f"{left_side} ~ {groups}", event=cox.event, where=cox.where)
+            try:
+                return self.answers.curves.append(self.ask(question))
+            except OperatorError as error:
+                reason = error.detail
+        self.answers.unanswered.append(Unanswered("The survival curve", reason))
 
     def with_levels_of_codes(self, question: StatsQuestion, formulas: Sequence[str]) -> StatsQuestion:
         """Return a question about all columns in which those that may be codes are counted by level.
@@ -309,6 +324,12 @@ def _used_as_numbers(formula: str, study: Study) -> set[str]:
     except OperatorError:  # the report gives this reason instead of the regression
         return set()
     return set[str]().union(*map(outside_of_factor, (roles.outcome, *roles.terms)))
+
+
+def _first_term(terms: Node) -> str:
+    if terms.kind in ("+", "*"):
+        return _first_term(terms.parts[0])
+    return quoted(terms.value) if terms.kind == "name" else terms.source
 
 
 def _first_named(terms: Sequence[str], refusal: str) -> str | None:

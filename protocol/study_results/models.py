@@ -119,6 +119,7 @@ class Fit(Model):
         strata: The variables by which a Cox regression is stratified, besides the site.
         references: The reference category of each column that has categories.
         unused: The categories without usable rows, by column. They have no estimate.
+        withheld: The variables that lack estimates, because only the alphabet chose their `merged_levels`.
         level_counts: For an outcome with two categories, the counts by variable and level. A variable has none if they
             would reveal a small group, alone or subtracted from a table of all rows.
         missing: The number of rows in which each column is missing; None if they are few, or all at one site.
@@ -148,6 +149,7 @@ class Fit(Model):
     strata: list[str] = []
     references: dict[str, str] = {}
     unused: dict[str, list[str]] = {}
+    withheld: list[str] = []
     level_counts: dict[str, dict[str, LevelCount]] = {}
     missing: dict[str, int | None]
     deviance: float
@@ -244,9 +246,14 @@ class Fit(Model):
         if interacting:
             yield "interactions", {"terms": ", ".join(map(self.label, interacting))}
 
-        estimated = [column for column in self.merged_levels if any(f":{column}:" in f":{name}:" for name in effects)]
+        for column in self.withheld:
+            groups = [", ".join(self.label(column, code) for code in group) for group in self.merged_levels[column]]
+            yield "withheld_levels", {"column": self.label(column), "categories": "; ".join(groups)}
+
+        merged = [column for column in self.merged_levels if column not in self.withheld]
+        estimated = [column for column in merged if any(f":{column}:" in f":{name}:" for name in effects)]
         yield from self._merged_notes(estimated)
-        if dropped := [column for column in self.merged_levels if column not in estimated]:
+        if dropped := [column for column in merged if column not in estimated]:
             yield "dropped", {"columns": ", ".join(map(self.label, dropped))}
 
         unused: list[str] = []

@@ -74,6 +74,8 @@ NOTES = {
     "unused": "Levels without usable rows have no estimate: {categories}.",
     "merged_levels": "A level was merged with the next common level, or else the last, if too few people or sites had "
     "it or one of its outcomes: {categories}.",
+    "withheld_levels": "To protect a rare level of {column}, these levels count as one: {categories}. Only the "
+    "alphabet made them neighbours, so no comparison with them is reported.",
     "dropped": "Not in the model, because too few people or sites had one of its levels, an outcome at that level, "
     "or rows to compare it with: {columns}.",
     "overdispersion": "The deviance is {ratio} times its degrees of freedom, so these intervals are probably too "
@@ -153,7 +155,7 @@ INTERNAL_WARNINGS = (
 WARNINGS = (
     *("site_warning", "hazards", "near", "near_question", "waiting", "unfit", "to_check", "worse_than_guessing"),
     *("hazards_global", "no_site_check", "missing_as_unlisted", "people", "near_events", "dropped"),
-    *("few_silent_sites", "near_at_site", "overdispersion", "linear_rate"),
+    *("few_silent_sites", "near_at_site", "overdispersion", "linear_rate", "withheld_levels"),
     *HISTORY_WARNINGS,
 )
 HIDDEN_COLUMNS = {  # why a column has no statistics

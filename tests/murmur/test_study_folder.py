@@ -436,6 +436,45 @@ def test_visits_are_found_by_their_values_and_count_as_their_people(first_number
     assert "num has 120 values" in try_study(*arguments, answers="y\n").out
     assert prepare_study(TABLES, "heart").dictionary.person == "num"
 
+    shutil.rmtree("heart")
+    for options, has_doubt in (((), True), (("--person", "none"), False), ((), False)):
+        try_study(*arguments, *options)
+        assert ("num may identify people" in Path("heart/report/report.html").read_text()) == has_doubt
+
+
+def write_pain_tables() -> None:
+    """Only three people have severe pain."""
+    rng = random.Random(0)
+    for table in TABLES:
+        levels = ["Severe", *["None", "Mild", "Moderate"] * 25]
+        rows = [f"{pain},{rng.randint(0, 1)},{rng.randint(1, 900)},{rng.randint(0, 1)}" for pain in levels]
+        Path(table).write_text("\n".join(["pain,treated,days,died", *rows]))
+
+
+def test_the_order_of_a_rare_level_is_asked_once():
+    write_pain_tables()
+    arguments = (*TABLES, "--formula", "died ~ pain")
+    unasked = try_study(*arguments).out
+    assert "ordered = true" in unasked and "pain: Moderate" in unasked and "+ Severe" not in unasked
+    assert "pain: Moderate + Severe" in try_study(*arguments, answers="3 1\n3 1 2 4\n").out
+    assert "pain: Moderate + Severe" in try_study(*arguments).out
+
+
+def test_the_event_of_several_outcomes_is_stored():
+    write_pain_tables()
+    try_study(*TABLES, "--outcome", "pain", "--event", "Moderate or Severe")
+    again = try_study(*TABLES).out
+    assert "pain = Moderate or Severe, as before" in again and "Crude odds ratios" in again
+
+
+@pytest.mark.parametrize(("terms", "curve_count"), [("treated + pain", 2), ("pain + treated", 1)])
+def test_a_cox_regression_comes_with_its_curves(terms: str, curve_count: int):
+    write_pain_tables()
+    formulas = [f"Surv(days, died) ~ {terms}"]
+    study = prepare_study(TABLES, "heart", formulas=formulas)
+    (curves,) = study.write_report(formulas).curves
+    assert len(curves.curves) == curve_count and "Kaplan" in study.report_file.read_text()
+
 
 def test_a_formula_puts_no_name_into_the_dictionary_and_changes_nothing_that_a_person_wrote():
     write_trial(

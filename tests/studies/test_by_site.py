@@ -330,3 +330,15 @@ def test_scaled_errors_allow_for_each_sites_own_overdispersion(tmp_path: Path):
     dispersion = sum(((days - days.mean()) ** 2).sum() / days.mean() for days in by_arm) / (200 - 2)
     variance = dispersion * sum(1 / days.sum() for days in by_arm)
     assert scaled.site_fits[0].estimates[0].error == pytest.approx(variance**0.5)
+
+
+def test_a_total_is_shown_if_all_sites_show_their_counts(tmp_path: Path):
+    def only_a_has_the_last_stage(tables: dict[str, list[Row]]) -> None:
+        for site in "bcde":
+            tables[site] = [row for row in tables[site] if row["stage"] != "III"]
+
+    study = hospitals(tmp_path, only_a_has_the_last_stage)
+    count = sum(row["stage"] == "III" for row in study.tables["a"])
+    assert table_by_site(study).columns["stage"].counts["III"] == count
+    study.sharing_totals = tuple("bcd")
+    assert table_by_site(study).columns["stage"].counts["III"] is None

@@ -16,6 +16,7 @@ from murmur.studies import plan
 from murmur.studies.disclosure.levels import Levels
 from murmur.studies.predict import load_model
 from murmur.studies.report import paragraph
+from murmur.tables.columns import Column, has_given_order
 
 from .federation import Federation, Row
 from .published import Reading, isolated_in_report
@@ -26,7 +27,7 @@ LEVELS = "abcdef"
 DICTIONARY = """name = "trial"
 outcome = "died"
 [columns]
-kind = { categories = ["a", "b", "c", "d", "e", "f"], labels = { b = "Second" } }
+kind = { categories = ["a", "b", "c", "d", "e", "f"], labels = { b = "Second" }, ordered = true }
 rare = { type = "yes/no" }
 age = { range = [0, 120] }
 urine = { range = [0, 10] }
@@ -69,6 +70,38 @@ def test_a_rare_level_gives_the_fit_of_the_recoded_table(tmp_path: Path, outcome
     }
     expected = Federation(tmp_path / "recoded", DICTIONARY, recoded).fit(f"{outcome} ~ age + kind")
     assert coefficients(fit) == pytest.approx(coefficients(expected)) and not expected.merged_levels
+
+
+@pytest.mark.parametrize("outcome", ["died", "Surv(days, died)"])
+@pytest.mark.parametrize(("rare_level", "levels"), [("b", ["kind: e"]), ("a", [])])
+def test_no_comparison_with_alphabetical_neighbours_is_reported(
+    tmp_path: Path, outcome: str, rare_level: str, levels: list[str]
+):
+    ordered = cohort(tmp_path / "ordered", **dict.fromkeys("abde", COMMON) | {rare_level: (1, 1)})
+    study = Federation(tmp_path / "alphabet", DICTIONARY.replace(", ordered = true", ""), ordered.tables)
+    fit = study.fit(f"{outcome} ~ age + kind")
+    assert [estimate.term for estimate in fit.estimates if estimate.column] == ["age", *levels]
+    assert all(estimate in ordered.fit(fit.formula).estimates for estimate in fit.estimates[-1:])
+    assert "no comparison with them is reported" in paragraph(fit) and " + " not in paragraph(fit)
+    with pytest.raises(OperatorError, match="alphabetical order"):
+        study.run(plan.survival(study.study, "Surv(days, died) ~ kind"))
+
+
+@pytest.mark.parametrize(
+    ("categories", "is_given"),
+    [
+        ("Mild,None,Severe", False),
+        ("None,Mild,Severe", True),
+        ("1,2,3", True),
+        ("20-39,40-59,>=60", True),
+        ("Stage I,Stage IIa,Stage IV", True),
+        ("Stage I,Stage IV,[Discrepancy]", False),
+        ("T1,T10,T2", False),
+        ("basic.4y,basic.6y,illiterate", False),
+    ],
+)
+def test_an_order_is_given_by_a_person_or_by_numbers(categories: str, is_given: bool):
+    assert has_given_order(Column(categories=categories.split(","))) == is_given
 
 
 def test_a_merged_reference_and_the_last_level_predict_like_their_partners(tmp_path: Path):

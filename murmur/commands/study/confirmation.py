@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -11,11 +11,12 @@ import typer
 from rich.padding import Padding
 from rich.table import Table
 
-from murmur.commands.output import fail, out, plain, shell_command
+from murmur.commands.output import err, fail, out, plain, shell_command
 from murmur.commands.table import ask_to_confirm, show_imported
 from murmur.protocol.errors import OperatorError
 
 if TYPE_CHECKING:
+    from murmur.study.first_report import Answers
     from murmur.study_folder import LocalSite, StudyFolder
     from murmur.tables.columns import Column
     from murmur.tables.matches import Match
@@ -26,6 +27,7 @@ MOST_DOUBTS = 2  # about one column; of more, only the first is shown
 MOST_CATEGORIES_SHOWN = 8
 TIME_UNITS = ("hours", "days", "weeks", "months", "years")
 NO_UNIT = "-"
+NO_PERSON = "none"
 
 
 def show_dictionary(study: StudyFolder, *, is_proposed: bool) -> None:
@@ -76,10 +78,14 @@ def show_matches(study: StudyFolder, formulas: Sequence[str]) -> None:
 
 
 def confirm_matches(study: StudyFolder, formulas: Sequence[str], *, yes: bool) -> None:
-    """Ask once whether all matches are right. A script without --yes continues, and its guesses stay marked."""
+    """Ask once whether the matches are right, with formulas only those of their columns.
+
+    A script without --yes continues. Guesses that nobody has confirmed stay marked in the report.
+    """
     unusable = study.unusable_columns()
     shown_columns = [name for name in study.used_columns(formulas) if name not in unusable]
-    if not any(name in shown_columns for site in study.sites for name in site.unconfirmed):
+    asked_columns = study.needed_columns(formulas) if formulas and not yes else shown_columns
+    if not any(name in asked_columns for site in study.sites for name in site.unconfirmed):
         return
     if not yes and not sys.stdin.isatty():
         return out.print("The report calls these matches unconfirmed. If they are right, add --yes.", style="yellow")
@@ -94,6 +100,7 @@ def choose_events(study: StudyFolder, formulas: Sequence[str], *, asks: bool) ->
     Returns:
         The study with the answers about outcomes with two categories, and the answer about one with more, or "".
     """
+    from murmur.study.stored_answers import StoredAnswers
     from murmur.tables.columns import likely_events
 
     event = ""
@@ -104,7 +111,14 @@ def choose_events(study: StudyFolder, formulas: Sequence[str], *, asks: bool) ->
         ]
         question = f"Which value of {name} is the event: {', '.join(categories)}?"
         if len(categories) > 2:
-            event = _ask_for_events(question, name, column) if asks else ""
+            event = StoredAnswers.load(study.path).events.get(name, "")
+            if event:
+                out.print(
+                    plain(f"The event is {name} = {event}, as before. To change it, add --event."), soft_wrap=True
+                )
+            elif asks:
+                event = _ask_for_events(question, name, column)
+                study = study.with_named_event(formulas, event)
             continue
 
         (likely,) = likely_events(column)
@@ -128,23 +142,71 @@ def _ask_for_events(question: str, name: str, column: Column) -> str:
             return answer
 
 
-def choose_person(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> StudyFolder:
-    """Ask about a column that seems to identify people, if the dictionary is new. Otherwise, warn of it."""
-    candidate = study.repeated_people(formulas)
-    if candidate is None:
-        return study
+def choose_person(study: StudyFolder, formulas: Sequence[str], named: str, *, asks: bool) -> StudyFolder:
+    """Store the `named` column as the person. Otherwise ask about each one that seems to be, or warn of the first."""
+    if named and named != NO_PERSON:
+        return study.with_person(named)
 
-    evidence = f"{candidate.column} has {candidate.people} values in several rows"
-    if candidate.traits:
-        evidence += f", with the same {', '.join(candidate.traits[:MOST_NAMED])} each"
-    if asks and study.imported:
-        is_person = typer.confirm(f"{evidence}. Does it identify people?", default=None)
-        return study.with_person(candidate.column) if is_person else study
-
-    remedy = shell_command("--person", candidate.column)
-    warning = f"{plain(evidence)}. If it identifies people, the p values are wrong until you add {remedy}"
-    out.print(warning, soft_wrap=True, style="yellow")
+    while candidate := study.repeated_people(formulas):
+        evidence = f"{candidate.column} has {candidate.people} values in several rows"
+        if candidate.traits:
+            evidence += f", with the same {', '.join(candidate.traits[:MOST_NAMED])} each"
+        if not named and not asks:
+            remedy = shell_command("--person", candidate.column)
+            warning = f"{plain(evidence)}. If it identifies people, the p values are wrong until you add {remedy}"
+            out.print(f"{warning}; if not, add --person {NO_PERSON}", soft_wrap=True, style="yellow")
+            break
+        if not named and typer.confirm(f"{evidence}. Does it identify people?", default=None):
+            return study.with_person(candidate.column)
+        study.rule_out_person(candidate.column)
     return study
+
+
+def answer_with_orders(study: StudyFolder, answer: Callable[[StudyFolder], Answers], *, asks: bool) -> Answers:
+    """Return the answers. If a formula's rare level has no partner, ask for the levels' order, and answer again."""
+    from murmur.protocol.study_results import Fit
+    from murmur.studies.unordered_levels import no_partner
+
+    columns = study.dictionary.columns
+    try:
+        with err.status("Computing the report"):
+            answers = answer(study)
+    except OperatorError as error:
+        names = [name for name in columns if f" {no_partner(name)}" in error.detail]
+        if not names:
+            raise
+        if not asks:
+            raise OperatorError(f"{error.detail}. {_order_remedy(study, names)}") from None
+    else:
+        withheld = {name for fit in answers.requested if isinstance(fit, Fit) for name in fit.withheld}
+        names = [name for name in columns if withheld & {name, f"factor({name})"}]
+        if names and not asks:
+            out.print(plain(_order_remedy(study, names)), soft_wrap=True, style="yellow")
+        if not names or not asks:
+            return answers
+
+    for name in names:
+        study = study.with_order(name, _ask_for_order(name, columns[name].categories))
+    return answer_with_orders(study, answer, asks=asks)
+
+
+def _order_remedy(study: StudyFolder, names: Sequence[str]) -> str:
+    return (
+        f"For all estimates of {', '.join(names)}, put each rare category directly before the one that it should join "
+        f"in {study.dictionary_file}, and add ordered = true to the column."
+    )
+
+
+def _ask_for_order(name: str, categories: Sequence[str]) -> list[str]:
+    by_number = {str(number): category for number, category in enumerate(categories, 1)}
+    levels = ", ".join(f"{number} {category}" for number, category in by_number.items())
+    out.print(
+        plain(f"A rare level of {name} must join the next common one, or else the last: {levels}"), soft_wrap=True
+    )
+    while True:
+        numbers = typer.prompt("All these numbers in a suitable order, the reference first").replace(",", " ").split()
+        if sorted(numbers) == sorted(by_number):
+            return [by_number[number] for number in numbers]
 
 
 def choose_time_units(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> StudyFolder:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import click
 import typer
 
-from murmur.commands.output import err, exit_on_error, out, plain, shell_command
+from murmur.commands.output import exit_on_error, out, plain, shell_command
 from murmur.protocol.families import FAMILY_DESCRIPTIONS
 
 from .confirmation import (
+    answer_with_orders,
     choose_events,
     choose_person,
     choose_time_units,
@@ -45,20 +47,22 @@ def try_(
         "murmur-study"
     ),
     yes: Annotated[bool, typer.Option("--yes", help="confirm the matches, and ask nothing")] = False,
-    person: Annotated[str, typer.Option(help="column that identifies people with several rows; it is stored")] = "",
+    person: Annotated[
+        str, typer.Option(help="column that identifies people with several rows, or none; it is stored")
+    ] = "",
 ) -> None:
     """Go from tables on this machine to a report with Table 1 and regressions. It needs no coordinator.
 
     To correct something, edit the files in the folder and repeat the command.
     """
-    from murmur.study_folder import prepare_study
+    from murmur.study_folder import StudyFolder, prepare_study
 
     formulas = formula or []
     asks = sys.stdin.isatty() and not yes
     with exit_on_error():
         study = prepare_study(tables, folder, dictionary=from_, outcome=outcome, formulas=formulas)
         show_dictionary(study, is_proposed=not from_)
-        study = study.with_person(person) if person else choose_person(study, formulas, asks=asks)
+        study = choose_person(study, formulas, person, asks=asks)
         formulas = [*map(study.spelled_out, formulas)]
         show_matches(study, formulas)
         study.check(study.needed_columns(formulas))
@@ -71,17 +75,18 @@ def try_(
         if family == "auto":
             show_count_outcomes(study, formulas)
         show_site_terms(study, formulas)
-        with err.status("Computing the report"):
-            answers = study.write_report(
-                formulas,
-                event=event,
-                where=where,
-                family=family,
-                site_effects=site_effects,
-                errors=errors,
-                counts_codes=True,
-                all_columns=False,
-            )
+        answer = partial(
+            StudyFolder.write_report,
+            formulas=formulas,
+            event=event,
+            where=where,
+            family=family,
+            site_effects=site_effects,
+            errors=errors,
+            counts_codes=True,
+            all_columns=False,
+        )
+        answers = answer_with_orders(study, answer, asks=asks)
 
     from murmur.commands.study.show import show_answers
 
