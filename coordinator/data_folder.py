@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 from collections.abc import Generator
@@ -12,6 +11,7 @@ from pathlib import Path
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.system.folders import require_writable
+from murmur.protocol.system.locks import try_lock
 
 from .settings import Settings
 
@@ -32,14 +32,12 @@ def lock_data_folder(folder: Path) -> Generator[None]:
     """
     require_writable(folder)
     descriptor = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
+    if not try_lock(descriptor, strict=True):
         os.close(descriptor)
         raise OperatorError(
             f"another coordinator is already running in {folder}. Several coordinators need PostgreSQL "
             "(--database), a shared folder or bucket (--blobs), and a data folder each"
-        ) from None
+        )
 
     try:
         yield

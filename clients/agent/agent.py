@@ -10,7 +10,6 @@ trainings of rounds that are still open (see `trainings`).
 from __future__ import annotations
 
 import argparse
-import fcntl
 import logging
 import os
 import signal
@@ -43,7 +42,7 @@ from murmur.protocol.offers import OPEN
 from murmur.protocol.system import logs
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.folders import require_writable
-from murmur.protocol.system.locks import unlock
+from murmur.protocol.system.locks import try_lock, unlock
 
 from ..flower_defaults import app_runs
 from ..identity import load_identity
@@ -441,11 +440,9 @@ class Agent:
 def _lock(path: Path) -> int:
     """Lock a file as long as this process lives, because two agents of one client would compete for its work."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
+    if not try_lock(descriptor, strict=True):
         os.close(descriptor)
-        raise OperatorError(f"another agent is already running in {path.parent}") from None
+        raise OperatorError(f"another agent is already running in {path.parent}")
     return descriptor
 
 

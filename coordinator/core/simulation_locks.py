@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from murmur.protocol.errors import Conflict
+from murmur.protocol.system.locks import try_lock
 
 FOLDER = "simulations"  # in the data folder
 LOCK = "lock"
@@ -23,7 +24,7 @@ def lock_simulation(folder: Path) -> Generator[None]:
     folder.mkdir(parents=True, exist_ok=True)
     lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        if not any(_try_lock(lock) for _ in range(TRIES)):
+        if not any(_lock_or_pause(lock) for _ in range(TRIES)):
             raise Conflict(f"{folder.name} is being simulated by another process")
         yield
     finally:
@@ -42,11 +43,9 @@ def folders_without_process(simulations: Path) -> Iterator[Path]:
             yield lock.parent
 
 
-def _try_lock(lock: int) -> bool:
+def _lock_or_pause(lock: int) -> bool:
     """Try once to take the lock, and return whether that worked. Pause after a failure."""
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError:
+    if not try_lock(lock, strict=True):
         time.sleep(PAUSE_S)
         return False
     return True

@@ -6,18 +6,20 @@ import os
 from contextlib import suppress
 
 
-def try_lock(descriptor: int) -> bool:
+def try_lock(descriptor: int, *, strict: bool = False) -> bool:
     """Lock an open file or folder until `unlock`, and return False if another process has locked it.
 
-    Some file systems of clusters have no locks. The result is then True, so that their folders can be used.
+    Some file systems of clusters have no locks. The result is then True, so that their folders can be used. With
+    `strict`, it is only True if this process really holds the lock.
     """
     import fcntl  # Windows lacks it
 
-    with suppress(OSError):
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError:
+        return not strict
     return True
 
 

@@ -6,7 +6,6 @@ continues with the same trials as one that was not killed.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import math
@@ -25,6 +24,7 @@ from murmur.privacy.dp.accounting import Epsilon
 from murmur.protocol.errors import MurmurError, NotAllowed, NotAuthenticated, OperatorError, Unavailable
 from murmur.protocol.metrics import lower_is_better, parse_metric
 from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.system.locks import try_lock
 
 from .effects import script_arguments
 from .privacy_cost import Spent, combine_ledgers, epsilons, read_spent, spent_to_json
@@ -442,10 +442,8 @@ def _lock_search(folder: Path) -> Generator[None]:
     """Create and lock the search's folder, or raise OperatorError if another process has locked it."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            raise OperatorError(f"another process is running the search in {folder}") from None
+        if not try_lock(file.fileno(), strict=True):
+            raise OperatorError(f"another process is running the search in {folder}")
         yield
 
 
