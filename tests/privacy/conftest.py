@@ -19,6 +19,8 @@ from murmur.privacy.context import Context
 from murmur.privacy.server import ServerSession
 from murmur.protocol.thresholds import default_threshold
 
+from ..vectors.make_secagg import AnyGraph
+
 
 def counter_random(seed: str) -> Callable[[int], bytes]:
     """Deterministic bytes: SHA-256 of the seed and a counter. Only for tests and vectors."""
@@ -61,13 +63,6 @@ def make_context(n: int = 4, dim: int = 100, **changes: Any) -> Context:
         "max_weight": 1000,
     }
     return Context(**values | changes)
-
-
-class AnyGraph(Policy):
-    """Accepts a ring of a few clients, which no site does, so that tests of rings stay small."""
-
-    def _check_graph(self, n: int, degree: int, threshold: int) -> None:
-        pass
 
 
 class Fleet:

@@ -36,7 +36,7 @@ EIGHT = (*COHORT, "fir", "gorse", "hazel")
 
 
 class AnyGraph(Policy):
-    """Accepts a ring of eight clients, which no site does, so that its vectors stay small."""
+    """Accepts a ring of a few clients, which no site does, so that vectors and tests of rings stay small."""
 
     def _check_graph(self, n: int, degree: int, threshold: int) -> None:
         pass
