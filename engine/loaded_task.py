@@ -23,7 +23,7 @@ from .data.loaders import LoaderRows, LoaderSettings, loader_settings
 from .data.review import DataReview, review_data
 from .data.sampling import Sampler, sampler_for
 from .data.sampling_weights import read_sampling_weights
-from .data.sources import Sets, Stream, as_tensors, classes, read, sizes, target_of
+from .data.sources import Sets, Stream, as_tensors, classes, example_count, read, target_of
 from .data.state import DataState, data_parts
 from .data.validation import read_validation
 from .loss.criterion import criterion_of
@@ -140,7 +140,7 @@ class LoadedTask:
 
     def _without_further_keys(self, dataset: Any) -> Any:
         """Return the data set, with a collate function if its dicts have keys that the model can't take."""
-        if dataset is None or isinstance(dataset, Sets | Stream) or as_tensors(dataset) or not sum(sizes(dataset)):
+        if dataset is None or isinstance(dataset, Sets | Stream) or as_tensors(dataset) or not example_count(dataset):
             return dataset
         if kind_of(self.task) is not TaskKind.PLAIN or collate_for(self.task, "train", dataset):
             return dataset

@@ -20,7 +20,7 @@ from ..compute.trees import leaves_of, tensors_of
 from ..compute.undo import untraced
 from ..data.batches import load
 from ..data.collating import collate_for
-from ..data.sources import Stream, sizes, spread_rows
+from ..data.sources import Stream, example_count, spread_rows
 from ..loss.state import loss_parts
 from ..loss.task_attributes import TaskAttributes
 from ..parallel.whole_batch import Pair
@@ -39,7 +39,7 @@ HALF_PRECISION_TOLERANCE = 0.02  # a sum in bf16 has a relative error of up to 0
 def check_metrics(trial: TaskTrial) -> Iterator[CheckResult]:
     """Warn about metrics whose sum or count for a batch is not that of its two halves together."""
     dataset = trial.measured
-    if dataset is None or isinstance(dataset, Stream) or not sum(sizes(dataset)):
+    if dataset is None or isinstance(dataset, Stream) or not example_count(dataset):
         return
     rows = spread_rows(dataset, min(EXAMPLES, trial.examples_per_pass))[0]
 

@@ -17,7 +17,7 @@ from ..compute.precision import Precision, resolve_precision
 from ..compute.ranks import Ranks
 from ..compute.snapshot import SMALL
 from ..compute.undo import untraced
-from ..data.sources import Stream, sizes
+from ..data.sources import Stream, example_count
 from ..loss.objective import Objective
 from ..parallel.whole_model import WholeModel
 from ..session import Session
@@ -73,7 +73,7 @@ class TaskTrial:
         """The training data, or None if there is none, or if it can't be read. A training reports why."""
         with suppress(Exception):
             dataset = self.session.data("train")
-            if dataset is not None and sum(sizes(dataset)):
+            if dataset is not None and example_count(dataset):
                 return dataset
         return None
 

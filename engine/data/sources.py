@@ -201,6 +201,11 @@ class Stream(ForwardReader):
         self._items = iter(self.source)
 
 
+def example_count(dataset: Dataset[Any] | None) -> int:
+    """Return the number of examples in a split, over all of its `Sets`; 0 if the task lacks the split."""
+    return 0 if dataset is None else sum(sizes(dataset))
+
+
 def sizes(dataset: Dataset[Any]) -> tuple[int, ...]:
     """Return the number of rows of each data set: one number, unless these are `Sets`."""
     return dataset.sizes if isinstance(dataset, Sets) else (len(dataset),)  # pyright: ignore[reportArgumentType]: read() has checked it

@@ -13,7 +13,7 @@ from murmur.protocol.errors import OperatorError
 from ..compute.devices import CPU, move
 from ..compute.trees import leaves_of
 from ..task.task import Task
-from .sources import read, sizes, spread_rows
+from .sources import example_count, read, sizes, spread_rows
 
 COMPARED_EXAMPLES = 16  # examples of two splits of the same size
 REMEDY = "give it examples that no other split has, or remove the validation metrics from the recipe"
@@ -46,7 +46,7 @@ def read_validation(task: Task, read_split: Callable[[str], Dataset[Any] | None]
 
 def _look_identical(first: Dataset[Any], second: Dataset[Any]) -> bool:
     """Return whether two data sets are not empty, have the same size, and agree in a sample of their rows."""
-    if sizes(first) != sizes(second) or not sum(sizes(first)):
+    if sizes(first) != sizes(second) or not example_count(first):
         return False
 
     rows: list[int] = [int(row) for part in spread_rows(first, COMPARED_EXAMPLES) for row in part]

@@ -15,7 +15,7 @@ from ..compute.randomness import seeded_for_data
 from ..compute.snapshot import Snapshot, mutable_parts, size_of, within_limit
 from ..compute.undo import untraced
 from ..data.digests import digest_of
-from ..data.sources import read, sizes
+from ..data.sources import example_count, read
 from ..loss.state import loss_parts
 from ..task.task import Task, task_imports
 
@@ -34,7 +34,7 @@ def count_training_examples(client: str, task: Task) -> int | None:
     undone = nullcontext() if isinstance(task, FixedData) else untraced(StateBeforeReading(task))
     with task_imports(task), seeded_for_data(client, "train", default_device()), undone:
         dataset = read(task, "train")
-    return sum(sizes(dataset)) if dataset is not None else None
+    return example_count(dataset) if dataset is not None else None
 
 
 class StateBeforeReading:

@@ -25,7 +25,7 @@ from ..compute.trees import change_tensors
 from ..compute.undo import untraced
 from ..data.batches import load
 from ..data.collating import collate_for
-from ..data.sources import Sets, Stream, sizes
+from ..data.sources import Sets, Stream, example_count
 from ..loaded_task import LoadedTask
 from ..loss.state import set_evaluation_mode
 from ..model.files import build_model
@@ -121,7 +121,7 @@ def _evaluate_untrained(task: Task) -> Totals:
 
     split = "train" if session.data("test") is None else "test"
     dataset = session.data(split)
-    if dataset is None or (split == "train" and sum(sizes(dataset)) > MAX_TRAINING_EXAMPLES):
+    if dataset is None or (split == "train" and example_count(dataset) > MAX_TRAINING_EXAMPLES):
         return {}
 
     try:
@@ -165,7 +165,7 @@ def _measure_sample(
     dataset = loaded.data("test") or loaded.data("train")
     if dataset is None or isinstance(dataset, Stream | Sets):
         return None
-    size = sum(sizes(dataset))
+    size = example_count(dataset)
     rows = torch.linspace(0, size - 1, min(size, examples)).long()
 
     model = build_model(task, device)

@@ -29,7 +29,7 @@ from murmur.protocol.run_kinds import RunKind
 from ..compute.devices import CPU, move
 from ..compute.randomness import derive_seed, seeded
 from ..compute.ranks import out_of_memory
-from ..data.sources import as_tensors, sizes
+from ..data.sources import as_tensors, example_count
 from ..data.stream_reader import STREAM, Bookmark
 from ..model.files import assign, named_tensors, write_tensors
 from ..model.local_state import LOCAL, read_local_state, write_local_state
@@ -83,7 +83,7 @@ def compute(task: Task, job: Job, session: Session, started: float) -> Result:
         site = EngineSite(algorithm, job, session, has_model=False)
         site.state |= job.disclosure
         train = session.data("train") if job.kind != "evaluate" else None
-        examples = sum(sizes(train)) if train is not None else 0
+        examples = example_count(train)
         if job.kind == "train":
             site.work(examples)
     update = job.update if job.kind == "train" else None
@@ -193,7 +193,7 @@ class EngineSite:
     def tensors(self, split: str = "train") -> tuple[Tensor, ...]:
         """Return a split as tensors with one row per example. Raise OperatorError if it is empty or not tensors."""
         dataset = self.data(split)
-        count = sum(sizes(dataset)) if dataset is not None else 0
+        count = example_count(dataset)
         if dataset is None or not count:
             raise OperatorError(f'the task\'s data("{split}") is empty: this client has nothing to compute from')
 
@@ -210,7 +210,7 @@ class EngineSite:
     def loss(self, split: str = "train") -> float:
         """Return the task's mean loss on a split, with the current weights and in evaluation mode."""
         dataset = self.data(split)
-        if dataset is None or not sum(sizes(dataset)):
+        if dataset is None or not example_count(dataset):
             raise OperatorError(f'the task\'s data("{split}") is empty: this client has no loss on it')
         return self._mean_loss(dataset, self._watch or Watch(self._session.ranks, 0))
 
@@ -219,7 +219,7 @@ class EngineSite:
         if self._job.kind != "evaluate" or not self._algorithm.measures_training_data:
             return {}
         dataset = self.data("train")
-        examples = sum(sizes(dataset)) if dataset is not None else 0
+        examples = example_count(dataset)
         if dataset is None or not examples:
             return {}
         return {TRAIN_LOSS: (self._mean_loss(dataset, watch) * examples, examples)}

@@ -25,7 +25,7 @@ from murmur.protocol.metrics import VALIDATION, Totals, on_validation
 from murmur.protocol.recipes.training import Train
 
 from ..compute.undo import untraced
-from ..data.sources import sizes
+from ..data.sources import example_count
 from ..model.files import named_tensors, write_update
 from ..model.local_state import LOCAL, write_local_state
 from ..session import Session
@@ -256,12 +256,7 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> Controls |
 
 def _purpose(session: Session, split: str) -> str:
     """Return what a call's random numbers are for. The same noise on more or fewer examples could be subtracted."""
-    return f"{split} with {_examples(session, split)} examples"
-
-
-def _examples(session: Session, split: str) -> int:
-    dataset = session.data(split)
-    return sum(sizes(dataset)) if dataset is not None else 0
+    return f"{split} with {example_count(session.data(split))} examples"
 
 
 def _has_checkpoint(session: Session, context: TrainContext) -> bool:
@@ -352,7 +347,7 @@ def run_custom_evaluate(session: Session, job: Job, reporter: Reporter | None = 
     if not isinstance(totals, Mapping) or not all(_is_pair(total) for total in totals.values()):
         raise OperatorError("the task's evaluate(context) must give a dict of pairs: {name: (sum, count)}")
     pairs = {str(name): (float(total), float(count)) for name, (total, count) in totals.items()}
-    return add_over_ranks(pairs, _examples(session, split), session.ranks)
+    return add_over_ranks(pairs, example_count(session.data(split)), session.ranks)
 
 
 def _is_pair(value: Any) -> bool:

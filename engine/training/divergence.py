@@ -12,7 +12,7 @@ from murmur.protocol.reasons import Reason, Why
 
 from ..compute.trees import tensors_of
 from ..compute.undo import untraced
-from ..data.sources import sizes
+from ..data.sources import example_count
 from ..loaded_task import LoadedTask
 from ..session import Session
 from ..task.job import Job
@@ -46,7 +46,7 @@ def _find_not_finite(loaded: LoadedTask, job: Job) -> int | None:
     dataset = loaded.data("train")
     if dataset is None:
         return None
-    batches = islice(loaded.sampler_for(job, dataset).batches(0), job.train.steps_over(sum(sizes(dataset))))
+    batches = islice(loaded.sampler_for(job, dataset).batches(0), job.train.steps_over(example_count(dataset)))
     rows, rows_to_load = tee(row for batch in batches for row in batch.split(1))
 
     deadline = monotonic() + SEARCH_S

@@ -24,7 +24,7 @@ from ..compute.ranks import out_of_memory
 from ..compute.trees import change_tensors, leaves_of, select_rows, with_leaves
 from ..compute.undo import untraced
 from ..data.batches import RankStep
-from ..data.sources import batches_in_order, sizes
+from ..data.sources import batches_in_order, example_count
 from ..loss.objective import Objective, examples_of
 from ..loss.on_cpu import OnCpu
 from ..parallel.gather import gather
@@ -102,7 +102,7 @@ def _compute_totals(
 
     # The loader and the loop below go through the same micro-batches in the same order.
     batch_size = _batch_size(job, mesh)
-    largest_batch = min(batch_size, sum(sizes(dataset)))
+    largest_batch = min(batch_size, example_count(dataset))
     rank_step = partial(_rank_step, session, largest_batch)
     micro_batch_rows = (
         rows for batch in batches_in_order(dataset, batch_size) for rows in rank_step(batch).micro_batch_rows

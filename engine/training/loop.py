@@ -31,7 +31,7 @@ from ..compute.randomness import derive_seed, seeded
 from ..compute.ranks import Ranks, out_of_memory
 from ..data.batches import PoissonSchedule, Schedule
 from ..data.omitted import read_omitted
-from ..data.sources import sizes
+from ..data.sources import example_count
 from ..model.files import write_tensors, write_update
 from ..model.local_state import LOCAL, write_local_state
 from ..model.tensor_roles import shared_kinds
@@ -154,7 +154,7 @@ class _Attempt:
 
     def test_examples(self) -> int:
         test = self.session.data("test")
-        return sum(sizes(test)) if test is not None else 0
+        return example_count(test)
 
 
 def _run_attempt(attempt: _Attempt) -> Result:

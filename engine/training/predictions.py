@@ -18,7 +18,7 @@ from ..checks.checklist import run_checks
 from ..compute.devices import move
 from ..compute.precision import resolve_precision
 from ..compute.undo import untraced
-from ..data.sources import batches_in_order, sizes
+from ..data.sources import batches_in_order, example_count
 from ..loss.criterion import KnownLoss, criterion_of, recognize_torch_loss
 from ..session import Session
 from ..task.job import Job
@@ -48,7 +48,7 @@ def predict(session: Session, job: Job, watch: Watch | None = None, split: str =
 
     job, dataset = final_test(session, job) if split == "test" else (job, session.data(split))
     device = session.ranks.device
-    if dataset is None or not sum(sizes(dataset)):
+    if dataset is None or not example_count(dataset):
         raise OperatorError(f'the task\'s data("{split}") is empty: evaluate without this site').without_data()
 
     task_predictions = optional(task, "predictions")

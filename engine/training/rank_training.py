@@ -25,7 +25,7 @@ from ..compute.randomness import derive_seed, seeded
 from ..compute.ranks import Ranks, Vote
 from ..compute.trees import clone_tensors
 from ..data.batches import PoissonSchedule, RankStep, Schedule
-from ..data.sources import Sets, Stream, sizes
+from ..data.sources import Sets, Stream, example_count
 from ..data.stream_reader import STREAM, Bookmark
 from ..model.compression import Shaping
 from ..model.local_state import read_local_state
@@ -77,7 +77,7 @@ def training_data(session: Session, job: Job) -> tuple[Dataset[Any], int]:
             for, or consists of several sets in a pipeline.
     """
     train = session.data("train")
-    examples = sum(sizes(train)) if train is not None else 0
+    examples = example_count(train)
     if train is None and session.data("test") is not None:
         raise NoTrainingData().without_data()
     if train is None or not examples:

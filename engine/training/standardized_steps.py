@@ -20,7 +20,7 @@ from murmur.protocol.errors import OperatorError
 from ..compute.randomness import seeded
 from ..data.batches import load
 from ..data.collating import collate_for
-from ..data.sources import Sets, Stream, sizes
+from ..data.sources import Sets, Stream, example_count
 from ..session import Session
 
 MOST_EXAMPLES = 4096  # from which the mean and the norm are estimated
@@ -39,7 +39,7 @@ def standardize_steps(optimizer: Optimizer, session: Session) -> None:
         problem = 'train.standardize is for built-in tasks with tune = "head"'
         raise OperatorError(f"{problem}: remove it, and choose train.lr for this model").without_data()
 
-    size = sum(sizes(dataset))
+    size = example_count(dataset)
     rows_N = torch.linspace(0, size - 1, min(size, MOST_EXAMPLES), dtype=torch.float64).long()
     with seeded(seed=0, device=session.ranks.device):  # all ranks must draw the same augmentations
         ((features_ND, _),) = load(dataset, [rows_N], collate=collate_for(session.task, "train"))

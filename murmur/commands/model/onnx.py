@@ -13,7 +13,7 @@ from torch.utils import _pytree as pytree
 from murmur.engine.compute.devices import CPU
 from murmur.engine.data.batches import load
 from murmur.engine.data.collating import collate_for
-from murmur.engine.data.sources import sizes
+from murmur.engine.data.sources import example_count
 from murmur.engine.loaded_task import LoadedTask
 from murmur.engine.model.local_state import load_model
 from murmur.engine.model.onnx import EXAMPLE_ROWS, OnnxFile, export_module, require_packages
@@ -61,7 +61,7 @@ def _example_inputs(task: Task) -> Any:
     test = loaded.data("test")
     split = "test" if test else "train"
     dataset = test or loaded.data("train")
-    row_count = min(EXAMPLE_ROWS, sum(sizes(dataset))) if dataset else 0
+    row_count = min(EXAMPLE_ROWS, example_count(dataset)) if dataset else 0
     if dataset is None or row_count < 2:
         raise OperatorError("the task needs at least two rows of data, as examples of the model's inputs")
 
