@@ -11,6 +11,14 @@ from .recipes.base import Section
 
 Words = Annotated[str, Field(max_length=500)]
 TRAIN_SETTINGS = ("lr", "epochs", "batch_size")  # those of [train] that an app may have
+# An app that has no name for a setting that the user has set gets it under these.
+USUAL_NAMES = {
+    "lr": ("lr", "learning-rate"),
+    "epochs": ("local-epochs",),
+    "batch_size": ("batch-size",),
+    "mu": ("proximal-mu", "proximal_mu"),
+    "clip_norm": ("clipping_norm",),
+}
 NAMES_STRATEGY = "strategy"  # in `Obstacle.unless`: the recipe names a strategy of its own
 UNKNOWN_STRATEGY = (
     "the app's ServerApp is missing or did not start, so this run has the recipe's strategy and none of the app's "

@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Literal
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.flower_apps import TRAIN_SETTINGS, USUAL_NAMES
 from murmur.protocol.flower_messages import WEIGHT_KEY
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.system.flower import telemetry_off
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from flwr.clientapp import ClientApp
 
 # Flower's name of a setting -> Murmur's name in [train]
-SETTING_NAMES = {"lr": "lr", "learning-rate": "lr", "local-epochs": "epochs", "batch-size": "batch_size"}
+SETTING_NAMES = {name: setting for setting in TRAIN_SETTINGS for name in USUAL_NAMES[setting]}
 
 
 def flower_app(

@@ -11,7 +11,7 @@ from typing import Any
 from flwr.app import ConfigRecord
 from pydantic import ValidationError
 
-from murmur.protocol.flower_apps import TRAIN_SETTINGS
+from murmur.protocol.flower_apps import TRAIN_SETTINGS, USUAL_NAMES
 from murmur.protocol.flower_messages import ROUND_KEY, FlowerMessages
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.training import Train
@@ -25,14 +25,6 @@ APP_NAMES = {
     "batch_size": ("batch-size",),
     "mu": ("proximal-mu",),
     "clip_norm": ("clipping-norm",),
-}
-# An app that has no name for a setting that the user has set gets it under these.
-USUAL_NAMES = {
-    "lr": ("lr", "learning-rate"),
-    "epochs": ("local-epochs",),
-    "batch_size": ("batch-size",),
-    "mu": ("proximal-mu", "proximal_mu"),
-    "clip_norm": ("clipping_norm",),
 }
 ROUNDS = "num-server-rounds"
 
