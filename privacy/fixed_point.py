@@ -225,7 +225,12 @@ def tensor_views(piece: Array, position: int, spans: Mapping[str, slice]) -> Ite
     end = position + len(piece)
     for name, span in spans.items():
         if span.start < end and span.stop > position:
-            yield name, piece[max(span.start - position, 0) : span.stop - position]
+            yield name, span_view(piece, position, span)
+
+
+def span_view(piece: Array, position: int, span: slice) -> Array:
+    """Return the part of a piece, which starts at this position of the update, within a span. It may be empty."""
+    return piece[max(span.start - position, 0) : max(span.stop - position, 0)]
 
 
 def _concatenate(parts: Sequence[Array]) -> Array:
