@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from .tensors import Layout, map_file, write_chunks
+from .tensors import FLOATS, Layout, map_file, write_chunks
 
 PIECE = 1 << 20  # elements converted at a time
 _BF16_NAN = 0x7FC0  # the bits of a quiet NaN
@@ -34,6 +34,18 @@ def to_bf16(values: Array) -> Array:
 def from_bf16(bits: Array) -> Array:
     """Convert the bits of bfloat16 values, as uint16, to float32. The conversion is exact."""
     return (bits.astype("<u4") << 16).view("<f4")
+
+
+def widened(array: Array, dtype: str) -> Array:
+    """Copy a file's tensor, which is stored as `dtype`, to its `wide_dtype`."""
+    return np.asarray(from_bf16(array)) if dtype == "BF16" else array.astype(wide_dtype(dtype))
+
+
+def wide_dtype(dtype: str) -> np.dtype[Any]:
+    """Return the dtype for arithmetic on a file's tensor: float32, float64 for F64, or int64."""
+    if dtype == "F64":
+        return np.dtype(np.float64)
+    return np.dtype(np.float32 if dtype in FLOATS else np.int64)
 
 
 def write_bf16_update(update: Path, model: Layout, to: Path) -> None:

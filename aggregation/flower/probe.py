@@ -21,11 +21,12 @@ from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec
+from murmur.protocol.wire import wide_dtype
 
 from ..control_variates import without_extras
 from .installed import build
 from .messages import configure_training, run_strategy_round
-from .replies import Reply, wide_dtype
+from .replies import Reply
 from .state import read_state, write_state
 
 Array = np.ndarray[Any, Any]

@@ -11,7 +11,7 @@ import numpy as np
 
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import Totals
-from murmur.protocol.tensors import FLOATS, Layout, check_file, map_file
+from murmur.protocol.tensors import Layout, check_file, map_file
 from murmur.protocol.wire import from_bf16
 
 Array = np.ndarray[Any, Any]
@@ -50,15 +50,3 @@ def reply_from_mean(mean: Mapping[str, Array], metrics: Totals) -> Reply:
     """Return a cohort's mean as one reply. Its weight is the number of training examples if known, otherwise 1."""
     weight = metrics.get(TRAIN_LOSS, (0.0, 0.0))[1] or 1.0
     return Reply(client="", weight=weight, metrics=metrics, update=lambda name: mean[name])
-
-
-def widened(array: Array, dtype: str) -> Array:
-    """Copy a file's tensor to the dtype that strategies use."""
-    return np.asarray(from_bf16(array)) if dtype == "BF16" else array.astype(wide_dtype(dtype))
-
-
-def wide_dtype(dtype: str) -> np.dtype[Any]:
-    """Return the dtype in which strategies get a file's tensor: float32, float64 for F64, or int64."""
-    if dtype == "F64":
-        return np.dtype(np.float64)
-    return np.dtype(np.float32 if dtype in FLOATS else np.int64)

@@ -14,9 +14,10 @@ from murmur.protocol.errors import BadUpdate
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec, check_file, is_variance, map_file
+from murmur.protocol.wire import widened
 
 from .installed import build
-from .replies import Array, Reply, widened
+from .replies import Array, Reply
 from .state import read_state, write_state
 
 _BF16_STEP = 2**-7  # relative; rounding an update can take a variance no further below 0, and `server_step` undoes it

@@ -5,18 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from murmur.protocol.late_updates import discount, rate_ratio
 from murmur.protocol.messages import Assignment
 from murmur.protocol.tensors import DTYPES, FLOATS, check_file, map_file, read_layout, write_chunks
-from murmur.protocol.wire import from_bf16
+from murmur.protocol.wire import Array, widened
 
 from .job import Result
-
-Array = np.ndarray[Any, Any]
 
 
 def late_result(
@@ -81,11 +78,6 @@ def _read_buffers(version: Path) -> dict[str, Array]:
     """Return the buffers of a version that sites send, in the dtypes of an update."""
     layout = read_layout(version)
     arrays = map_file(version, layout)
-    is_bf16 = {spec.name: spec.dtype == "BF16" for spec in layout.tensors}
-
-    buffers: dict[str, Array] = {}
-    for spec in layout.update().tensors:
-        if spec.name in layout.buffers:
-            values = from_bf16(arrays[spec.name]) if is_bf16[spec.name] else arrays[spec.name]
-            buffers[spec.name] = np.asarray(values, DTYPES[spec.dtype])
-    return buffers
+    stored_dtypes = {spec.name: spec.dtype for spec in layout.tensors}
+    sent_buffers = [spec.name for spec in layout.update().tensors if spec.name in layout.buffers]
+    return {name: widened(arrays[name], stored_dtypes[name]) for name in sent_buffers}
