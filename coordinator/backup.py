@@ -21,10 +21,10 @@ from sqlalchemy.exc import SQLAlchemyError
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull
 from murmur.protocol.joining import without_credentials
 from murmur.protocol.system import toml
-from murmur.protocol.system.files import sync_tree, whole_file
+from murmur.protocol.system.files import file_sha256, sync_tree, whole_file
 from murmur.protocol.system.folders import is_empty
 
-from .blobs import Blobs, FolderBlobs, hash_file, open_blobs
+from .blobs import Blobs, FolderBlobs, open_blobs
 from .blobs.disk import FULL, Disk, format_bytes
 from .blobs.folder import blob_file
 from .data_folder import LAST_SETTINGS, LOCK, UNRECORDED_RESTORE, lock_data_folder
@@ -367,7 +367,7 @@ def _copy_blobs(path_of: Callable[[str], Path], to: Blobs, hashes: Collection[st
             except (FileNotFoundError, NotFound):
                 continue
 
-            if hash_file(path) == sha256:
+            if file_sha256(path) == sha256:
                 to.adopt(path)
 
 

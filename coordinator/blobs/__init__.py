@@ -10,10 +10,10 @@ from pathlib import Path
 from murmur.protocol.errors import OperatorError
 
 from .cache import LIMIT_BYTES
-from .contract import Blobs, Mark, Swept, hash_file
+from .contract import Blobs, Mark, Swept
 from .folder import FolderBlobs
 
-__all__ = ["Blobs", "FolderBlobs", "Mark", "Swept", "hash_file", "open_blobs"]
+__all__ = ["Blobs", "FolderBlobs", "Mark", "Swept", "open_blobs"]
 
 
 def open_blobs(location: str | Path, cache: Path, cache_bytes: int = LIMIT_BYTES, *, create: bool = True) -> Blobs:

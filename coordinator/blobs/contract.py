@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
@@ -15,7 +14,6 @@ from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadUpdate, InternalError, NotFound
 
 _UPLOAD_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,219}")
-READ_BYTES = 1 << 20
 ID_FILE = "storage-id"
 COLLECTED_FILE = "collected-at"
 
@@ -127,8 +125,11 @@ class Blobs(Protocol):
         """
         ...
 
-    def adopt(self, path: Path) -> str:
-        """Convert a file written to a path of `new` to a blob, and return its SHA-256."""
+    def adopt(self, path: Path, mark: Mark | None = None) -> str:
+        """Convert a file written to a path of `new` to a blob, and return its SHA-256.
+
+        The `mark` is set first, so that a crash leaves no blob without it.
+        """
         ...
 
     def delete(self, sha256: str) -> None:
@@ -193,11 +194,3 @@ def checked_part(part: str) -> str:
 
 def hash_mismatch(actual: str, announced: str) -> BadUpdate:
     return BadUpdate(f"the uploaded bytes hash to {actual[:12]}…, {announced[:12]}… was announced; send them again")
-
-
-def hash_file(path: Path) -> str:
-    digest = hashlib.sha256()
-    with path.open("rb") as file:
-        while chunk := file.read(READ_BYTES):
-            digest.update(chunk)
-    return digest.hexdigest()

@@ -20,7 +20,7 @@ from typing import Any
 
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadUpdate, NotFound, TooLarge, WrongOffset
-from murmur.protocol.system.files import whole_file
+from murmur.protocol.system.files import file_sha256, whole_file
 
 from .contract import (
     COLLECTED_FILE,
@@ -30,7 +30,6 @@ from .contract import (
     Swept,
     checked_digest,
     checked_part,
-    hash_file,
     hash_mismatch,
 )
 from .digests import Digests
@@ -168,7 +167,7 @@ class FolderBlobs:
 
     def part_sha256(self, part: str) -> str:
         with self._locked_upload(part) as file:
-            return "" if file is None else hash_file(self._upload_path(part))
+            return "" if file is None else file_sha256(self._upload_path(part))
 
     def finish(self, part: str, sha256: str) -> Path:
         """Check an upload's hash, make it a blob, and return the blob's path.
@@ -191,7 +190,7 @@ class FolderBlobs:
 
             hasher = self._digests.pop(part, file)
             # A hasher has read the bytes as they arrived. Without one, the file is read again.
-            actual_sha256 = hasher.hexdigest() if hasher else hash_file(self._upload_path(part))
+            actual_sha256 = hasher.hexdigest() if hasher else file_sha256(self._upload_path(part))
             if actual_sha256 != sha256:
                 self._disk.unlink(self._upload_path(part))
                 raise hash_mismatch(actual_sha256, sha256)
@@ -213,8 +212,11 @@ class FolderBlobs:
             self._disk.unlink(path)
 
     @reporting_denial()
-    def adopt(self, path: Path) -> str:
-        sha256 = hash_file(path)
+    def adopt(self, path: Path, mark: Mark | None = None) -> str:
+        sha256 = file_sha256(path)
+        if mark is not None:
+            self.mark(mark, sha256)
+
         if self._keep_if_stored(sha256):
             return sha256
 

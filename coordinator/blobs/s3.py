@@ -34,18 +34,17 @@ from murmur.protocol.errors import BadUpdate, NotFound, OperatorError, StorageDe
 from murmur.protocol.joining import without_credentials
 from murmur.protocol.reasons import Why
 from murmur.protocol.system import environment
+from murmur.protocol.system.files import file_sha256
 
 from .cache import LIMIT_BYTES, Cache
 from .contract import (
     COLLECTED_FILE,
     ID_FILE,
-    READ_BYTES,
     ChooseGarbage,
     Mark,
     Swept,
     checked_digest,
     checked_part,
-    hash_file,
     hash_mismatch,
 )
 from .disk import Disk
@@ -57,6 +56,7 @@ CHUNK_BYTES = 8 << 20  # of a multipart upload, unless that would need too many 
 MAX_CHUNKS = 9_000  # S3's limit is 10,000 chunks per object
 CHUNKS_IN_FLIGHT = 4  # chunks in memory at a time
 YOUNG_S = 3600.0  # a younger blob is not stored again to renew it
+READ_BYTES = 1 << 20  # the smallest piece of a download
 MARK_VALID_S = 900.0  # S3 refuses requests signed longer ago, so a collection with an older mark can't delete any more
 DELETE_WITHIN_S = 60.0  # if checking a blob took longer, the next collection decides
 RETRIES: RetryConfig = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)}
@@ -231,8 +231,11 @@ class S3Blobs:
     def new(self) -> AbstractContextManager[Path]:
         return self._cache.new()
 
-    def adopt(self, path: Path) -> str:
-        sha256 = hash_file(path)
+    def adopt(self, path: Path, mark: Mark | None = None) -> str:
+        sha256 = file_sha256(path)
+        if mark is not None:
+            self.mark(mark, sha256)
+
         made_at = self._made_at(sha256)
         if made_at is None or made_at < time.time() - YOUNG_S:
             self._store_blob(path, sha256)

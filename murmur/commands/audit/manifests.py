@@ -220,7 +220,7 @@ def trusted_keys(path: Path) -> dict[str, str]:
 
 def model_hashes(path: Path) -> dict[str, str]:
     """Return the SHA-256 of a file, or of each .safetensors file in a folder, by file name. Exit if there is none."""
-    from hashlib import file_digest
+    from murmur.protocol.system.files import file_sha256
 
     files = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
     if not files:
@@ -229,8 +229,7 @@ def model_hashes(path: Path) -> dict[str, str]:
     hashes: dict[str, str] = {}
     for file in files:
         try:
-            with file.open("rb") as stream:
-                hashes[file.name] = file_digest(stream, "sha256").hexdigest()
+            hashes[file.name] = file_sha256(file)
         except OSError as error:
             fail(f"cannot read {file}: {error.strerror}", USAGE)
     return hashes

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import tarfile
 import uuid
@@ -17,6 +16,7 @@ from packaging.utils import canonicalize_name
 
 from murmur import __version__
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.files import file_sha256
 
 Component = dict[str, Any]
 METADATA = ".dist-info/METADATA"
@@ -91,5 +91,4 @@ def _library_component(metadata: bytes) -> Component:
 
 
 def _hashes_field(path: Path) -> Component:
-    with path.open("rb") as file:
-        return {"hashes": [{"alg": "SHA-256", "content": hashlib.file_digest(file, "sha256").hexdigest()}]}
+    return {"hashes": [{"alg": "SHA-256", "content": file_sha256(path)}]}

@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Callable
 from contextlib import closing
 from datetime import UTC, datetime
-from hashlib import file_digest
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -29,6 +28,7 @@ from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.inputs import Feature
 from murmur.protocol.recipes.rounds import Strategy
+from murmur.protocol.system.files import file_sha256
 from murmur.protocol.tensors import read_layout
 from murmur.simulation.baselines import Weights, predictions, refuse_personal_weights, train_alone
 
@@ -61,7 +61,7 @@ def compare_at_site(
     Raises:
         OperatorError: The models can't be compared, or `save` is not a file in an existing folder.
     """
-    sha256 = _hash_file(model)
+    sha256 = file_sha256(model)
     first_training, model_assignment = _find_assignments(settings, sha256)
     if first_training and model_assignment:
         values = first_training.model_dump(include={"task", "task_options", "seed", "train"})
@@ -126,7 +126,7 @@ def compare_at_site(
             rounds=recipe.rounds,
             fine_tune=fine_tune,
             # Whether the run may have begun from other weights than the training alone did.
-            other_start=not init and not (first_training and first_training.model == _hash_file(start_file)),
+            other_start=not init and not (first_training and first_training.model == file_sha256(start_file)),
         )
         keep_comparison(settings, comparison)
 
@@ -156,8 +156,3 @@ def _find_assignments(settings: Settings, sha256: str) -> tuple[Assignment | Non
         if assignment.model == sha256 and assignment.round > 1 and assignment.run in first_trainings:
             return first_trainings[assignment.run], assignment
     return None, None
-
-
-def _hash_file(path: Path) -> str:
-    with path.open("rb") as file:
-        return file_digest(file, "sha256").hexdigest()

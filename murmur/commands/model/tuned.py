@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import tempfile
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from murmur.commands.output import err, plain
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.inputs import Feature, InputKind
 from murmur.protocol.site_code import is_same_code, short_hash
+from murmur.protocol.system.files import file_sha256
 
 if TYPE_CHECKING:
     from murmur.protocol.views.registry import LineageView
@@ -47,8 +47,7 @@ class OpenedVersion:
 
     @property
     def sha256(self) -> str:
-        with self.file.open("rb") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest()
+        return file_sha256(self.file)
 
     @property
     def kind(self) -> InputKind:

@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from murmur.coordinator.blobs import Blobs, Mark, Swept, hash_file, open_blobs
+from murmur.coordinator.blobs import Blobs, Mark, Swept, open_blobs
 from murmur.protocol.errors import BadUpdate, InternalError, NotFound, OperatorError, TooLarge, WrongOffset
+from murmur.protocol.system.files import file_sha256
 
 from .. import s3_server
 
@@ -112,7 +113,7 @@ def test_large_pieces_keep_their_bytes(blobs: Blobs):
     for offset in range(0, len(data), 3 << 20):
         blobs.append("u", offset, data[offset : offset + (3 << 20)], limit_bytes=len(data))
     sha256 = hashlib.sha256(data).hexdigest()
-    assert hash_file(blobs.finish("u", sha256)) == sha256
+    assert file_sha256(blobs.finish("u", sha256)) == sha256
 
 
 def test_finishing_twice_is_the_same_as_once(blobs: Blobs):

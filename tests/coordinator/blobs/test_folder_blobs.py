@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from murmur.coordinator.blobs import FolderBlobs, digests, hash_file
+from murmur.coordinator.blobs import FolderBlobs, digests
 from murmur.coordinator.blobs.disk import RESERVE_BYTES, Disk, format_bytes
 from murmur.protocol.errors import BadUpdate, StorageFull
+from murmur.protocol.system.files import file_sha256
 
 from ...small_disk import small_disk
 from ..lossy_disk import FullDisk, LossyDisk, PowerCut, Survives, WatchedDisk
@@ -45,7 +46,7 @@ def check(blobs: FolderBlobs, promised: set[str]) -> None:
     for sha256 in promised:
         assert blobs.has(sha256), "a blob that was promised is lost"
     for sha256 in blobs.stored():
-        assert hash_file(blobs.path(sha256)) == sha256, "what has a blob's name is something else"
+        assert file_sha256(blobs.path(sha256)) == sha256, "what has a blob's name is something else"
 
 
 @pytest.mark.parametrize("survives", Survives)
@@ -170,7 +171,7 @@ def test_an_upload_waits_for_space_on_a_disk_of_4_mb(small: Path, disk: Disk):
     ballast.unlink()
     while size < len(data):
         size = blobs.append("u", size, data[size : size + (300 << 10)], limit_bytes=len(data))
-    assert hash_file(blobs.finish("u", sha256)) == sha256
+    assert file_sha256(blobs.finish("u", sha256)) == sha256
 
 
 class Sized(Disk):
@@ -206,7 +207,9 @@ def test_sizes_are_shown_in_readable_units(size: int, words: str):
 
 def test_an_upload_that_came_in_one_life_is_not_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     read: list[Path] = []
-    monkeypatch.setattr("murmur.coordinator.blobs.folder.hash_file", lambda path: read.append(path) or hash_file(path))
+    monkeypatch.setattr(
+        "murmur.coordinator.blobs.folder.file_sha256", lambda path: read.append(path) or file_sha256(path)
+    )
     blobs = FolderBlobs(tmp_path)
     for part in "uv":
         for offset in range(0, len(DATA), PIECE):
