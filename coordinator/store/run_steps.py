@@ -67,7 +67,7 @@ def start_run(
         tags=" ".join(recipe.tags),
         task=recipe.task,
         dp=recipe.dp.mode != "off",
-        masked_seed=recipe.seed if recipe.secure.on else None,  # lets `Runs.repeated_by` find the run
+        masked_seed=recipe.seed if recipe.secure.on else None,  # lets `Runs.repeated_recipes` find the run
         created_at=transaction.now,
         created_by=by,
         owner=owner,

@@ -132,8 +132,8 @@ def test_the_seed_of_a_masked_run_of_the_previous_release_counts_as_used(
     engine.dispose()
     store = World(tmp_path, url).store
     (masked,) = (run.recipe for run in store.runs.all() if run.recipe.secure.on)
-    assert store.runs.repeated_by(masked)
-    assert not store.runs.repeated_by(masked.model_copy(update={"seed": largest - 1}))
+    assert store.runs.repeated_recipes(masked)
+    assert not store.runs.repeated_recipes(masked.model_copy(update={"seed": largest - 1}))
     store.close()
 
 
