@@ -33,7 +33,7 @@ from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.recipes.resolve import Resolved, resolve
 from murmur.protocol.recipes.rounds import Cohort, Strategy
 
-from .federation import Federation
+from .federation import Federation, recipe_file_in
 
 log = logging.getLogger(__name__)
 
@@ -70,8 +70,7 @@ def recipe_file_of(target: Any, file: Path | None = None) -> Path | None:
     """Return `file`, or else the recipe.toml of a target that is a folder, if it has one."""
     if file or not isinstance(target, str | Path):
         return file
-    path = Path(target).expanduser() / "recipe.toml"
-    return path if path.is_file() else None
+    return recipe_file_in(target)
 
 
 def unnamed_recipe(values: Mapping[str, Any], where: str = "recipe") -> Recipe:

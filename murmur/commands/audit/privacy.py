@@ -17,6 +17,7 @@ from murmur.protocol.errors import OperatorError
 if TYPE_CHECKING:
     from murmur.simulation.canary_audit import Audit
 
+DEFAULT_CLIENTS = 3  # for a target without a number of its own; few, so that the audit is fast
 DEFAULT_DELTA = 1e-5
 UNITS = {"example": "one example of one client", "client": "one client's whole participation"}
 ASSUMPTIONS = (
@@ -34,7 +35,10 @@ def audit_privacy(
         int, typer.Option(min=8, max=100_000, help="number of canaries; each takes part with probability 1/2")
     ] = 200,
     examples: Annotated[int, typer.Option(min=1, help="maximum number of own examples per client")] = 50,
-    clients: Annotated[int, typer.Option(min=1, help="number of simulated clients")] = 3,
+    clients: Annotated[
+        int | None,
+        typer.Option(min=1, help=f"number of simulated clients \\[default: the federation's, or {DEFAULT_CLIENTS}]"),
+    ] = None,
     rounds: Annotated[int | None, typer.Option(min=1, help="overrides the recipe")] = None,
     seed: Annotated[int, typer.Option(min=0, help="seed for the canaries")] = 0,
     accounted: Annotated[
@@ -64,29 +68,31 @@ def audit_privacy(
         delta = DEFAULT_DELTA if claimed_delta is None else claimed_delta
 
     from murmur.simulation.canary_audit import audit_run
+    from murmur.simulation.federation import default_clients, find_source, recipe_file_in, with_shared_options
 
-    recipe_file = Path(target) / "recipe.toml"
-    if recipe_file.exists():
+    if recipe_file := recipe_file_in(target):
         recipe = load_recipe(recipe_file, **changes)
     else:
         # The default settings, with placeholders for the two required ones.
         recipe = parse_recipe(apply_changes({"name": "audit", "task": "audit"}, changes))
 
+    source = find_source(target)
+    options = parse_values(option)
     shows_spinner = out.is_terminal and not json_
     with out.status("auditing: one run with canaries") if shows_spinner else nullcontext():
         audit = audit_run(
-            target,
+            source,
             recipe,
             unit=unit,
             canaries=canaries,
             examples=examples,
-            clients=clients,
+            clients=clients or default_clients(source, options, DEFAULT_CLIENTS),
             rounds=rounds,
             seed=seed,
             delta=delta,
             confidence=confidence,
             secure=secure,
-            options=parse_values(option),
+            options=with_shared_options(source, options, recipe),
         )
 
     # The audit gives a lower bound, so it refutes a claimed epsilon that is below it.

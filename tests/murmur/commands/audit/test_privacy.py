@@ -60,6 +60,24 @@ def test_unit_delta_confidence_and_what_it_rests_on_are_printed(target: str):
     assert "no epsilon to check" in out and "arXiv:2305.08846" in out
 
 
+@pytest.mark.parametrize(
+    ("parameter", "arguments", "expected"),
+    [
+        ("clients=4", (), 4),
+        ("clients=4", ("-o", "clients=5"), 5),
+        ("clients=4", ("--clients", "6"), 6),
+        ("clients", (), 3),
+    ],
+)
+def test_a_federation_keeps_its_own_number_of_clients(
+    tmp_path: Path, parameter: str, arguments: tuple[str, ...], expected: int
+):
+    checked = f"def checked({parameter}):\n    assert clients == {expected}\n    return federation(clients)\n"
+    (tmp_path / "task.py").write_text(TASK + checked)
+    code, _, err = audit_privacy(f"{tmp_path / 'task.py'}:checked", "--canaries", "8", "--rounds", "1", *arguments)
+    assert code == 0, err
+
+
 def test_wrong_usage_is_reported(target: str):
     code, _, err = audit_privacy(target, "--unit", "patient")
     assert code == 2 and "example or client" in err
