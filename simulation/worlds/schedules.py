@@ -35,6 +35,7 @@ class Plan:
         counted: The timings of the clients whose updates create version n.
         timings: All client work that ended in this attempt, including that of late and lost clients.
         reason: Why the attempt creates no version; empty if it does.
+        too_old: The clients whose late work is dropped after this attempt, because of `cohort.max_late`.
     """
 
     n: int
@@ -45,6 +46,7 @@ class Plan:
     counted: tuple[ClientTiming, ...]
     timings: tuple[ClientTiming, ...]
     reason: str = ""
+    too_old: tuple[str, ...] = ()
 
     @property
     def cohort(self) -> tuple[str, ...]:
@@ -239,8 +241,11 @@ class _WithLateUpdates(_Synchronous):
                 self._late_work[timing.client] = timing
 
         oldest_usable = n - self._recipe.cohort.max_late  # by round n + 1, which starts from version n
-        self._late_work = {name: work for name, work in self._late_work.items() if work.version >= oldest_usable}
-        return plan
+        expired = [work for work in self._late_work.values() if work.version < oldest_usable]
+        for work in expired:
+            del self._late_work[work.client]
+        too_old = sorted(work.client for work in expired if not _is_lost_by(work, plan.ends_s))
+        return replace(plan, too_old=tuple(too_old))
 
     def _start_clients(self, n: int, attempt: int, begins_s: float, available: Sequence[str]) -> list[ClientTiming]:
         """Select clients without late work, and add those that have finished theirs. If too few are free, all train."""

@@ -134,6 +134,16 @@ def test_late_updates_equal_the_loop_written_by_hand(start: Array, tmp_path: Pat
     assert {len(round.cohort) for round in simulate(tasks.lines(), sooner, world=world).rounds} == {3}
 
 
+@pytest.mark.parametrize(("max_late", "warnings"), [(2, 1), (3, 0)])
+def test_updates_that_are_too_old_give_one_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, max_late: int, warnings: int
+) -> None:
+    """The updates of site-3 are three rounds late."""
+    world = traced(tmp_path, "site-0,1.8,always", "site-1,2.1,always", "site-2,2.4,always", "site-3,0.6,always")
+    simulate(tasks.lines(), recipe(rounds=8, cohort={"max_late": max_late}), backend="sequential", world=world)
+    assert caplog.text.count("raise cohort.max_late") == warnings
+
+
 @pytest.mark.parametrize(("backend", "secure"), [("sequential", False), ("vectorized", False), ("auto", "ideal")])
 def test_fedprox_keeps_what_stragglers_did_and_fedavg_drops_it(start: Array, backend: Any, secure: Any) -> None:
     world, sizes = {"stragglers": 0.5}, {"site-0": 6, "site-1": 7, "site-2": 8, "site-3": 6}
