@@ -37,6 +37,7 @@ CLIENTS = 4
 WIDTHS = {"tiny": "48", "12m": "3450 3450", "25m": "5000 5000"}  # 770, 12 million and 25 million parameters
 PATIENCE_S = 900.0
 TOLERANCE = 1e-4  # of a weight; Flower's masks round to 4e-6 in each round
+ON_ONE_MACHINE = {"OMP_NUM_THREADS": "1", "NO_PROXY": "127.0.0.1,localhost", "no_proxy": "127.0.0.1,localhost"}
 APPS = Path(work.__file__).parent
 
 Weights = dict[str, np.ndarray]
@@ -50,7 +51,7 @@ def main() -> None:
     parser.add_argument("--mbit", nargs="+", type=int, default=(0,), metavar="SPEED", help="of each site's line")
     options = parser.parse_args()
     figures = list[report.Figure]()
-    os.environ |= {"OMP_NUM_THREADS": "1", "NO_PROXY": "127.0.0.1,localhost", "no_proxy": "127.0.0.1,localhost"}
+    os.environ |= ON_ONE_MACHINE
     sizes: list[str] = options.only or ["tiny", "25m"]
     for size, mode, mbit in itertools.product(sizes, options.modes, options.mbit):
         os.environ |= {"BENCH_WIDTHS": WIDTHS[size], "BENCH_MASKED": str(int(mode == "masked"))}
@@ -187,7 +188,7 @@ def _marked(folder: Path, rounds: int) -> Measured:
     """The result of an app that notes the end of each round."""
     cpu_s = _cpu_after_first(lambda n: _until(lambda: (folder / "marks").read_text().count("\n") >= n, folder), rounds)
     ends = map(float, (folder / "marks").read_text().split())
-    return [b - a for a, b in itertools.pairwise(ends)], cpu_s, list(np.load(folder / "last.npz").values())
+    return [b - a for a, b in itertools.pairwise(ends)], cpu_s, list(np.load(folder / f"version{rounds}.npz").values())
 
 
 def _cpu_after_first(wait_for: Callable[[int], None], rounds: int) -> float:

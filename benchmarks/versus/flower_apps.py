@@ -4,6 +4,7 @@
 
 import os
 import time
+from importlib import import_module
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +18,8 @@ from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.serverapp import ServerApp
 
 FOLDER, MASKED = Path(os.environ["BENCH_FOLDER"]), os.environ["BENCH_MASKED"] == "1"
+WORKLOAD = os.environ.get("BENCH_WORKLOAD", "work")  # a module in this folder
+SAVES_ALL = WORKLOAD != "work"  # whose large versions would take too long to write
 CLIENTS, ROUNDS = int(os.environ["BENCH_CLIENTS"]), int(os.environ["BENCH_ROUNDS"])
 
 
@@ -25,9 +28,8 @@ class Site(NumPyClient):
         self.site = site
 
     def fit(self, parameters, config):
-        from .work import ROWS, trained
-
-        return trained(parameters, self.site), ROWS, {}
+        work = import_module(f".{WORKLOAD}", __package__)
+        return work.trained(parameters, self.site, config["round"]), work.examples(self.site), {}
 
 
 client = ClientApp(lambda context: Site(context.node_config["site"]).to_client(), mods=[secaggplus_mod] * MASKED)
@@ -36,8 +38,8 @@ server = ServerApp()
 
 def mark(round, arrays, config):
     ended_at = time.time()
-    if round == ROUNDS:
-        np.savez(FOLDER / "last.npz", *arrays)
+    if SAVES_ALL or round == ROUNDS:
+        np.savez(FOLDER / f"version{round}.npz", *arrays)
     if round:
         with (FOLDER / "marks").open("a") as file:
             print(ended_at, file=file)
@@ -47,6 +49,12 @@ def mark(round, arrays, config):
 def main(grid, context):
     first = ndarrays_to_parameters(list(np.load(FOLDER / "first.npz").values()))
     everybody = {"min_fit_clients": CLIENTS, "min_available_clients": CLIENTS}
-    strategy = FedAvg(**everybody, fraction_evaluate=0.0, initial_parameters=first, evaluate_fn=mark)
+    strategy = FedAvg(
+        **everybody,
+        fraction_evaluate=0.0,
+        initial_parameters=first,
+        evaluate_fn=mark,
+        on_fit_config_fn=lambda round: {"round": round},
+    )
     fit = SecAggPlusWorkflow(CLIENTS, CLIENTS - 1, max_weight=64.0) if MASKED else None
     DefaultWorkflow(fit)(grid, LegacyContext(context, ServerConfig(num_rounds=ROUNDS), strategy))

@@ -24,7 +24,11 @@ def rows(site: int) -> tuple[torch.Tensor, torch.Tensor]:
     return x, (x[:, 0] + x[:, 1] > 0).long()
 
 
-def trained(arrays: list[np.ndarray], site: int) -> list[np.ndarray]:
+def examples(site: int) -> int:
+    return ROWS
+
+
+def trained(arrays: list[np.ndarray], site: int, round: int = 1) -> list[np.ndarray]:
     """The weights after a site's steps of SGD; by hand, because torch.optim takes seconds to import."""
     weights, (x, y) = [torch.tensor(array, dtype=torch.float32, requires_grad=True) for array in arrays], rows(site)
     for _ in range(STEPS):
