@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +16,7 @@ from ..reading.examples import Case
 from ..reading.file_names import IMAGE_SUFFIX, have_same_content
 from ..reading.problems import LeftOut, Problems, Unusable
 from ..reading.site_labels import SiteLabels
+from ..reading.site_splits import TABLE_SUFFIXES
 from ..reading.splits import SPELLINGS, closest_split, split_in
 from .patterns import KEEP, MISFIT, Pattern, any_folders, option_text
 from .stray_masks import without_masks
@@ -28,7 +29,6 @@ DOCUMENT = re.compile(
     re.IGNORECASE,
 )
 README = re.compile(r"(readme|licen[cs]e)(\.\w+)?", re.IGNORECASE)
-TABLE_SUFFIXES = "csv|tsv|jsonl?|ndjson|xlsx?|ods|parquet"
 TEXT_SUFFIX = re.compile(rf"\.(txt|{TABLE_SUFFIXES})(\.gz)?$", re.IGNORECASE)
 SEVERAL_FOLDERS = (
     "a class has several folders, which are all used",
@@ -113,6 +113,7 @@ def labelled_by_paths(files: list[Case], labels: SiteLabels, rules: PathRules, p
         cases = fitting_files(cases, rules.pattern, problems)
 
     if rules.has_label_field:
+        cases = [case for case in cases if not _is_unlabelled([case.cells["label"]], labels, problems)]
         if not any(closest_split(_folders_of(case)) == "test" for case in cases):  # a challenge withholds their labels
             cases += [_with_label(case, "") for case in test_files]
     elif regex:
@@ -139,7 +140,7 @@ def _class_depths(cases: list[Case], labels: SiteLabels) -> dict[Folders, int]:
         for depth in depths:
             names_by_depth[depth][path[depth]] += 1
 
-    ranks = {depth: (names.total(), len(names)) for depth, names in names_by_depth.items()}
+    ranks = {depth: (names.total(), len(names) > 1) for depth, names in names_by_depth.items()}
     return {path: max(depths, key=ranks.__getitem__) for path, depths in possible.items() if depths}
 
 
@@ -166,8 +167,7 @@ def _labelled_by_folders(
     for case in cases:
         folders = _folders_of(case)
         depth = depths.get(folders)
-        if depth is None and any(map(UNLABELLED_FOLDER.fullmatch, folders)):
-            problems.assume("a folder for predictions or of unlabelled cases is not used")
+        if depth is None and _is_unlabelled(folders, labels, problems):
             continue
         if depth is None:  # its folder is reported as an unknown class
             others = [name for name in folders if name not in above_classes and not split_in([name])]
@@ -180,6 +180,13 @@ def _labelled_by_folders(
             rule = "a folder below a class has the name of a class", "say where the {label} is with the option pattern"
             problems.warnings[rule].append(case.name)
     return labelled
+
+
+def _is_unlabelled(folders: Sequence[str], labels: SiteLabels, problems: Problems) -> bool:
+    is_unlabelled = any(UNLABELLED_FOLDER.fullmatch(name) and not labels.is_known(name) for name in folders)
+    if is_unlabelled:
+        problems.assume("a folder for predictions or of unlabelled cases is not used")
+    return is_unlabelled
 
 
 def _labelled_by_names(cases: list[Case], labels: SiteLabels, problems: Problems) -> list[Case]:

@@ -33,7 +33,8 @@ SEVERAL_FILES = (
 )
 OTHER_PATTERN = (
     "a case lacks a file that the others have, or has another name for it",
-    "add or rename the file; to leave such cases out, copy the proposed pattern and mask_pattern into the options",
+    "add the file, or copy the proposed pattern and mask_pattern into the options: as they are to leave such cases "
+    "out, or with * where the names may differ",
 )
 
 Matches = dict[str, Match]  # the files that fit one pattern, by their paths

@@ -8,7 +8,7 @@ The shape that names the recipe's channels and classes wins, or else the most co
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
@@ -18,6 +18,7 @@ from .patterns import any_folders, literal, option_text
 from .scan_pairing import CONTRAST, WORD_BREAK, Pair, ScanPairing, has_number, is_role_word, mentions, words_of
 from .scan_people import WHO, PersonFolder, propose_person
 
+RARE_SHARE = 0.05  # of the cases, which may have the same surname
 CONFIRM = "if they are the right files, copy the proposed pattern and mask_pattern into the options"
 OTHER_CHANNEL = "the scans are not named after the recipe's channels", CONFIRM
 OTHER_CLASS = "the masks are not named after the recipe's classes", CONFIRM
@@ -75,11 +76,12 @@ class _CutPair(NamedTuple):
 
 def propose_patterns(pairs: Sequence[Pair], pairing: ScanPairing) -> Proposal:
     """Return the patterns of the best shape."""
+    personal = _personal_words(pairs)
 
     def best_shape(person: PersonFolder | None, among: Sequence[Pair]) -> list[_CutPair]:
         by_shape = defaultdict[object, list[_CutPair]](list)
         for pair in among:
-            cut = _cut(pair, person, pairing.channel_names)
+            cut = _cut(pair, person, pairing.channel_names, personal)
             by_shape[cut.shape].append(cut)
         return max(by_shape.values(), key=rank)
 
@@ -106,6 +108,15 @@ def propose_patterns(pairs: Sequence[Pair], pairing: ScanPairing) -> Proposal:
     return Proposal(ScanPatterns(patterns[:scan_count], patterns[scan_count:]), (scan_words, mask_words), doubts)
 
 
+def _personal_words(pairs: Sequence[Pair]) -> set[str]:
+    """Return the words of single cases' scans, as in `Smith_ct`, if most cases have one. They count like numbers."""
+    words_by_pair = [{word for word in words_of(pair.scans[0].split("/")[-1]) if word.isalpha()} for pair in pairs]
+    counts = Counter(word for words in words_by_pair for word in words)
+    rare = {word for word, count in counts.items() if count <= max(1, RARE_SHARE * len(pairs))}
+    with_rare_word = sum(bool(words & rare) for words in words_by_pair)
+    return rare if with_rare_word > max(2, len(pairs) / 2) else set()
+
+
 def _own_words(cut: _CutPair) -> tuple[list[str], list[str]]:
     """Return the words that may say what a shape's scans show, and those of its masks."""
 
@@ -123,7 +134,7 @@ def _count_named(names: Sequence[str], words: list[str]) -> int:
 # Cutting paths into pieces
 
 
-def _cut(pair: Pair, person: PersonFolder | None, channels: Sequence[str]) -> _CutPair:
+def _cut(pair: Pair, person: PersonFolder | None, channels: Sequence[str], personal: set[str]) -> _CutPair:
     paths = [*pair.scans, *pair.masks]
     folders = [path.split("/")[:-1] for path in paths]
     above_person = folders[0][: -person.height] if person else folders[0]
@@ -147,6 +158,11 @@ def _cut(pair: Pair, person: PersonFolder | None, channels: Sequence[str]) -> _C
             if all(new != old for new, old in zip(with_field, cut_paths, strict=True)):
                 cut_paths = with_field
                 open_tokens = remaining
+
+    for pieces in cut_paths[: len(pair.scans)]:
+        for index, piece in enumerate(pieces):
+            if piece.kind == "word" and piece.text.casefold() in personal:
+                pieces[index] = piece._replace(kind="number")
 
     suffixes = [_Piece("filler", VOLUME_SUFFIX.findall(path)[0]) for path in paths]
     return _CutPair(pair, parents, [[*_join_fillers(own), end] for own, end in zip(cut_paths, suffixes, strict=True)])

@@ -31,7 +31,7 @@ def propose_person(pairs: Sequence[Pair]) -> tuple[PersonFolder | None, list[Pai
     """Return the person's folder or None, the pairs that have it there, and whether no other could be the person.
 
     `A/B/scan.nii` may be a hospital and a patient, or a patient and a visit. The second is proposed if there are more
-    folders A than each has folders B, unless each B has its own name and its files repeat that.
+    numbered folders A than each has folders B, unless each B has its own name and its files repeat that.
     """
     ((own_folder, _),) = Counter(map(_own_folder, pairs)).most_common(1)
     pairs = [pair for pair in pairs if _own_folder(pair) == own_folder]
@@ -39,19 +39,18 @@ def propose_person(pairs: Sequence[Pair]) -> tuple[PersonFolder | None, list[Pai
     paths = [tuple(pair.scans[0].split("/")) for pair in pairs]
     inner = {path[: len(path) - own_height] for path in paths}
     have_own_names = len({path[-1:] for path in inner}) == len(inner)
-    is_named_by_files = have_own_names and own_folder is not None and not own_folder.with_parents
-    has_folder_for_each_case = not own_folder and len({path[:-1] for path in paths}) == len(paths)
-    is_certain = have_own_names or has_folder_for_each_case
+    is_named_by_files = have_own_names and not (own_folder and own_folder.with_parents)
+    is_certain = True
 
     for height in range(min(map(len, paths)) - 1, own_height, -1):
         outer = {path[:-height] for path in paths}
         names = {path[-1] for path in outer}
         if len(names) == 1 or len(outer) == len(inner) or all(split_in([name]) for name in names):
             continue
-        if len(outer) > len(inner) / len(outer) and not is_named_by_files:
+        are_numbered = all(has_number(words_of(name)) for name in names)
+        if are_numbered and len(outer) > len(inner) / len(outer) and not is_named_by_files:
             return PersonFolder(height, with_parents=False), pairs, False
-        if all(has_number(words_of(name)) for name in names):
-            is_certain = False
+        is_certain = False
     return own_folder, pairs, is_certain
 
 

@@ -10,11 +10,10 @@ from pathlib import Path
 
 from ..reading.examples import Case
 from ..reading.problems import Problems
-from ..reading.site_splits import SAY_WHICH, mapped_split
+from ..reading.site_splits import SAY_WHICH, TABLE_SUFFIX, mapped_split
 from ..reading.splits import closest_split
-from .class_folders import TABLE_SUFFIXES, all_cases_in
+from .class_folders import all_cases_in
 
-TABLE = re.compile(rf".*\.({TABLE_SUFFIXES})(\.gz)?", re.IGNORECASE)
 ABOUT_THE_DATA = re.compile(r"(readme|licen[cs]e).*|.*\.(md|pdf|py|ipynb|png|jpe?g|zip)", re.IGNORECASE)
 LEAST_LINES = 10  # in the only file of a class; with fewer, it rather is one text
 
@@ -22,7 +21,7 @@ LEAST_LINES = 10  # in the only file of a class; with fewer, it rather is one te
 def tables_in(folder: Path, ignore: Sequence[str]) -> list[Case]:
     """Return a case for each table below a folder, or none if most files are texts, which a table only describes."""
     files = [case for case in all_cases_in(folder) if not ABOUT_THE_DATA.fullmatch(case.files[0].name)]
-    tables = [case for case in files if TABLE.fullmatch(case.name)]
+    tables = [case for case in files if TABLE_SUFFIX.search(case.name)]
     if 2 * len(tables) < len(files):
         return []
     ignored = {name.casefold() for name in ignore}

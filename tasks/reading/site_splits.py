@@ -13,29 +13,28 @@ from .splits import SPELLINGS, split_in, words_in
 HELD_OUT = re.compile(
     r"\b(test|testing|val|valid|validation|dev|eval|evaluation|h[eo]ld ?out|external|unseen)(set|data)?\b"
 )
+TABLE_SUFFIXES = "csv|tsv|jsonl?|ndjson|xlsx?|ods|parquet"
+TABLE_SUFFIX = re.compile(rf"\.({TABLE_SUFFIXES})(\.gz)?$", re.IGNORECASE)
 TRAINING = re.compile(r"\btrain(ing|set|data|val)?\b")
 SAY_WHICH = 'say what it is, as in split_map = {NAME = "test"} or "train", or list it in the option ignore'
 MAY_BE_HELD_OUT = "a folder or table may be test data, and is left out", SAY_WHICH
 BESIDE_TRAINING = "only some data is named as training data, but the rest is trained on too", SAY_WHICH
 
 
-def names_part(name: str, path: str) -> bool:
-    """Return whether a path has this name between separators, as `a/eval_2.csv` has `eval`."""
-    return bool(re.search(rf"(?<![^\W_]){re.escape(name.strip('/'))}(?![^\W_])", path, re.IGNORECASE))
-
-
 def mapped_split(case: Case, split_map: Mapping[str, str]) -> str:
-    """Return the split that the site gives to a case's cell `split` or to a part of its path, or ""."""
-    stated = str(case.cells.get("split", "")).strip().casefold()
-    names = [name for name in split_map if name.casefold() == stated or names_part(name, case.path)]
-    return split_map[max(names, key=len)] if names else ""
+    """Return the split that the site gives to a case's table, its closest folder or its cell `split`, or ""."""
+    *folders, file_name = case.path.split("/")
+    names = [file_name, TABLE_SUFFIX.sub("", file_name), *reversed(folders), str(case.cells.get("split", "")).strip()]
+    split_by_name = {name.strip("/").casefold(): split for name, split in split_map.items()}
+    splits = (split_by_name.get(name.casefold()) for name in names)
+    return next(filter(None, splits), "")
 
 
 def with_site_splits(cases: list[Case], split_map: Mapping[str, str], problems: Problems) -> list[Case]:
     """Return the cases with the splits of `split_map`, apart from those that may be held out under another name."""
     for name, split in split_map.items():
         if cases and not any(mapped_split(case, {name: split}) for case in cases):
-            problems.errors["no folder, file or split has a name in split_map", "correct it or remove it"].append(name)
+            problems.errors["no folder, table or split has a name in split_map", "correct it or remove it"].append(name)
 
     names_by_case = _telling_names(cases)
     has_named_training = any(_has_word(TRAINING, name) for names in names_by_case for name in names)

@@ -68,7 +68,7 @@ def test_a_patient_is_not_taken_for_the_class_with_the_same_number(tmp_path: Pat
 
 
 def test_the_stored_pattern_keeps_the_splits_of_a_challenge(tmp_path: Path):
-    names = " ".join(f"train/hot/{number} train/wet/{number} test/{number}" for number in range(6))
+    names = " ".join(f"train/hot/{number} train/wet/{number} train/unsup/{number} test/{number}" for number in range(6))
     splits = column(images(tmp_path, names, test_share=0.5), "split")
     assert "test" in splits and splits == column(
         images(tmp_path, "", test_share=0.5, pattern="train/{label}/*"), "split"
@@ -91,6 +91,11 @@ def test_an_unknown_name_beside_the_training_data_has_a_warning(tmp_path: Path):
     assert [*task.site.problems.warnings.values()] == [["probe"]]
     with pytest.raises(OperatorError, match="split_map"):
         images(tmp_path, "", split_map={"prob": "test"}).examples_of("train")
+
+
+def test_the_name_of_an_image_does_not_decide_its_split(tmp_path: Path):
+    task = images(tmp_path, "1/hot/2 2/hot/1 2/wet/a_1", split_map={"1": "train", "2": "test"})
+    assert column(task, "split") == ["train", "test", "test"]
 
 
 def test_classes_and_the_folder_of_all_files_are_no_splits(tmp_path: Path):

@@ -77,6 +77,17 @@ def test_two_layouts_with_the_same_words_are_both_read(tmp_path: Path):
     assert [case.cells["person"] for case in cases] == ["sub-1", "sub-2", "sub-3"] and not problems.errors
 
 
+def test_scans_may_be_named_after_their_patients(tmp_path: Path):
+    names = [f"p{n}/{name}" for n, person in enumerate(["Ash", "Elm", "Oak"]) for name in (f"{person}_ct", "seg")]
+    cases, problems = pair(tmp_path, names, ["CT"])
+    assert len(cases) == 3 and not problems.errors
+
+
+def test_folders_above_those_of_the_cases_may_be_people_without_numbers(tmp_path: Path):
+    names = [f"{visit}/{name}" for visit in ("Ash/2020", "Ash/2021", "Elm/2022") for name in ("ct", "seg")]
+    assert "who the person is" in pair(tmp_path, names, ["CT"])[1].notes[0][0]
+
+
 def test_predictions_do_not_stand_in_for_reviewed_masks(tmp_path: Path):
     names = ["a1", "a2", "a3", "labels/final/a1", "labels/final/a2", "labels/original/a3"]
     cases, problems = pair(tmp_path, names, ["CT"])
