@@ -233,7 +233,7 @@ def _column_key(name: str, dictionary: Study, mapping: TableMapping) -> str:
     includes the categories' labels, because a table may have these instead of the codes.
     """
     column = dictionary.columns[name]
-    definition = column.model_dump(exclude_defaults=True, exclude={"label", "event", "usual"})
+    definition = column.model_dump(exclude_defaults=True, exclude={"label", "event", "usual", "ordered"})
     sources = [mapping.source(name), mapping.source(dictionary.person)]
     source_settings = [source.model_dump(exclude_defaults=True, exclude={"guess", "confirmed"}) for source in sources]
     return sha256_hex(repr((name, definition, dictionary.person, source_settings, mapping.rows)).encode())

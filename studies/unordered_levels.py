@@ -39,11 +39,13 @@ def without_unordered_merges(fit: Fit, asked_variables: Sequence[Variable]) -> F
         raise OperatorError("; ".join(map(no_partner, terms_by_variable)))
 
     withheld_labels = {estimate.label for estimate in fit.estimates if estimate.term in withheld_terms}
+    incomplete_effects = {estimate.column for estimate in fit.estimates if estimate.term in withheld_terms}
     without_reference = [name for name in terms_by_variable if _has_merged_reference(fit, name)]
     update = {
         "withheld": [*terms_by_variable],
         "estimates": kept(fit.estimates),
         "references": {name: code for name, code in fit.references.items() if name not in without_reference},
+        "tests": [test for test in fit.tests if test.term not in incomplete_effects],
         "heterogeneity": kept(fit.heterogeneity),
         "proportional_hazards": kept(fit.proportional_hazards),
         "site_fits": [site.model_copy(update={"estimates": kept(site.estimates)}) for site in fit.site_fits],
@@ -55,7 +57,10 @@ def without_unordered_merges(fit: Fit, asked_variables: Sequence[Variable]) -> F
 def _terms_to_withhold(fit: Fit, name: str) -> set[str]:
     terms = {estimate.term for estimate in fit.estimates if f":{name}:" in f":{estimate.column}:"}
     if _has_merged_reference(fit, name):
-        return terms
+        # With `drug * pain`, the estimate of the drug is its effect at the reference level of pain.
+        effects = [{*estimate.column.split(":")} for estimate in fit.estimates if estimate.term in terms]
+        parts_by_term = {estimate.term: {*estimate.column.split(":")} for estimate in fit.estimates}
+        return {term for term, parts in parts_by_term.items() if any(parts <= effect for effect in effects)}
     levels = [f"{name}: {merged_name(group)}" for group in fit.merged_levels.get(name, ())]
     return {term for term in terms if any(level in term for level in levels)}
 

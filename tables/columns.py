@@ -49,7 +49,11 @@ Code = Annotated[str, BeforeValidator(_code_as_text)]
 
 
 # A category that states its rank, such as 2, 20-50, T1a, or Stage IIb.
-_GRADE = re.compile(r"(?P<word>[^\W\d]*?[ _]?)([<>≤≥=(\[ ]*(?P<number>-?\d+(\.\d+)?).*|(I{1,3}|IV|VI{0,3})[A-Ca-c]?)")
+_GRADE = re.compile(
+    r"(?P<word>[^\W\d]*?[ _]?)"
+    r"((?P<side>[<>≤≥]?)[=(\[ ]*(?P<number>-?\d+(\.\d+)?)(?P<rest>.*)|(I{1,3}|IV|VI{0,3})[A-Ca-c]?)"
+)
+SIDES = {"<": -1, "≤": -1, ">": 1, "≥": 1}  # of a class such as <20, beside one that begins at 20
 
 
 class Column(BaseModel):
@@ -133,8 +137,13 @@ def has_given_order(column: Column) -> bool:
     grades = [match for category in categories if (match := _GRADE.fullmatch(category))]
     if len(grades) < len(categories) or len({grade["word"] for grade in grades}) > 1:
         return False
-    numbers = [float(grade["number"]) for grade in grades if grade["number"]]
-    return not numbers or (len(numbers) == len(grades) and numbers == sorted(numbers))
+    ranks = [_rank_of(grade) for grade in grades if grade["number"]]
+    return not ranks or (len(ranks) == len(grades) and ranks == sorted({*ranks}))
+
+
+def _rank_of(grade: re.Match[str]) -> tuple[float, int, str]:
+    subgrade = grade["rest"] if len(grade["rest"]) == 1 else ""
+    return float(grade["number"]), SIDES.get(grade["side"], 0), subgrade
 
 
 def event_of(column: Column) -> str | None:

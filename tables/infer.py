@@ -12,7 +12,7 @@ from typing import Any
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
-from .columns import Column, Source
+from .columns import SIDES, Column, Source
 from .grid import clean, is_number, loosen_name
 from .read import Table
 from .redcap_export import MISSING_CODES
@@ -29,7 +29,6 @@ _FOLLOW_UP = re.compile(
     r"|follow ?up|time ?to.+|tte"
 )
 _CLASS = re.compile(r"(?P<side>[<>≤≥]?)=? ?(?P<limit>\d+(\.\d+)?)")
-_SIDES = {"<": -1, "≤": -1, ">": 1, "≥": 1}
 FEW_CATEGORIES = 20  # text with more distinct values is free text, unless each value has many rows
 MAX_CATEGORIES = 64  # the most that a study can describe
 ROWS_PER_CATEGORY = 5  # on average, if there are more than a few categories
@@ -109,7 +108,7 @@ def in_order(categories: Iterable[str]) -> list[str]:
         match = _CLASS.match(category)
         if not match:
             return alphabetical
-        position_by_category[category] = (float(match["limit"]), _SIDES.get(match["side"], 0))
+        position_by_category[category] = (float(match["limit"]), SIDES.get(match["side"], 0))
     return sorted(alphabetical, key=position_by_category.__getitem__)
 
 

@@ -122,16 +122,29 @@ class FirstReport:
         return result
 
     def add_curves(self, cox: FitQuestion) -> None:
-        """Add Kaplan-Meier curves for a Cox regression: by its first term if that has groups, or else for all rows."""
+        """Add Kaplan-Meier curves for a Cox regression: by its first term if that has groups, or else for all rows.
+
+        Their counts must add nothing that can be subtracted. So they need the rows of Table 1, except that a single
+        curve may have those of a regression.
+        """
+        results = self.answers.results
+        described_rows = {result.rows for result in results[:1] if isinstance(result, Summary)}
+        fits = [fit for fit in results if isinstance(fit, Fit) and (fit.formula, fit.where) == (cox.formula, cox.where)]
+        fitted_rows = {fit.rows for fit in fits if not self.answers.reveals_missing_values(fit)}
+
         left_side = cox.formula.partition("~")[0].strip()
         terms = split_formula(cox.formula, self._study.columns).terms
         reason = ""
         for groups in (*map(_first_term, terms[:1]), "1"):
             question = SurvivalQuestion(formula=f"{left_side} ~ {groups}", event=cox.event, where=cox.where)
             try:
-                return self.answers.curves.append(self.ask(question))
+                curves = self.ask(question)
             except OperatorError as error:
                 reason = error.detail
+                continue
+            if curves.rows in described_rows or (groups == "1" and curves.rows in fitted_rows):
+                return self.answers.curves.append(curves)
+            reason = "it lacks some rows of Table 1, which a subtraction could reveal"
         self.answers.unanswered.append(Unanswered("The survival curve", reason))
 
     def with_levels_of_codes(self, question: StatsQuestion, formulas: Sequence[str]) -> StatsQuestion:

@@ -13,7 +13,7 @@ from .outdated import Outdated
 R = TypeVar("R", bound=Result)
 
 # The keys of a column's definition that change no number. A result names its own event.
-_DESCRIPTIVE_KEYS = ("label", "labels", "usual", "event")
+_DESCRIPTIVE_KEYS = ("label", "labels", "usual", "event", "ordered")
 
 
 def with_history(result: R, run: RunView, study: StudyView, clients: Sequence[ClientView]) -> R:

@@ -475,6 +475,10 @@ def test_a_cox_regression_comes_with_its_curves(terms: str, curve_count: int):
     (curves,) = study.write_report(formulas).curves
     assert len(curves.curves) == curve_count and "Kaplan" in study.report_file.read_text()
 
+    with open("a.csv", "a") as table:
+        table.write("\nMild,1,,1")  # Table 1 minus the curves would be this patient
+    assert not prepare_study(TABLES, "heart").write_report(formulas).curves
+
 
 def test_a_formula_puts_no_name_into_the_dictionary_and_changes_nothing_that_a_person_wrote():
     write_trial(

@@ -17,6 +17,7 @@ from murmur.studies.disclosure.levels import Levels
 from murmur.studies.predict import load_model
 from murmur.studies.report import paragraph
 from murmur.tables.columns import Column, has_given_order
+from murmur.web.paper.comparable import reported_fits
 
 from .federation import Federation, Row
 from .published import Reading, isolated_in_report
@@ -83,6 +84,10 @@ def test_no_comparison_with_alphabetical_neighbours_is_reported(
     assert [estimate.term for estimate in fit.estimates if estimate.column] == ["age", *levels]
     assert all(estimate in ordered.fit(fit.formula).estimates for estimate in fit.estimates[-1:])
     assert "no comparison with them is reported" in paragraph(fit) and " + " not in paragraph(fit)
+    assert not fit.tests and not reported_fits([fit])
+    if not levels:
+        with pytest.raises(OperatorError, match="alphabetical order"):
+            study.fit(f"{outcome} ~ age * kind")
     with pytest.raises(OperatorError, match="alphabetical order"):
         study.run(plan.survival(study.study, "Surv(days, died) ~ kind"))
 
@@ -96,6 +101,8 @@ def test_no_comparison_with_alphabetical_neighbours_is_reported(
         ("20-39,40-59,>=60", True),
         ("Stage I,Stage IIa,Stage IV", True),
         ("Stage I,Stage IV,[Discrepancy]", False),
+        ("18-65,<18,>65", False),
+        ("1 month,1 week,1 year", False),
         ("T1,T10,T2", False),
         ("basic.4y,basic.6y,illiterate", False),
     ],

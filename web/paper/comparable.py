@@ -75,13 +75,13 @@ class ReportedFit:
 
 
 def reported_fits(results: Sequence[object]) -> list[ReportedFit]:
-    """Return the regressions among a report's results, except those without an intercept, whose terms differ."""
+    """Return the regressions among a report's results that have an intercept and all their estimates."""
     fits: list[ReportedFit] = []
     for number, fit in enumerate(results, 1):
         if not isinstance(fit, Fit):
             continue
         has_intercept = fit.time or fit.site_effects or any(not estimate.column for estimate in fit.estimates)
-        if has_intercept:
+        if has_intercept and not fit.withheld:
             fits.append(_reported_fit(number, fit))
     return fits
 

@@ -23,7 +23,8 @@ def effects(fit: Fit) -> dict[str, tuple[str, ...]]:
 
 def effect_labels(fit: Fit) -> dict[str, str]:
     """Return each effect's label, such as "Age" or "Treatment × Sex", by the `column` of its estimates."""
-    return {column: " × ".join(map(fit.label, variables)) for column, variables in effects(fit).items()}
+    labels = {column: " × ".join(map(fit.label, variables)) for column, variables in effects(fit).items()}
+    return labels | {column: fit.label(column) for column in fit.withheld}  # the others are still adjusted for these
 
 
 def term_labels(fit: Fit) -> dict[str, str]:
