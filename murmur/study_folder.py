@@ -15,7 +15,7 @@ from murmur.protocol.questions import FitQuestion, Question, StatsQuestion, Surv
 from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.system import toml
 from murmur.study.formula_columns import columns_to_change, means_all_columns, with_terms, without_dot
-from murmur.study.site_terms import WithoutSiteTerms, remove_site_terms
+from murmur.study.site_terms import WithoutSiteTerms, random_intercepts, remove_site_terms
 from murmur.study.stored_answers import StoredAnswers
 from murmur.study_results import StudyResult
 from murmur.tables.columns import Source, event_of
@@ -141,20 +141,14 @@ class StudyFolder:
         return replace(self, dictionary=load_study(self.dictionary_file))
 
     def with_named_event(self, formulas: Sequence[str], event: str) -> StudyFolder:
-        """Record the event of each outcome that has none yet, so that later commands know it."""
+        """Record the event of each outcome with two categories that has none yet, so that later commands know it."""
         from murmur.studies.formulas.categories import find_category
-        from murmur.study.first_report import named_events
 
         study = self
         for name in self.outcomes_without_event(formulas):
             column = self.dictionary.columns[name]
             if len(column.categories) == 2 and (code := find_category(name, column, event)):
                 study = study.with_event(name, code)
-            elif len(column.categories) > 2:
-                stored = StoredAnswers.load(self.path)
-                named_events(name, column, event)  # refuses an unknown category
-                stored.events[name] = event
-                stored.save(self.path)
         return study
 
     def with_order(self, name: str, categories: Sequence[str]) -> StudyFolder:
@@ -186,8 +180,8 @@ class StudyFolder:
         """Record in the dictionary which column identifies people, and return the changed study."""
         if name == self.dictionary.person:
             return self
-        if name not in self._known_columns() or name == self.dictionary.outcome:
-            raise OperatorError(f"{name} can't identify people; the columns are {', '.join(self._known_columns())}")
+        if name not in self.known_columns() or name == self.dictionary.outcome:
+            raise OperatorError(f"{name} can't identify people; the columns are {', '.join(self.known_columns())}")
 
         change_person(self.dictionary_file, name)
         for site in self.sites:  # what was guessed about it as a number no longer applies
@@ -346,7 +340,7 @@ class StudyFolder:
             return WithoutSiteTerms(formula, [])
 
         tables = [_read_site_table(site.map) for site in self.sites]
-        return remove_site_terms(formula, site_columns(tables, unknown_names), self._known_columns())
+        return remove_site_terms(formula, site_columns(tables, unknown_names), self.known_columns())
 
     def needed_columns(self, formulas: Sequence[str] = ()) -> list[str]:
         """Return the columns without which there is no report: the person, the outcome, and those of the formulas."""
@@ -437,9 +431,9 @@ class StudyFolder:
         return with_likely_event(self.dictionary, question)
 
     def _split(self, formulas: Sequence[str]) -> list[Roles]:
-        return [split_formula(without_dot(formula), self._known_columns()) for formula in formulas]
+        return [split_formula(without_dot(formula), self.known_columns()) for formula in formulas]
 
-    def _known_columns(self) -> list[str]:
+    def known_columns(self) -> list[str]:
         """Return the columns of the dictionary, and those that only the tables have."""
         return [*self.dictionary.columns, *(name for site in self.sites for name in site.columns.unused)]
 
@@ -644,7 +638,8 @@ def _refuse_left_out_terms(formulas: Sequence[str], imported: Imported) -> None:
     columns = [*imported.columns, *imported.left_out]
     constant_columns = [name for name, reason in imported.left_out.items() if reason == NAMES_SITE]
     for formula in formulas:
-        fitted_formula = remove_site_terms(formula, constant_columns, columns).formula
+        groupings = [*constant_columns, *random_intercepts(formula, columns)]
+        fitted_formula = remove_site_terms(formula, groupings, columns).formula
         terms = split_formula(fitted_formula, columns).terms
         for name, reason in imported.left_out.items():
             if any(name in term.names for term in terms):

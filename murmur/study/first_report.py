@@ -305,11 +305,17 @@ def _outcome_and_event(study: Study, event: str) -> tuple[str, str]:
         question = FitQuestion(formula=formula_of(study.outcome, []), event=event)
         return name, with_likely_event(study, question).event
 
-    events = named_events(study.outcome, column, event)
+    return event_condition(study.outcome, column, event), ""
+
+
+def event_condition(outcome: str, column: Column, event: str) -> str:
+    """Return the condition that an outcome with more than two categories has the event, as a formula writes it."""
+    name = quoted(outcome)
+    events = named_events(outcome, column, event)
     others = [code for code in column.categories if code not in events]
     if len(others) == 1:
-        return f"I({name} != {_literal(others[0], column)})", ""
-    return f"I({' | '.join(f'{name} == {_literal(code, column)}' for code in events)})", ""
+        return f"I({name} != {_literal(others[0], column)})"
+    return f"I({' | '.join(f'{name} == {_literal(code, column)}' for code in events)})"
 
 
 def named_events(name: str, column: Column, event: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Terms such as `centre` in a formula for pooled data. With a table for each site, they stand for site effects."""
+"""Rewrites a formula for pooled data. For example, with a table for each site, `centre` stands for site effects."""
 
 from __future__ import annotations
 
@@ -42,6 +42,21 @@ def remove_site_terms(formula: str, site_columns: Collection[str], other_columns
     left_side = quoted(roles.outcome.value) if roles.is_plain_sum else formula.partition("~")[0].strip()
     right_side = " + ".join(map(_spell, other_terms))
     return WithoutSiteTerms(f"{left_side} ~ {right_side}", [name for term in site_terms for name in term.names])
+
+
+def with_outcome(formula: str, outcome: str, columns: Collection[str]) -> str:
+    """Return a formula with another outcome, or with another event in its `Surv`."""
+    roles = split_formula(formula, columns)
+    times = [_spell(node) for node in (roles.entry, roles.time) if node]
+    left_side = f"Surv({', '.join([*times, outcome])})" if times else outcome
+    right_side = " + ".join(map(_spell, roles.terms)) if roles.is_plain_sum else formula.partition("~")[2].strip()
+    return f"{left_side} ~ {right_side}"
+
+
+def random_intercepts(formula: str, columns: Collection[str]) -> list[str]:
+    """Return each column of a term such as `(1 | patient)`."""
+    terms = [summand for term in split_formula(formula, columns).terms for summand in _summands(term)]
+    return [name for term in terms if term.kind == "|" and _is_grouping(term) for name in term.names]
 
 
 def _summands(node: Node) -> list[Node]:

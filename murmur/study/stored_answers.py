@@ -18,12 +18,14 @@ class StoredAnswers(BaseModel):
 
     Attributes:
         events: For an outcome with more than two categories, its event, as in "transplant or dead".
+        counts: For an outcome that looks like a count, whether it is one.
         not_people: The columns that look like identifiers of people, but are none.
     """
 
     model_config = ConfigDict(extra="forbid")
 
     events: dict[str, str] = {}
+    counts: dict[str, bool] = {}
     not_people: list[str] = []
 
     @classmethod

@@ -390,6 +390,7 @@ def test_a_status_with_three_codes_is_not_regressed_linearly():
     done = try_study(*TABLES, "--outcome", "status")
     assert done.code == 0 and "say which of 0, 1, 2 is the event" in done.out and "odds ratio" not in done.out
     assert "Crude odds ratios for status = 2" in try_study(*TABLES, "--event", "2").out
+    Path("heart/study.answers.toml").unlink()
     assert "Crude odds ratios for status = 1 or 2" in try_study(*TABLES, answers="3\n1 or 2\n").out
 
 
@@ -465,6 +466,21 @@ def test_the_event_of_several_outcomes_is_stored():
     try_study(*TABLES, "--outcome", "pain", "--event", "Moderate or Severe")
     again = try_study(*TABLES).out
     assert "pain = Moderate or Severe, as before" in again and "Crude odds ratios" in again
+    for formula, family in (("pain ~ treated", "logistic"), ("Surv(days, pain) ~ treated", "Cox")):
+        assert f"{family} regression" in try_study(*TABLES, "--formula", formula).out
+    assert "Moderate" in Path("heart/questions.toml").read_text()
+
+
+def test_a_random_intercept_and_a_count_are_asked_about_once():
+    rng = random.Random(0)
+    for table in TABLES:
+        rows = [f"{pig},{week % 2},{rng.randint(0, 12)}" for pig in range(20) for week in range(4)]
+        Path(table).write_text("\n".join(["pig,fed,coughs", *rows]))
+    arguments = (*TABLES, "--formula", "coughs ~ fed + (1 | pig)")
+    assert "add --person pig" in try_study(*arguments).err
+    assert try_study(*arguments, answers="y\ny\n").code == try_study(*arguments).code == 0
+    _, fit = prepare_study(TABLES, "heart").report()
+    assert (fit.family, fit.errors, fit.people) == ("poisson", "clustered", 60)
 
 
 @pytest.mark.parametrize(("terms", "curve_count"), [("treated + pain", 2), ("pain + treated", 1)])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -11,12 +11,10 @@ import typer
 from rich.padding import Padding
 from rich.table import Table
 
-from murmur.commands.output import err, fail, out, plain, shell_command
+from murmur.commands.output import fail, out, plain, shell_command
 from murmur.commands.table import ask_to_confirm, show_imported
-from murmur.protocol.errors import OperatorError
 
 if TYPE_CHECKING:
-    from murmur.study.first_report import Answers
     from murmur.study_folder import LocalSite, StudyFolder
     from murmur.tables.columns import Column
     from murmur.tables.matches import Match
@@ -94,52 +92,26 @@ def confirm_matches(study: StudyFolder, formulas: Sequence[str], *, yes: bool) -
     study.confirm(shown_columns)
 
 
-def choose_events(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> tuple[StudyFolder, str]:
-    """Ask for each event that is in doubt. Without asking, state the likely one of two categories.
-
-    Returns:
-        The study with the answers about outcomes with two categories, and the answer about one with more, or "".
-    """
-    from murmur.study.stored_answers import StoredAnswers
+def choose_events(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> StudyFolder:
+    """Ask which of two categories is the event, if that is in doubt. Without asking, state the likely one."""
     from murmur.tables.columns import likely_events
 
-    event = ""
     for name in study.outcomes_without_event(formulas):
         column = study.dictionary.columns[name]
-        categories = [
-            f"{code} ({column.labels[code]})" if code in column.labels else code for code in column.categories
-        ]
-        question = f"Which value of {name} is the event: {', '.join(categories)}?"
-        if len(categories) > 2:
-            event = StoredAnswers.load(study.path).events.get(name, "")
-            if event:
-                out.print(
-                    plain(f"The event is {name} = {event}, as before. To change it, add --event."), soft_wrap=True
-                )
-            elif asks:
-                event = _ask_for_events(question, name, column)
-                study = study.with_named_event(formulas, event)
+        if len(column.categories) > 2:
             continue
 
         (likely,) = likely_events(column)
         if asks:
-            study = study.with_event(name, _ask(question, column.categories, default=likely))
+            study = study.with_event(name, _ask(event_question(name, column), column.categories, default=likely))
         else:
             out.print(plain(f"The event is taken to be {name} = {likely}. To change it, add --event."), soft_wrap=True)
-    return study, event
+    return study
 
 
-def _ask_for_events(question: str, name: str, column: Column) -> str:
-    from murmur.study.first_report import named_events
-
-    while True:
-        answer = typer.prompt(f"{question} Join several with 'or'")
-        try:
-            named_events(name, column, answer)
-        except OperatorError as error:
-            out.print(plain(error.detail), soft_wrap=True)
-        else:
-            return answer
+def event_question(name: str, column: Column) -> str:
+    categories = [f"{code} ({column.labels[code]})" if code in column.labels else code for code in column.categories]
+    return f"Which value of {name} is the event: {', '.join(categories)}?"
 
 
 def choose_person(study: StudyFolder, formulas: Sequence[str], named: str, *, asks: bool) -> StudyFolder:
@@ -162,53 +134,6 @@ def choose_person(study: StudyFolder, formulas: Sequence[str], named: str, *, as
     return study
 
 
-def answer_with_orders(study: StudyFolder, answer: Callable[[StudyFolder], Answers], *, asks: bool) -> Answers:
-    """Return the answers. If a formula's rare level has no partner, ask for the levels' order, and answer again."""
-    from murmur.protocol.study_results import Fit
-    from murmur.studies.unordered_levels import no_partner
-
-    columns = study.dictionary.columns
-    try:
-        with err.status("Computing the report"):
-            answers = answer(study)
-    except OperatorError as error:
-        names = [name for name in columns if f" {no_partner(name)}" in error.detail]
-        if not names:
-            raise
-        if not asks:
-            raise OperatorError(f"{error.detail}. {_order_remedy(study, names)}") from None
-    else:
-        withheld = {name for fit in answers.requested if isinstance(fit, Fit) for name in fit.withheld}
-        names = [name for name in columns if withheld & {name, f"factor({name})"}]
-        if names and not asks:
-            out.print(plain(_order_remedy(study, names)), soft_wrap=True, style="yellow")
-        if not names or not asks:
-            return answers
-
-    for name in names:
-        study = study.with_order(name, _ask_for_order(name, columns[name].categories))
-    return answer_with_orders(study, answer, asks=asks)
-
-
-def _order_remedy(study: StudyFolder, names: Sequence[str]) -> str:
-    return (
-        f"For all estimates of {', '.join(names)}, put each rare category directly before the one that it should join "
-        f"in {study.dictionary_file}, and add ordered = true to the column."
-    )
-
-
-def _ask_for_order(name: str, categories: Sequence[str]) -> list[str]:
-    by_number = {str(number): category for number, category in enumerate(categories, 1)}
-    levels = ", ".join(f"{number} {category}" for number, category in by_number.items())
-    out.print(
-        plain(f"A rare level of {name} must join the next common one, or else the last: {levels}"), soft_wrap=True
-    )
-    while True:
-        numbers = typer.prompt("All these numbers in a suitable order, the reference first").replace(",", " ").split()
-        if sorted(numbers) == sorted(by_number):
-            return [by_number[number] for number in numbers]
-
-
 def choose_time_units(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> StudyFolder:
     """Ask for the unit of each follow-up time that has none. Without asking, only a name such as `days` decides."""
     for name in study.times_without_unit(formulas):
@@ -222,12 +147,6 @@ def choose_time_units(study: StudyFolder, formulas: Sequence[str], *, asks: bool
         if unit != NO_UNIT:
             study = study.with_unit(name, unit)
     return study
-
-
-def show_count_outcomes(study: StudyFolder, formulas: Sequence[str]) -> None:
-    """Say that an outcome that may be a count gets a linear regression."""
-    for name in study.count_outcomes(formulas):
-        out.print(plain(f"{name} gets a linear regression. If it is a count, add --family poisson."), soft_wrap=True)
 
 
 def show_site_terms(study: StudyFolder, formulas: Sequence[str]) -> None:

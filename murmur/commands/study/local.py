@@ -14,12 +14,10 @@ from murmur.commands.output import exit_on_error, out, plain, shell_command
 from murmur.protocol.families import FAMILY_DESCRIPTIONS
 
 from .confirmation import (
-    answer_with_orders,
     choose_events,
     choose_person,
     choose_time_units,
     confirm_matches,
-    show_count_outcomes,
     show_dictionary,
     show_matches,
     show_site_terms,
@@ -57,23 +55,29 @@ def try_(
     """
     from murmur.study_folder import StudyFolder, prepare_study
 
+    from .model_choices import answer_with_orders, choose_among_outcomes, is_count, replace_random_intercepts
+
     formulas = formula or []
     asks = sys.stdin.isatty() and not yes
     with exit_on_error():
         study = prepare_study(tables, folder, dictionary=from_, outcome=outcome, formulas=formulas)
         show_dictionary(study, is_proposed=not from_)
-        study = choose_person(study, formulas, person, asks=asks)
+        if person:
+            study = choose_person(study, formulas, person, asks=False)
+        study, formulas = replace_random_intercepts(study, formulas, asks=asks)
+        if not person:
+            study = choose_person(study, formulas, "", asks=asks)
         formulas = [*map(study.spelled_out, formulas)]
         show_matches(study, formulas)
         study.check(study.needed_columns(formulas))
         confirm_matches(study, formulas, yes=yes)
-        if event:
-            study = study.with_named_event(formulas, event)
-        else:
-            study, event = choose_events(study, formulas, asks=asks)
+        formulas, event = choose_among_outcomes(study, formulas, event, asks=asks)
+        study = study.with_named_event(formulas, event) if event else choose_events(study, formulas, asks=asks)
         study = choose_time_units(study, formulas, asks=asks)
-        if family == "auto":
-            show_count_outcomes(study, formulas)
+        if family == "auto" and is_count(study, formulas, asks=asks):
+            family = "poisson"
+            if errors == "auto":  # counts are usually overdispersed
+                errors = "clustered" if study.dictionary.person else "robust"
         show_site_terms(study, formulas)
         answer = partial(
             StudyFolder.write_report,
