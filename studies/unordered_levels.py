@@ -66,4 +66,4 @@ def _terms_to_withhold(fit: Fit, name: str) -> set[str]:
 
 
 def _has_merged_reference(fit: Fit, name: str) -> bool:
-    return fit.references.get(name) in map(merged_name, fit.merged_levels.get(name, ()))
+    return fit.references.get(name, "") in map(merged_name, fit.merged_levels.get(name, ()))

@@ -20,7 +20,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.tables.files.text import decode
 from murmur.tables.grid import find
 
-from .folders.class_folders import fitting_files, text_cases_in
+from .folders.class_folders import NO_LABEL_IN_PATH, fitting_files, text_cases_in
 from .folders.patterns import Pattern
 from .folders.text_folders import tables_in, with_a_text_on_each_line, with_named_splits
 from .language.final_labels import final_labels_or_rows
@@ -229,7 +229,8 @@ class Texts(Classifier):
         rows_by_name = {table.name: self.labelled_rows(table.files[0], problems) for table in tables}
         label_column = str(self.renamed_columns().get("label", "label"))
         if self.outcome == "class" and not any(find(rows.columns, label_column) for rows in rows_by_name.values()):
-            tables = self.labelled_files(folder, lambda _: tables, problems) or tables  # or the column is reported
+            tables = self.labelled_files(folder, lambda _: tables, problems) or tables
+            problems.errors.pop(NO_LABEL_IN_PATH, None)  # the missing column is reported instead
 
         cases = list[Case]()
         for table in tables:

@@ -39,7 +39,7 @@ UNLABELLED_FOLDER = re.compile(r"(.*[-_. ])?(pred|predict|predictions?|unlabell?
 NO_LABEL_IN_PATH = (
     "no folder or file is named after a class of the recipe's [model]",
     "set the option table, or label_map if folders have other names, or pattern to the files' paths, such as "
-    '"{person}_{label}.png"',
+    '"{person}_{label}.*"',
 )
 
 

@@ -25,7 +25,7 @@ OTHER_FORMAT = (
     "the task's folder has no NIfTI, NRRD or MetaImage file. Convert DICOM series with murmur images import. Other "
     "formats, such as HDF5, NumPy's or PNG slices, don't state a scan's spacing and orientation: save them as NIfTI"
 )
-NO_MASK = "a scan lacks a mask and is left out", "add the mask, as an empty one if there is nothing to mark"
+NO_MASK = "a scan lacks a mask and is left out", "to use it, add its mask: an empty one only if a reader found nothing"
 NO_CHANNEL = "a case lacks a scan and is left out", "add the scan, or change the option pattern"
 SEVERAL_FILES = (
     "several files of a case fit one pattern",
@@ -158,7 +158,7 @@ def _make_case(folder: Path, scans: Sequence[Matches], masks: Sequence[Matches])
 
     ((path, match),) = scans[0].items()
     own_masks = tuple(folder / mask for (mask,) in masks)
-    cells: dict[str, Any] = {"file": path, "label": own_masks if len(own_masks) > 1 else own_masks[0]}
+    cells: dict[str, Any] = {"file": path, "label": own_masks[0] if len(own_masks) == 1 else own_masks}
     cells |= match.cells("person", "split")
     return Case(name=path, path=path, cells=cells, files=tuple(folder / scan for (scan,) in scans))
 

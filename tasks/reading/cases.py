@@ -36,6 +36,7 @@ from .repeats import Repeats
 from .rows import Row, Rows, cell, is_plain_text, read_rows
 from .site_splits import mapped_split, with_site_splits
 from .splits import SPLITS, Split, named_split, position_of, split_in
+from .unused_tables import report_tables_in, report_test_files
 
 VALIDATION_AS_TEST = "there is no test data, so the validation data is also the test data: don't select a version on it"
 
@@ -224,6 +225,8 @@ class Cases(Caching):
                 rule = f"no case can be used, because {cause}", remedy
             problems.errors[rule].append(f"{len(cases):,} were found")
         review_people(examples, problems)
+        if UNREADABLE_TABLE not in problems.errors:
+            self._report_unused_tables(cases, examples, problems)
         if self._tests_on_validation_data(examples):
             problems.assume(VALIDATION_AS_TEST)
         return Site(examples, problems)
@@ -335,6 +338,14 @@ class Cases(Caching):
                     refuse_controls(cells)
                 cases.append(self.with_files(case, partial(file_names.find, split=row_split, problems=problems)))
         return cases
+
+    def _report_unused_tables(self, cases: list[Case], examples: list[Example], problems: Problems) -> None:
+        if table := self.table or self.file:
+            report_test_files(Path(table).expanduser(), cases, self.ignore, problems)
+        elif folder := self.files_folder():
+            has_people = any(example.person for example in examples)
+            ignore = [*self.ignore, Path(self.test_file).name]
+            report_tables_in(Path(folder).expanduser(), cases, ignore, problems, has_people=has_people)
 
     def _table_of_cases(self, examples: list[Example]) -> str:
         """Return a CSV file that shows how a folder was read."""

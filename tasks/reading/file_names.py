@@ -97,7 +97,7 @@ class FileNames:
     def _by_ending(self) -> dict[str, list[Path]]:
         """The files by the ends of their paths, with and without their suffix."""
         files = defaultdict[str, list[Path]](list)
-        for file in _all_files(self._folder):
+        for file in all_files(self._folder):
             parts = file.relative_to(self._folder).as_posix().casefold().split("/")
             for spelling in _spellings(parts):
                 files[spelling].append(file)
@@ -131,7 +131,7 @@ def _image_names_in(folder: Path) -> set[str]:
     return {name for name in names if IMAGE_SUFFIX.search(name)}
 
 
-def _all_files(folder: Path) -> Iterator[Path]:
+def all_files(folder: Path) -> Iterator[Path]:
     """Yield the files below a folder, apart from hidden and unreadable folders. A linked folder is entered once."""
     visited = set[str]()
     for parent, subfolders, names in os.walk(folder, followlinks=True):

@@ -98,6 +98,21 @@ def test_the_name_of_an_image_does_not_decide_its_split(tmp_path: Path):
     assert column(task, "split") == ["train", "test", "test"]
 
 
+def test_lists_of_splits_and_people_beside_the_images_are_named(tmp_path: Path):
+    for name in ("testCT.txt", "patients.csv", "README.txt"):
+        (tmp_path / name).touch()
+    assert [*images(tmp_path, "hot/a wet/a").site.problems.warnings.values()] == [["patients.csv", "testCT.txt"]]
+    assert not images(tmp_path, "", ignore=["testCT.txt"], pattern="{label}/{person}.png").site.problems.warnings
+
+
+def test_a_test_table_beside_the_training_table_is_named(tmp_path: Path):
+    train, test = (
+        write_table(tmp_path / f"{name}.csv", [{"file": name + ".png", "label": "hot"}]) for name in ("train", "test")
+    )
+    assert [*images(tmp_path, "train test", table=train).site.problems.warnings.values()] == [["test.csv"]]
+    assert not images(tmp_path, "", table=train, test_file=test).site.problems.warnings
+
+
 def test_classes_and_the_folder_of_all_files_are_no_splits(tmp_path: Path):
     task = images(tmp_path, "eval/train/train_1 eval/external/a", classes=["train", "external"])
     assert len(task.site.examples) == 2 and not task.site.problems.warnings
