@@ -15,7 +15,7 @@ from murmur.protocol.questions import FitQuestion, Question, StatsQuestion, Surv
 from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.system import toml
 from murmur.study.formula_columns import columns_to_change, means_all_columns, with_terms, without_dot
-from murmur.study.site_terms import WithoutSiteTerms, random_intercepts, remove_site_terms
+from murmur.study.site_terms import WithoutSiteTerms, cluster_columns, remove_site_terms, without_clusters
 from murmur.study.stored_answers import StoredAnswers
 from murmur.study_results import StudyResult
 from murmur.tables.columns import Source, event_of
@@ -638,8 +638,9 @@ def _refuse_left_out_terms(formulas: Sequence[str], imported: Imported) -> None:
     columns = [*imported.columns, *imported.left_out]
     constant_columns = [name for name, reason in imported.left_out.items() if reason == NAMES_SITE]
     for formula in formulas:
-        groupings = [*constant_columns, *random_intercepts(formula, columns)]
-        fitted_formula = remove_site_terms(formula, groupings, columns).formula
+        for name in {*cluster_columns(formula, columns)} - {*constant_columns}:
+            formula = without_clusters(formula, columns, name)
+        fitted_formula = remove_site_terms(formula, constant_columns, columns).formula
         terms = split_formula(fitted_formula, columns).terms
         for name, reason in imported.left_out.items():
             if any(name in term.names for term in terms):

@@ -46,7 +46,7 @@ def find_repeated_people(tables: Sequence[Table], besides: Collection[str] = ())
             continue
 
         traits = [other for other in varying if other != name and _agrees(varying[other], rows, earlier_rows)]
-        are_adjacent = np.mean(rows == earlier_rows + 1) >= AGREEMENT
+        are_adjacent = np.mean(column[rows] == column[rows - 1]) >= AGREEMENT
         if column.max() + 1 >= AGREEMENT * people:  # hardly any value is in two tables
             is_candidate = bool(traits) or are_adjacent
         else:
@@ -75,11 +75,14 @@ def _varies_within_tables(column: np.ndarray, site_of_row: np.ndarray) -> bool:
 
 
 def _repeats(keys: np.ndarray, is_known: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Return the rows whose key has occurred before, and for each the last row with that key."""
-    order = np.argsort(keys, kind="stable")
-    is_repeat = (np.diff(keys[order]) == 0) & is_known[order[1:]]
-    return order[1:][is_repeat], order[:-1][is_repeat]
+    """Return the rows whose key has occurred before, and for each the first row with that key."""
+    _, first_rows, key_of_row = np.unique(keys, return_index=True, return_inverse=True)
+    first_of_row = first_rows[key_of_row]
+    rows = np.flatnonzero((first_of_row < np.arange(len(keys))) & is_known)
+    return rows, first_of_row[rows]
 
 
 def _agrees(column: np.ndarray, rows: np.ndarray, earlier_rows: np.ndarray) -> bool:
-    return bool(np.mean(column[rows] == column[earlier_rows]) >= AGREEMENT)
+    """Return whether these pairs of rows have equal values, and not just because nearly all of them have the same."""
+    varies = np.bincount(column[rows] + 1).max() <= AGREEMENT * len(rows)
+    return bool(varies and np.mean(column[rows] == column[earlier_rows]) >= AGREEMENT)

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import Node, quoted, split_formula
+from murmur.study.formula_columns import with_terms
 
 _GROUPING_FUNCTIONS = ("factor", "as.factor", "strata")
 
@@ -53,10 +54,24 @@ def with_outcome(formula: str, outcome: str, columns: Collection[str]) -> str:
     return f"{left_side} ~ {right_side}"
 
 
-def random_intercepts(formula: str, columns: Collection[str]) -> list[str]:
-    """Return each column of a term such as `(1 | patient)`."""
+def cluster_columns(formula: str, columns: Collection[str]) -> list[str]:
+    """Return each column of a term such as `(1 | patient)` or `cluster(patient)`."""
     terms = [summand for term in split_formula(formula, columns).terms for summand in _summands(term)]
-    return [name for term in terms if term.kind == "|" and _is_grouping(term) for name in term.names]
+    return [name for term in terms if _is_cluster(term) for name in term.names]
+
+
+def without_clusters(formula: str, columns: Collection[str], name: str) -> str:
+    """Return a formula without such terms of one column."""
+    terms = [summand for term in split_formula(formula, columns).terms for summand in _summands(term)]
+    return with_terms(formula, [_spell(term) for term in terms if not (_is_cluster(term) and term.names == {name})])
+
+
+def _is_cluster(term: Node) -> bool:
+    match term:
+        case Node("|", parts=(Node("number", "1"), Node("name"))) | Node("call", "cluster", parts=(Node("name"),)):
+            return True
+        case _:
+            return False
 
 
 def _summands(node: Node) -> list[Node]:

@@ -443,6 +443,14 @@ def test_visits_are_found_by_their_values_and_count_as_their_people(first_number
         assert ("num may identify people" in Path("heart/report/report.html").read_text()) == has_doubt
 
 
+def test_a_table_that_is_sorted_by_its_outcome_has_no_repeated_people():
+    rng = random.Random(0)
+    for table in TABLES:
+        rows = [f"{rng.randint(1980, 1995)},{int(row > 500)},{rng.random():.6f}" for row in range(1000)]
+        Path(table).write_text("\n".join(["year,recurred,size", *rows]))
+    assert prepare_study(TABLES, "heart", outcome="size").repeated_people() is None
+
+
 def write_pain_tables() -> None:
     """Only three people have severe pain."""
     rng = random.Random(0)
@@ -479,6 +487,7 @@ def test_a_random_intercept_and_a_count_are_asked_about_once():
     arguments = (*TABLES, "--formula", "coughs ~ fed + (1 | pig)")
     assert "add --person pig" in try_study(*arguments).err
     assert try_study(*arguments, answers="y\ny\n").code == try_study(*arguments).code == 0
+    assert try_study(*TABLES, "--formula", "coughs ~ fed + cluster(pig)").code == 0
     _, fit = prepare_study(TABLES, "heart").report()
     assert (fit.family, fit.errors, fit.people) == ("poisson", "clustered", 60)
 

@@ -101,7 +101,7 @@ def test_the_name_of_an_image_does_not_decide_its_split(tmp_path: Path):
 def test_lists_of_splits_and_people_beside_the_images_are_named(tmp_path: Path):
     for name in ("testCT.txt", "patients.csv", "README.txt"):
         (tmp_path / name).touch()
-    assert [*images(tmp_path, "hot/a wet/a").site.problems.warnings.values()] == [["patients.csv", "testCT.txt"]]
+    assert [*images(tmp_path, "hot/a wet/b").site.problems.warnings.values()] == [["patients.csv", "testCT.txt"]]
     assert not images(tmp_path, "", ignore=["testCT.txt"], pattern="{label}/{person}.png").site.problems.warnings
 
 

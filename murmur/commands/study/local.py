@@ -55,7 +55,7 @@ def try_(
     """
     from murmur.study_folder import StudyFolder, prepare_study
 
-    from .model_choices import answer_with_orders, choose_among_outcomes, is_count, replace_random_intercepts
+    from .model_choices import answer_with_orders, choose_among_outcomes, is_count, replace_clusters
 
     formulas = formula or []
     asks = sys.stdin.isatty() and not yes
@@ -64,7 +64,7 @@ def try_(
         show_dictionary(study, is_proposed=not from_)
         if person:
             study = choose_person(study, formulas, person, asks=False)
-        study, formulas = replace_random_intercepts(study, formulas, asks=asks)
+        study, formulas = replace_clusters(study, formulas, asks=asks)
         if not person:
             study = choose_person(study, formulas, "", asks=asks)
         formulas = [*map(study.spelled_out, formulas)]

@@ -13,28 +13,26 @@ from murmur.protocol.study_results import Fit
 from murmur.studies.unordered_levels import no_partner
 from murmur.study.first_report import Answers, event_condition, named_events
 from murmur.study.formula_columns import without_dot
-from murmur.study.site_terms import random_intercepts, remove_site_terms, with_outcome
+from murmur.study.site_terms import cluster_columns, with_outcome, without_clusters
 from murmur.study.stored_answers import StoredAnswers
 from murmur.study_folder import StudyFolder
 
 from .confirmation import event_question
 
 
-def replace_random_intercepts(
-    study: StudyFolder, formulas: Sequence[str], *, asks: bool
-) -> tuple[StudyFolder, list[str]]:
+def replace_clusters(study: StudyFolder, formulas: Sequence[str], *, asks: bool) -> tuple[StudyFolder, list[str]]:
     """Replace `(1 | patient)` by standard errors that are clustered by that column, if it is the person."""
     replaced: list[str] = []
     for formula in formulas:
         columns = study.known_columns()
-        for name in random_intercepts(study.without_site_terms(without_dot(formula)).formula, columns):
+        for name in cluster_columns(study.without_site_terms(without_dot(formula)).formula, columns):
             question = f"Murmur has no mixed models. Take {name} as the person, and cluster the standard errors by it?"
             if name != study.dictionary.person and asks and typer.confirm(question, default=None):
                 study = study.with_person(name)
             if name != study.dictionary.person:
                 raise OperatorError(f"Murmur has no mixed models: for clustered standard errors, add --person {name}")
-            _say(f"Standard errors are clustered by {name}, instead of a random intercept.")
-            formula = remove_site_terms(formula, [name], columns).formula
+            _say(f"Standard errors are clustered by {name}, without random effects. The report calls each a person.")
+            formula = without_clusters(formula, columns, name)
         replaced.append(formula)
     return study, replaced
 
