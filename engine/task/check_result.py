@@ -23,7 +23,7 @@ class CheckResult:
         todo: What to do about it; empty if green.
         picture: A PNG file in base64 that shows some of the data, for the site's page. It is not part of a report.
         cases: A CSV file of all cases with a problem, if the lines name only some. It is not part of a report.
-        table: A CSV file of the cases that were read from a folder. It is not part of a report.
+        table: A CSV file of the usable cases, with their labels, people and splits. It is not part of a report.
     """
 
     subject: str

@@ -18,6 +18,7 @@ from ..reading.problems import LeftOut, Problems, Unusable
 from ..reading.site_labels import SiteLabels
 from ..reading.site_splits import TABLE_SUFFIXES
 from ..reading.splits import SPELLINGS, closest_split, split_in
+from .name_groups import person_in_names
 from .patterns import KEEP, MISFIT, Pattern, any_folders, option_text
 from .stray_masks import without_masks
 
@@ -34,6 +35,10 @@ SEVERAL_FOLDERS = (
     "a class has several folders, which are all used",
     "copy the proposed pattern into the options, with {person} for the * that is the person, if one is; list folders "
     "that should not be used in the option ignore",
+)
+ALIKE_NAMES = (
+    "several files' names begin alike, and may be of one person",
+    "copy one of the proposed patterns into the options: the one with people, if these are people",
 )
 UNLABELLED_FOLDER = re.compile(r"(.*[-_. ])?(pred|predict|predictions?|unlabell?ed|unsup)", re.IGNORECASE)
 NO_LABEL_IN_PATH = (
@@ -122,7 +127,7 @@ def labelled_by_paths(files: list[Case], labels: SiteLabels, rules: PathRules, p
         depths = _class_depths(cases, labels)
         cases = _labelled_by_folders(cases, labels, depths, problems)
         if not rules.pattern:
-            _propose_pattern(depths, rules, problems)
+            _propose_pattern(cases, depths, rules, problems)
     else:
         cases = _labelled_by_names(cases, labels, problems)
     return _without_unlabelled_test(_with_splits(cases), regex, problems)
@@ -144,12 +149,15 @@ def _class_depths(cases: list[Case], labels: SiteLabels) -> dict[Folders, int]:
     return {path: max(depths, key=ranks.__getitem__) for path, depths in possible.items() if depths}
 
 
-def _propose_pattern(depths: dict[Folders, int], rules: PathRules, problems: Problems) -> None:
-    """Show the pattern of class folders, and warn if it has folders that are neither classes nor splits."""
+def _propose_pattern(cases: list[Case], depths: dict[Folders, int], rules: PathRules, problems: Problems) -> None:
+    """Show the pattern of class folders, and warn if other folders or the files' names may be people."""
     above = any_folders([path[:depth] for path, depth in depths.items()])
     below = any_folders([path[depth + 1 :] for path, depth in depths.items()])
     pattern = "**/*" if above == below == "**/" else f"{above}{{label}}/{below}*"
     problems.remarks.append(f"{KEEP}: {option_text('pattern', [pattern])}")
+    if not rules.has_people and (names := person_in_names([case.path for case in cases])):
+        problems.notes.append(ALIKE_NAMES)
+        problems.remarks.append(f"or, with people: {option_text('pattern', [pattern.removesuffix('*') + names])}")
 
     def split_of(path: Folders) -> str:
         return next((name for name in path if name in rules.split_names), closest_split(path))

@@ -30,6 +30,7 @@ def without_masks(cases: list[Case], labels: SiteLabels, problems: Problems) -> 
     """Yield the cases apart from masks, such as a_mask.png or a.png beside a.jpg, or masks/a.png beside images/."""
     stems = {_stem_of(case) for case in cases}
     images = {key for case in cases if not _is_in_mask_folder(case, labels) for key in _image_keys(case)}
+    has_several_trees = len({case.name.split("/")[0] for case in cases}) > 1
     named_like_photos = _masks_named_like_photos(cases)
 
     for case in cases:
@@ -37,8 +38,9 @@ def without_masks(cases: list[Case], labels: SiteLabels, problems: Problems) -> 
         is_beside_image = is_named_as_mask and image_stem in stems
         folder, name = os.path.split(image_stem)
         is_apart_from_image = _is_in_mask_folder(case, labels) and (os.path.dirname(folder), name) in images
+        is_in_tree_of_masks = is_named_as_mask and has_several_trees and _names_masks(case.name.split("/")[0], labels)
         with problems.catching(case.name):
-            if is_beside_image or is_apart_from_image or case.name in named_like_photos:
+            if is_beside_image or is_apart_from_image or is_in_tree_of_masks or case.name in named_like_photos:
                 raise LeftOut("a file is named as the mask of an image, and is left out", "to use it, rename it")
             yield case
 
@@ -75,8 +77,11 @@ def _image_keys(case: Case) -> list[tuple[str, str]]:
 
 
 def _is_in_mask_folder(case: Case, labels: SiteLabels) -> bool:
-    """Return whether a file's own folder is named for masks, and is no class such as `with_mask`."""
-    folder = os.path.basename(os.path.dirname(case.name))
+    return _names_masks(os.path.basename(os.path.dirname(case.name)), labels)
+
+
+def _names_masks(folder: str, labels: SiteLabels) -> bool:
+    """Return whether a folder is named for masks, and is no class such as `with_mask`."""
     return bool(MASK_FOLDER.fullmatch(folder)) and not labels.is_known(folder)
 
 

@@ -203,8 +203,7 @@ class Cases(Caching):
         examples, problems = self.site
         yield from problems.results()
         if examples:
-            table = "" if self.table or self.file else self._table_of_cases(examples)
-            yield CheckResult("splits", "green", _describe_splits(examples), table=table)
+            yield CheckResult("splits", "green", _describe_splits(examples), table=self._table_of_cases(examples))
 
     @cached_property
     def site(self) -> Site:
@@ -348,7 +347,7 @@ class Cases(Caching):
             report_tables_in(Path(folder).expanduser(), cases, ignore, problems, has_people=has_people)
 
     def _table_of_cases(self, examples: list[Example]) -> str:
-        """Return a CSV file that shows how a folder was read."""
+        """Return a CSV file that shows how each case was read."""
         rows = [(example.case.name, self.caption(example), example.person, example.split) for example in examples]
         text = io.StringIO()
         write_rows(text, [("case", "label", "person", "split"), *rows])

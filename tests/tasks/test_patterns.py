@@ -62,6 +62,18 @@ def test_folders_below_the_classes_are_asked_about_until_a_pattern_explains_them
     assert not task.site.problems.notes and ["wet/stray.png"] in task.site.problems.warnings.values()
 
 
+@pytest.mark.parametrize(("name", "pattern"), [("C{}_cell_{}", "{person}_*"), ("IM-{}-{}", "{person=*-*}-*")])
+def test_names_that_begin_alike_are_asked_about(tmp_path: Path, name: str, pattern: str):
+    task = images(tmp_path, " ".join(f"hot/{name.format(person, view)}" for person in range(5) for view in "12"))
+    assert task.site.problems.notes and task.site.problems.remarks[1].endswith(f'"{{label}}/{pattern}"')
+    task = images(tmp_path, "", pattern=f"{{label}}/{pattern}")
+    assert len({*column(task, "person")}) == 5 and not task.site.problems.notes
+
+
+def test_a_tree_of_masks_has_no_cases(tmp_path: Path):
+    assert len(images(tmp_path, "train/hot/0 test/wet/0 ground_truth/wet/0_mask").site.examples) == 2
+
+
 def test_a_patient_is_not_taken_for_the_class_with_the_same_number(tmp_path: Path):
     task = images(tmp_path, "001/0/a 001/1/a 002/0/a", classes=["0", "1"])
     assert column(task, "label") == ["0", "1", "0"]

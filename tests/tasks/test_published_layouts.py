@@ -107,7 +107,9 @@ def test_the_check_lists_all_bad_cases_in_a_private_file_until_they_are_gone(
     assert str(listing) in report and missing[-1] not in report
     listed = csv.DictReader(listing.read_text("utf-8-sig").splitlines())
     assert [row["case"] for row in listed] == [f"'{name}" for name in missing]
-    assert stat.S_IMODE(listing.stat().st_mode) == 0o600
+    usable = Path("murmur-cases.images.csv")
+    assert str(usable) in report and len(usable.read_text().splitlines()) == 1 + len(rows)
+    assert stat.S_IMODE(listing.stat().st_mode) == stat.S_IMODE(usable.stat().st_mode) == 0o600
 
     write_table(tmp_path / "a.csv", [*rows, {"file": missing[0], "label": "hot"}])
     assert murmur(*check).code == 1 and not listing.exists()
