@@ -20,7 +20,9 @@ def person_in_names(paths: Sequence[str]) -> str:
             repeated = len(beginnings) - len({*beginnings})
             if len({start for _, start in beginnings}) >= LEAST_GROUPS and repeated > LEAST_REPEATED * len(paths):
                 person = "{person}" if word_count == 1 else f"{{person={separator.join('*' * word_count)}}}"
-                return f"{person}{separator}*"
+                all_have_separator = all(separator in split(path)[1] for path in paths)
+                end = separator if all_have_separator else f"{{{separator},.}}"  # another file is its own person
+                return f"{person}{end}*"
     return ""
 
 

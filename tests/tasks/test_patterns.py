@@ -70,6 +70,12 @@ def test_names_that_begin_alike_are_asked_about(tmp_path: Path, name: str, patte
     assert len({*column(task, "person")}) == 5 and not task.site.problems.notes
 
 
+def test_the_pattern_with_people_keeps_files_with_other_names(tmp_path: Path):
+    names = " ".join(f"hot/p{person}_1 hot/p{person}_2" for person in range(5))
+    pattern = images(tmp_path, f"{names} wet/IM-7").site.problems.remarks[1].split('"')[1]
+    assert column(images(tmp_path, "", pattern=pattern), "person")[-3:] == ["p4", "p4", "IM-7"]
+
+
 def test_a_tree_of_masks_has_no_cases(tmp_path: Path):
     assert len(images(tmp_path, "train/hot/0 test/wet/0 ground_truth/wet/0_mask").site.examples) == 2
 
