@@ -26,8 +26,13 @@ def mapped_split(case: Case, split_map: Mapping[str, str]) -> str:
     *folders, file_name = case.path.split("/")
     names = [file_name, TABLE_SUFFIX.sub("", file_name), *reversed(folders), str(case.cells.get("split", "")).strip()]
     split_by_name = {name.strip("/").casefold(): split for name, split in split_map.items()}
-    splits = (split_by_name.get(name.casefold()) for name in names)
-    return next(filter(None, splits), "")
+    for name in names:
+        if name.casefold() in split_by_name:
+            return split_by_name[name.casefold()]
+        is_held_out_folder = name in folders and name != case.cells.get("label") and _has_word(HELD_OUT, name)
+        if is_held_out_folder:  # `extra = "train"` says nothing about extra/test
+            break
+    return ""
 
 
 def with_site_splits(cases: list[Case], split_map: Mapping[str, str], problems: Problems) -> list[Case]:

@@ -131,6 +131,11 @@ def test_a_test_table_beside_the_training_table_is_named(tmp_path: Path):
     assert not images(tmp_path, "", table=train, test_file=test).site.problems.warnings
 
 
+def test_a_folder_for_training_keeps_its_own_test_folder(tmp_path: Path):
+    task = images(tmp_path, "extra/hot/a extra/test/hot/b train/wet/c", split_map={"extra": "train"})
+    assert column(task, "split") == ["train", "test", "train"]
+
+
 def test_classes_and_the_folder_of_all_files_are_no_splits(tmp_path: Path):
     task = images(tmp_path, "eval/train/train_1 eval/external/a", classes=["train", "external"])
     assert len(task.site.examples) == 2 and not task.site.problems.warnings
