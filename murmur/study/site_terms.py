@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.formula_syntax import Node, quoted, split_formula
+from murmur.protocol.formula_syntax import Node, Roles, quoted, split_formula
 from murmur.study.formula_columns import with_terms
 
 _GROUPING_FUNCTIONS = ("factor", "as.factor", "strata")
@@ -28,7 +28,7 @@ def remove_site_terms(formula: str, site_columns: Collection[str], other_columns
         OperatorError: The text is not a formula, or has no other term.
     """
     roles = split_formula(formula, [*site_columns, *other_columns])
-    terms = [summand for term in roles.terms for summand in _summands(term)]
+    terms = _terms_of(roles)
 
     site_terms = [term for term in terms if _is_grouping(term) and term.names <= {*site_columns}]
     other_terms = [term for term in terms if term not in site_terms]
@@ -56,13 +56,13 @@ def with_outcome(formula: str, outcome: str, columns: Collection[str]) -> str:
 
 def cluster_columns(formula: str, columns: Collection[str]) -> list[str]:
     """Return each column of a term such as `(1 | patient)` or `cluster(patient)`."""
-    terms = [summand for term in split_formula(formula, columns).terms for summand in _summands(term)]
+    terms = _terms_of(split_formula(formula, columns))
     return [name for term in terms if _is_cluster(term) for name in term.names]
 
 
 def without_clusters(formula: str, columns: Collection[str], name: str) -> str:
     """Return a formula without such terms of one column."""
-    terms = [summand for term in split_formula(formula, columns).terms for summand in _summands(term)]
+    terms = _terms_of(split_formula(formula, columns))
     return with_terms(formula, [_spell(term) for term in terms if not (_is_cluster(term) and term.names == {name})])
 
 
@@ -72,6 +72,10 @@ def _is_cluster(term: Node) -> bool:
             return True
         case _:
             return False
+
+
+def _terms_of(roles: Roles) -> list[Node]:
+    return [summand for term in roles.terms for summand in _summands(term)]
 
 
 def _summands(node: Node) -> list[Node]:
