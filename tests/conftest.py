@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import inspect
 import logging
 import os
 import random
@@ -85,8 +84,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run a test with a real sandbox as an ordinary user, like an agent."""
     if needs_bubblewrap.mark not in pyfuncitem.iter_markers() or not can_leave_root():
         return None
-    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
-    run_as_nobody(partial(pyfuncitem.obj, **arguments), arguments["tmp_path"])
+    run_as_nobody(pyfuncitem, pyfuncitem.funcargs["tmp_path"])
     return True
 
 

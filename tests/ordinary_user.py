@@ -5,16 +5,11 @@ import os
 import stat
 import subprocess
 import sys
-import traceback
-import warnings
-from collections.abc import Callable
 from functools import cache
 from pathlib import Path
-from tempfile import mkdtemp
+from tempfile import TemporaryFile, mkdtemp
 
 import pytest
-
-from murmur.engine.machine import fork_server
 
 NOBODY = 65534
 CLONE_NEWNS = 0x20000
@@ -29,28 +24,23 @@ def can_leave_root() -> bool:
     return os.geteuid() == 0 and subprocess.run(trial, capture_output=True).returncode == 0
 
 
-def run_as_nobody(test: Callable[[], object], folder: Path) -> None:
-    """Call the test in a forked process that owns only this folder, and fail with its error."""
-    reader, writer = os.pipe()
-    with warnings.catch_warnings(action="ignore"):  # about the threads of earlier tests
-        pid = os.fork()
-    if pid == 0:
-        exit_code = 1
-        try:
-            _become_nobody(folder)
-            fork_server._fork_server = None  # that of earlier tests would fork processes of root
-            test()
-            exit_code = 0
-        except BaseException:
-            os.write(writer, traceback.format_exc().encode()[-50_000:])  # fits into the pipe
-        finally:
-            os._exit(exit_code)
+def run_as_nobody(test: pytest.Function, folder: Path) -> None:
+    """Run the test in a new pytest that owns only this folder, and fail with its output.
 
-    os.close(writer)
-    _, status = os.waitpid(pid, 0)
-    with open(reader, "rb", buffering=0) as pipe:
-        if status:
-            pytest.fail(f"as an ordinary user:\n{pipe.read(50_000).decode(errors='replace')}", pytrace=False)
+    A fork would be faster, but isn't safe after earlier tests have started threads in native libraries.
+    """
+    options = ["-q", "-p", "no:cacheprovider", f"--basetemp={folder / 't'}", "--sets=quick,slow,release"]
+    if test.config.getoption("gpu"):
+        options.append("--gpu")
+    command = [sys.executable, "-P", __file__, folder, *options, f"{CHECKOUT}/{test.nodeid}"]
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+
+    with TemporaryFile("w+", errors="replace") as log:  # a pipe would wait for processes that the test leaves behind
+        done = subprocess.run(command, env=environment, stdout=log, stderr=log)
+        log.seek(0)
+        output = log.read()
+    if done.returncode or "1 passed" not in output:
+        pytest.fail(f"as an ordinary user, with exit code {done.returncode}:\n{output}", pytrace=False)
 
 
 def _become_nobody(folder: Path) -> None:
@@ -83,3 +73,8 @@ def _open_the_way(needed: list[Path], scratch: Path) -> None:
 
 def _mount(*arguments: str | Path) -> None:
     subprocess.run(["mount", "--no-mtab", *arguments], check=True)
+
+
+if __name__ == "__main__":
+    _become_nobody(Path(sys.argv[1]))
+    sys.exit(pytest.main(sys.argv[2:]))

@@ -91,6 +91,6 @@ def test_the_test_has_the_real_mounts_and_names_one_that_fails(tmp_path):
         sandbox.require_working()
 
 
-@pytest.mark.skipif(not can_leave_root(), reason="the suite is not root, or can't change its user")
+@pytest.mark.skipif(os.geteuid() == 0 and not can_leave_root(), reason="root can't change its user here")
 def test_these_tests_do_not_run_as_root(tmp_path):
     assert evaluate(Sandbox(), "os.getuid()") == NOBODY

@@ -130,6 +130,7 @@ def test_a_missing_package_is_named_before_anything_is_imported(tmp_path, listen
 
 
 @needs_bubblewrap
+@pytest.mark.slow
 def test_a_sandbox_that_leaks_is_noticed(tmp_path, monkeypatch):
     assert find_sandbox_problem(settings_with(tmp_path)) == ""
     monkeypatch.setattr(sandbox, "_ISOLATION", ("--unshare-pid",))
