@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import filecmp
 import itertools
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
@@ -12,22 +11,29 @@ from typing import TYPE_CHECKING
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import Roles, quoted, split_formula
 from murmur.protocol.questions import FitQuestion, Question, StatsQuestion, SurvivalQuestion
-from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.system import toml
-from murmur.study.formula_columns import columns_to_change, means_all_columns, with_terms, without_dot
-from murmur.study.site_terms import WithoutSiteTerms, cluster_columns, remove_site_terms, without_clusters
+from murmur.study.folder_files import (
+    DICTIONARY_FILE,
+    GUESSED,
+    QUESTIONS_FILE,
+    adapt_dictionary,
+    check_tables,
+    create_dictionary,
+    find_or_create_maps,
+    read_site_table,
+)
+from murmur.study.formula_columns import means_all_columns, with_terms, without_dot
+from murmur.study.site_terms import WithoutSiteTerms, remove_site_terms
 from murmur.study.stored_answers import StoredAnswers
 from murmur.study_results import StudyResult
 from murmur.tables.columns import Source, event_of
-from murmur.tables.dictionaries import Imported, import_dictionary
+from murmur.tables.dictionaries import Imported
 from murmur.tables.grid import find
 from murmur.tables.infer import names_follow_up, without_missing
-from murmur.tables.joint_dictionary import MOST_CODES, NAMES_SITE, propose_jointly, site_columns
+from murmur.tables.joint_dictionary import MOST_CODES, site_columns
 from murmur.tables.matches import TableMatches, match_tables
-from murmur.tables.read import Table, read_table
 from murmur.tables.repeated_people import LEAST_REPEATS, RepeatedPeople, find_repeated_people
 from murmur.tables.study import (
-    Mapping,
     Study,
     change_column,
     change_mapping,
@@ -35,22 +41,13 @@ from murmur.tables.study import (
     confirm,
     load_mapping,
     load_study,
-    make_study,
-    mapping_text,
-    put_column,
-    read_study,
-    study_name,
-    study_text,
 )
 from murmur.tables.suggest import write_proposal
 
 if TYPE_CHECKING:
     from murmur.study.first_report import Answers
 
-DICTIONARY_FILE = "study.toml"
-QUESTIONS_FILE = "questions.toml"
 REPORT_FOLDER = "report"
-GUESSED = "# Guessed from the tables. While this line is here, `study try` adds the columns that a formula needs."
 _LARGEST_MEDIAN_COUNT = 10  # whole numbers with a higher median are more often scores or measurements
 
 
@@ -165,7 +162,7 @@ class StudyFolder:
     def repeated_people(self, formulas: Sequence[str] = ()) -> RepeatedPeople | None:
         """Return a column that seems to identify people with several rows, unless the dictionary's person does so."""
         person = self.dictionary.person
-        tables = [_read_site_table(site.map) for site in self.sites]
+        tables = [read_site_table(site.map) for site in self.sites]
         repeats = 0
         for site, table in zip(self.sites, tables, strict=True):
             match = site.columns.match(person)
@@ -339,7 +336,7 @@ class StudyFolder:
         if not unknown_names:
             return WithoutSiteTerms(formula, [])
 
-        tables = [_read_site_table(site.map) for site in self.sites]
+        tables = [read_site_table(site.map) for site in self.sites]
         return remove_site_terms(formula, site_columns(tables, unknown_names), self.known_columns())
 
     def needed_columns(self, formulas: Sequence[str] = ()) -> list[str]:
@@ -489,17 +486,17 @@ def prepare_study(
     """
     folder = Path(folder)
     table_files = [*map(Path, tables)]
-    _check_tables(table_files)
-    maps = _find_or_create_maps(folder, table_files)
+    check_tables(table_files)
+    maps = find_or_create_maps(folder, table_files)
 
     dictionary_file = folder / DICTIONARY_FILE
     formulas = [*map(without_dot, formulas)]
     imported = None
     changed_columns: tuple[str, ...] = ()
     if not dictionary_file.exists():
-        imported = _create_dictionary(dictionary_file, maps, dictionary, outcome, formulas)
+        imported = create_dictionary(dictionary_file, maps, dictionary, outcome, formulas)
     elif formulas and GUESSED in toml.decode(dictionary_file.read_bytes()):
-        changed_columns = _adapt_dictionary(dictionary_file, maps, formulas)
+        changed_columns = adapt_dictionary(dictionary_file, maps, formulas)
     study = load_study(dictionary_file)
     if outcome and not find([study.outcome], outcome):
         raise OperatorError(
@@ -521,147 +518,6 @@ def prepare_study(
         for (table, path), matches in zip(maps.items(), all_matches, strict=True)
     ]
     return StudyFolder(path=folder, dictionary=study, imported=imported, sites=sites, changed_columns=changed_columns)
-
-
-def _check_tables(tables: Sequence[Path]) -> None:
-    for table in tables:
-        if not table.is_file():
-            raise OperatorError(f"there is no file {table}")
-    if len(tables) < MIN_SITES:
-        raise OperatorError(
-            f"give {MIN_SITES} or more tables, one for each site: with fewer, a site could learn another's sums"
-        )
-    for first, second in itertools.combinations(tables, 2):
-        if filecmp.cmp(first, second, shallow=False):
-            raise OperatorError(f"{first} and {second} have the same content: give each site's table once")
-
-
-def _find_or_create_maps(folder: Path, tables: Sequence[Path]) -> dict[Path, Path]:
-    """Return the path of each table's map. A new map names the table, but no columns yet."""
-    maps = {table: folder / f"{name}.toml" for table, name in zip(tables, _site_names(tables), strict=True)}
-    is_study_folder = any(path.exists() for path in (folder / DICTIONARY_FILE, *maps.values()))
-    if folder.exists() and not is_study_folder and (folder.is_file() or any(folder.iterdir())):
-        raise OperatorError(f"{folder} is neither empty nor the folder of a study: name another one with --out")
-
-    for table, path in maps.items():
-        if path.exists() and (mapped_table := Path(load_mapping(path).table).resolve()) != table.resolve():
-            raise OperatorError(
-                f"{path} is the map of {mapped_table}: set table = {toml.value(str(table.resolve()))} there, or "
-                "name another folder with --out"
-            )
-
-    folder.mkdir(parents=True, exist_ok=True)
-    for table, path in maps.items():
-        if not path.exists():
-            # These are the paths of an enrolled site's map, so the file can be copied there.
-            mapping = Mapping(study=DICTIONARY_FILE, table=str(table.resolve()))
-            path.write_text(mapping_text(mapping, {}), encoding="utf-8")
-    return maps
-
-
-def _site_names(tables: Sequence[Path]) -> list[str]:
-    """Return each table's stem, with as much of its suffix or its folders as makes it unique."""
-    reserved = [Path(DICTIONARY_FILE).stem, Path(QUESTIONS_FILE).stem]
-
-    def candidates(table: Path) -> list[str]:
-        folders = table.resolve().parts[1:-1]
-        with_folders = ["-".join((*folders[-depth:], table.stem)) for depth in range(1, len(folders) + 1)]
-        with_suffix = f"{table.stem}-{table.suffix.removeprefix('.')}"
-        return [table.stem, *with_folders[:1], with_suffix, *with_folders[1:], "-".join((*folders, with_suffix))]
-
-    names: list[str] = []
-    for table in tables:
-        # Some file systems ignore case.
-        taken = {name.casefold() for other in tables if other != table for name in candidates(other)} | {*reserved}
-        name = next((name for name in candidates(table) if name.casefold() not in taken), None)
-        if name is None:
-            raise OperatorError(f"{table} can't be told from another table by its name: rename it")
-        names.append(name)
-    return names
-
-
-def _create_dictionary(
-    file: Path, maps: dict[Path, Path], source: str | Path | None, outcome: str, formulas: Sequence[str]
-) -> Imported:
-    """Write study.toml from the dictionary `source`, or else from the tables, and return what was imported."""
-    if source and Path(source).suffix == ".toml":
-        study = load_study(Path(source))
-        study = read_study(study.values | {"outcome": outcome or study.outcome}, study.name)
-        file.write_text(study_text(study), encoding="utf-8")
-        return Imported(columns=study.columns, person=study.person)
-
-    if source:
-        imported = import_dictionary(Path(source))
-        outcome = _find_outcome(outcome, formulas, [*imported.columns])
-    else:
-        tables = {table: _read_site_table(path) for table, path in maps.items()}
-        first_table = next(iter(tables.values()))
-        outcome = _find_outcome(outcome, formulas, [*first_table.columns])
-        imported = propose_jointly(tables, outcome, has_formula=bool(formulas))
-        for name, column in columns_to_change(formulas, imported.columns, imported.person, tables).items():
-            imported.left_out.pop(name, None)
-            imported.add(name, column.model_dump(exclude_defaults=True))
-
-    if not outcome and not formulas:
-        raise OperatorError(f"name the outcome with --outcome; the columns are {', '.join(imported.columns)}")
-    if outcome in imported.left_out:
-        raise OperatorError(f"{outcome} can't be the outcome: {imported.left_out[outcome]}")
-    _refuse_left_out_terms(formulas, imported)
-
-    study = make_study(study_name(file.resolve().parent.name), imported.columns, outcome, imported.person)
-    heading = "" if source else f"{GUESSED}\n"
-    file.write_text(heading + study_text(study), encoding="utf-8")
-    return imported
-
-
-def _adapt_dictionary(file: Path, maps: dict[Path, Path], formulas: Sequence[str]) -> tuple[str, ...]:
-    """Give study.toml the columns that the formulas need, and return their names.
-
-    A column stays as it is if someone has said more about it, such as its codes for missing values.
-    """
-    study = load_study(file)
-    columns = study.columns
-    tables = {table: _read_site_table(path) for table, path in maps.items()}
-    sources = [entry for path in maps.values() for entry in load_mapping(path).columns.items()]
-    renamed = {source.from_ for name, source in sources if source.from_ != name} - columns.keys()
-    recoded = {name for name, source in sources if source.missing or source.values or source.times != 1}
-
-    changed: list[str] = []
-    for name, column in columns_to_change(formulas, columns, study.person, tables).items():
-        if name not in renamed | recoded:
-            put_column(file, name, column)
-            changed.append(name)
-    return tuple(changed)
-
-
-def _refuse_left_out_terms(formulas: Sequence[str], imported: Imported) -> None:
-    columns = [*imported.columns, *imported.left_out]
-    constant_columns = [name for name, reason in imported.left_out.items() if reason == NAMES_SITE]
-    for formula in formulas:
-        for name in {*cluster_columns(formula, columns)} - {*constant_columns}:
-            formula = without_clusters(formula, columns, name)
-        fitted_formula = remove_site_terms(formula, constant_columns, columns).formula
-        terms = split_formula(fitted_formula, columns).terms
-        for name, reason in imported.left_out.items():
-            if any(name in term.names for term in terms):
-                raise OperatorError(f"a term has {name}, but {reason}: leave out that term")
-
-
-def _read_site_table(map_file: Path) -> Table:
-    mapping = load_mapping(map_file)
-    try:
-        return read_table(mapping.table, (), mapping.format)
-    except OperatorError as error:
-        raise OperatorError(f"{map_file}: {error.detail}") from None
-
-
-def _find_outcome(name: str, formulas: Sequence[str], columns: Sequence[str]) -> str:
-    """Return the outcome as `columns` spell it. Without a name, it is the column on the left of the first formula."""
-    if not name and formulas:
-        left_side = split_formula(formulas[0], columns).outcome
-        name = left_side.value if left_side.kind == "name" else ""
-    positions = find(columns, name) if name else []
-    return columns[positions[0]] if positions else name
 
 
 def _covers(known: Question, new: FitQuestion, named_event: str) -> bool:
