@@ -37,10 +37,7 @@ def mapped_split(case: Case, split_map: Mapping[str, str]) -> str:
 
 def with_site_splits(cases: list[Case], split_map: Mapping[str, str], problems: Problems) -> list[Case]:
     """Return the cases with the splits of `split_map`, apart from those that may be held out under another name."""
-    for name, split in split_map.items():
-        if cases and not any(mapped_split(case, {name: split}) for case in cases):
-            problems.errors["no folder, table or split has a name in split_map", "correct it or remove it"].append(name)
-
+    _report_unknown_names(cases, split_map, problems)
     names_by_case = _telling_names(cases)
     has_named_training = any(_has_word(TRAINING, name) for names in names_by_case for name in names)
     has_chosen_test = "test" in split_map.values()
@@ -49,19 +46,14 @@ def with_site_splits(cases: list[Case], split_map: Mapping[str, str], problems: 
     held_out = set[str]()
     unnamed = set[str]()
     for case, names in zip(cases, names_by_case, strict=True):
-        stated = str(case.cells.get("split", ""))
-        split = mapped_split(case, split_map)
-        if split == "train" and not stated and not has_chosen_test:
-            kept.append(case)  # test_share still applies
-        elif split:
-            kept.append(_in_split(case, split))
-        elif stated and SPELLINGS.get(stated.casefold()) != "train":  # a pattern's {split} may be as in `seg_test`
-            kept.append(_in_split(case, split_in([stated]) or stated) if stated in case.path else case)
+        if placed := _with_given_split(case, split_map):
+            kept.append(placed)
         elif name := _held_out_name(case, names):
             held_out.add(name)
         else:
             kept.append(_in_split(case, "train") if has_chosen_test and "split" not in case.cells else case)
-            if has_named_training and not stated and not any(_has_word(TRAINING, name) for name in names):
+            is_named_training = str(case.cells.get("split", "")) or any(_has_word(TRAINING, name) for name in names)
+            if has_named_training and not is_named_training:
                 unnamed.update(names[:1])
 
     problems.left_out += len(cases) - len(kept)
@@ -69,6 +61,25 @@ def with_site_splits(cases: list[Case], split_map: Mapping[str, str], problems: 
         if doubtful:
             problems.warnings[rule] += sorted(doubtful)
     return kept
+
+
+def _report_unknown_names(cases: list[Case], split_map: Mapping[str, str], problems: Problems) -> None:
+    for name, split in split_map.items():
+        if cases and not any(mapped_split(case, {name: split}) for case in cases):
+            problems.errors["no folder, table or split has a name in split_map", "correct it or remove it"].append(name)
+
+
+def _with_given_split(case: Case, split_map: Mapping[str, str]) -> Case | None:
+    """Return the case in its split, if `split_map` gives it one or it states another one than training."""
+    stated = str(case.cells.get("split", ""))
+    if mapped := mapped_split(case, split_map):
+        is_left_to_test_share = mapped == "train" and not stated and "test" not in split_map.values()
+        return case if is_left_to_test_share else _in_split(case, mapped)
+    if not stated or SPELLINGS.get(stated.casefold()) == "train":
+        return None
+    if stated in case.path:  # a pattern's {split} may be as in `seg_test`
+        return _in_split(case, split_in([stated]) or stated)
+    return case
 
 
 def _telling_names(cases: list[Case]) -> list[list[str]]:
