@@ -1,6 +1,7 @@
-"""Measure this checkout and another one in turn, with the same benchmarks: `python -m benchmarks.beside FOLDER`.
+"""Measure this checkout and another one in turn: `python -m benchmarks.beside FOLDER`.
 
-FOLDER has the other's files, for example from `git archive`. Both use this environment's packages.
+FOLDER has the other's files, for example from `git archive`. Both use this environment's packages. Each runs its own
+benchmarks, because they import internal modules, which move between releases.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ def main() -> None:
 
 
 def importable(checkout: Path, folder: Path) -> Path:
-    """Make a folder from which Python imports a checkout's packages and this one's benchmarks."""
+    """Make a folder from which Python imports a checkout's packages and benchmarks."""
     places = tomllib.loads((checkout / "pyproject.toml").read_text())["tool"]["setuptools"]["package-dir"]
     (folder / "murmur").mkdir(parents=True)
-    (folder / "benchmarks").symlink_to(ROOT / "benchmarks")
+    (folder / "benchmarks").symlink_to(checkout / "benchmarks")
     for path in [*(checkout / "murmur").iterdir(), *(checkout / name for name in places.values() if "/" not in name)]:
         if path.name != "murmur" and path.name != "__pycache__":
             (folder / "murmur" / path.name).symlink_to(path)
