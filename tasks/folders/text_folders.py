@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from ..reading.examples import Case
+from ..reading.file_names import is_ignored
 from ..reading.problems import Problems
 from ..reading.site_splits import SAY_WHICH, TABLE_SUFFIX, mapped_split
 from ..reading.splits import closest_split
@@ -24,8 +25,7 @@ def tables_in(folder: Path, ignore: Sequence[str]) -> list[Case]:
     tables = [case for case in files if TABLE_SUFFIX.search(case.name)]
     if 2 * len(tables) < len(files):
         return []
-    ignored = {name.casefold() for name in ignore}
-    return [table for table in tables if ignored.isdisjoint(table.path.casefold().split("/"))]
+    return [table for table in tables if not is_ignored(Path(table.path), ignore)]
 
 
 def with_named_splits(tables: list[Case], split_map: Mapping[str, str], problems: Problems) -> list[Case]:

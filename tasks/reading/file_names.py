@@ -6,7 +6,7 @@ import filecmp
 import os
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 
@@ -143,3 +143,9 @@ def all_files(folder: Path) -> Iterator[Path]:
 
         subfolders[:] = sorted(name for name in subfolders if not name.startswith("."))
         yield from (Path(parent, name) for name in names)
+
+
+def is_ignored(path: Path, ignore: Sequence[str]) -> bool:
+    """Return whether the option `ignore` lists this relative path, its file's name, or one of its folders."""
+    names = {name.casefold() for name in (*path.parts, path.as_posix())}
+    return not names.isdisjoint(map(str.casefold, ignore))

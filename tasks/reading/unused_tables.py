@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from .examples import Case
-from .file_names import all_files
+from .file_names import all_files, is_ignored
 from .problems import Problems
 from .site_splits import TABLE_SUFFIX
 from .splits import split_in
@@ -29,7 +29,7 @@ def report_tables_in(
     known = {case.path for case in cases}.union(*problems.warnings.values())
     for file in sorted(filter(_may_list_cases, all_files(folder))):
         path = file.relative_to(folder)
-        if path.as_posix() in known or _is_ignored(path, ignore):
+        if path.as_posix() in known or is_ignored(path, ignore):
             continue
         may_have_splits = not has_splits and split_in([file.name])
         may_have_people = not has_people and file.suffix.lower() not in (".txt", ".json")
@@ -42,14 +42,9 @@ def report_test_files(table: Path, cases: list[Case], ignore: Sequence[str], pro
     if split_in([table.name]) != "train" or any("split" in case.cells for case in cases):
         return
     for file in sorted(table.parent.glob(f"*{table.suffix}")):
-        if split_in([file.name]) == "test" and not _is_ignored(Path(file.name), ignore):
+        if split_in([file.name]) == "test" and not is_ignored(Path(file.name), ignore):
             problems.warnings[BESIDE_TABLE].append(file.name)
 
 
 def _may_list_cases(file: Path) -> bool:
     return not file.name.startswith(".") and (file.suffix.lower() == ".txt" or bool(TABLE_SUFFIX.search(file.name)))
-
-
-def _is_ignored(path: Path, ignore: Sequence[str]) -> bool:
-    names = {name.casefold() for name in (*path.parts, path.as_posix())}
-    return not names.isdisjoint(map(str.casefold, ignore))

@@ -264,6 +264,12 @@ def test_tables_whose_labels_have_another_name_get_their_columns_listed(tmp_path
     assert read_folder(tmp_path, files, label="mood") == [("b", 1, "test"), ("a", 0, "train")]
 
 
+@pytest.mark.parametrize("name", ["old", "B.csv", "old/b.csv"])
+def test_a_table_is_ignored_by_its_folder_its_name_or_its_path(tmp_path: Path, name: str):
+    files = {"a.csv": "text,label\na,hot\nb,wet\n", "old/b.csv": "text,label\nc,wet\n"}
+    assert [text for text, *_ in read_folder(tmp_path, files, ignore=[name])] == ["a", "b"]
+
+
 def test_a_misread_quotation_mark_does_not_cost_its_row(tmp_path: Path):
     misread = "said â€\x9dno"
     assert read(tmp_path, f"text,label\n{misread},hot\nb,wet\n") == [(misread, 0), ("b", 1)]
