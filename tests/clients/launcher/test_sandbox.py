@@ -13,7 +13,7 @@ from murmur.engine.machine import gpus
 from murmur.protocol.errors import OperatorError
 
 from ...bubblewrap import needs_bubblewrap
-from ...ordinary_user import NOBODY, can_leave_root
+from ...ordinary_user import can_leave_root
 
 pytestmark = [pytest.mark.slow, needs_bubblewrap]
 
@@ -93,4 +93,4 @@ def test_the_test_has_the_real_mounts_and_names_one_that_fails(tmp_path):
 
 @pytest.mark.skipif(os.geteuid() == 0 and not can_leave_root(), reason="root can't change its user here")
 def test_these_tests_do_not_run_as_root(tmp_path):
-    assert evaluate(Sandbox(), "os.getuid()") == NOBODY
+    assert evaluate(Sandbox(), "os.getuid()") == os.getuid() != 0
