@@ -97,10 +97,10 @@ def measure(folder: Path, layers: int = FULL) -> list[Figure]:
     most = {name: max(one[name] for one in told) / model for name in told[0]}
     said = f"{model / 1e6:.0f} MB over 2 processes (shard = 2), the larger of the two; anonymous memory above the start"
     return [
-        Figure(name="memory_loaded", value=most["load"], unit="models", note=said),
-        Figure(name="memory_trained", value=most["train"], unit="models", note="with the gradients"),
-        Figure(name="memory_gathered", value=most["gather"], unit="models", below=1.0, note=said),
-        Figure(name="memory_most", value=most["all"], unit="models", below=1.5, note="a whole job, SGD"),
+        Figure(name="memory_loaded", value=most["load"], unit="x the model", note=said),
+        Figure(name="memory_trained", value=most["train"], unit="x the model", note="with the gradients"),
+        Figure(name="memory_gathered", value=most["gather"], unit="x the model", below=1.0, note=said),
+        Figure(name="memory_most", value=most["all"], unit="x the model", below=1.5, note="a whole job, SGD"),
     ]
 
 
