@@ -52,8 +52,8 @@ def with_site_splits(cases: list[Case], split_map: Mapping[str, str], problems: 
             held_out.add(name)
         else:
             kept.append(_in_split(case, "train") if has_chosen_test and "split" not in case.cells else case)
-            is_named_training = str(case.cells.get("split", "")) or any(_has_word(TRAINING, name) for name in names)
-            if has_named_training and not is_named_training:
+            stated = str(case.cells.get("split", ""))
+            if has_named_training and not stated and not any(_has_word(TRAINING, name) for name in names):
                 unnamed.update(names[:1])
 
     problems.left_out += len(cases) - len(kept)
