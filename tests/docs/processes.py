@@ -1,12 +1,7 @@
-"""The commands of the docs: those that end, and those that keep running."""
+"""Runs the commands of the docs that end by themselves."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from collections.abc import Generator
-from contextlib import contextmanager
-from pathlib import Path
 from unittest.mock import patch
 
 import click
@@ -38,15 +33,3 @@ def screen(command: list[str], *, terminal: bool = False) -> str:
         done = CliRunner().invoke(COMMANDS, command, env={"COLUMNS": str(COLUMNS)}, input="y\n", catch_exceptions=False)
     assert done.exit_code == 0, f"{command}: {done.output}"
     return click.unstyle(done.output)
-
-
-@contextmanager
-def running(name: str, command: list[str]) -> Generator[None]:
-    """A command that runs until the end of the block, as a process."""
-    with Path(f"{name}.log").open("wb") as log:
-        process = subprocess.Popen([sys.executable, "-m", "murmur", *command], stdout=log, stderr=log)
-    try:
-        yield
-    finally:
-        process.terminate()
-        assert process.wait(60) == 0, Path(f"{name}.log").read_text()

@@ -13,10 +13,11 @@ from contextlib import ExitStack, chdir
 from itertools import takewhile
 from pathlib import Path
 
+from ..forked import running
 from ..waiting import wait_until
 from .examples import ROOT, Example, examples
 from .outputs import matches
-from .processes import running, screen, succeeds
+from .processes import screen, succeeds
 
 TUTORIALS = ROOT / "docs" / "tutorials"
 FILE_NAME = re.compile(r"# (\w+\.(?:py|toml))\n")
@@ -54,7 +55,7 @@ def follow_blocks(steps: Iterable[Example], tolerance: float) -> None:
 
 
 class Reader:
-    """Has the commands that keep running, and the invitations."""
+    """Has the commands that keep and the invitations."""
 
     def __init__(self, terminals: ExitStack) -> None:
         self._terminals = terminals
@@ -86,12 +87,12 @@ class Reader:
         match command:
             case ["coordinator", "serve"]:
                 log = Path("coordinator.log")
-                self._terminals.enter_context(running("coordinator", command))
+                self._terminals.enter_context(running(*command, log=log))
                 wait_until(Path("murmur-data/operator.json").exists, 30, "the coordinator", log=log)
                 wait_until(lambda: "--tls-key" in log.read_text(), 30, "the coordinator's first lines", log=log)
                 return log.read_text()
             case ["client", "join", "--dir", name]:
-                self._terminals.enter_context(running(name, command))
+                self._terminals.enter_context(running(*command, log=Path(f"{name}.log")))
                 return ""
             case ["coordinator", "invite", name, *_]:
                 printed = screen(command)

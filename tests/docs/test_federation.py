@@ -14,9 +14,10 @@ import pytest
 
 from murmur import Client
 
+from ..forked import running
 from ..waiting import wait_until
 from .examples import ROOT, examples, run, write_site
-from .processes import running, succeeds
+from .processes import succeeds
 
 SITES = ("st-mary", "north", "south")
 pytestmark = pytest.mark.slow
@@ -40,7 +41,7 @@ def test_the_commands_of_the_docs_run(tmp_path: Path, monkeypatch: pytest.Monkey
     write_site(tmp_path)
     shutil.copy("patients.csv", "test.csv")
     with ExitStack() as stack:
-        stack.enter_context(running("coordinator", ["coordinator", "serve", "--port", "0"]))
+        stack.enter_context(running("coordinator", "serve", "--port", "0", log=Path("coordinator.log")))
         wait_until(Path("murmur-data/operator.json").exists, 30, "the coordinator", log=Path("coordinator.log"))
         for name in SITES:
             join_a_site(stack, name)
@@ -60,7 +61,7 @@ def join_a_site(stack: ExitStack, name: str) -> None:
     home, task = ["--dir", f"{name}-client"], ["--task", "heart=tasks.py:Heart", "--option", "heart.data=patients.csv"]
     succeeds(["client", "enroll", line, "--name", name, *task, *home])
     succeeds(["coordinator", "approve", name])
-    stack.enter_context(running(name, ["client", "join", *home]))
+    stack.enter_context(running("client", "join", *home, log=Path(f"{name}.log")))
 
 
 def use_models(run_id: str, n: str) -> None:

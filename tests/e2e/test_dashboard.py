@@ -48,7 +48,7 @@ def test_invite_approve_start_watch_promote_download(tmp_path: Path):
                 settings.write(f"\n[policy]\n{policy}\n")
             page.get_by_role("link", name="Show new entries").click()
             press(f"Approve {name}")
-            sites.begin(name, "client", "join", "--dir", tmp_path / name)
+            sites.start_agent(name)
         page.goto("/runs/new")
         page.locator("#f-name").fill("heart")
         page.locator("#f-rounds").fill("2")

@@ -57,7 +57,7 @@ def test_three_unequal_sites_train_the_pooled_model_under_masks(tmp_path: Path):
     draw = np.random.default_rng(0)
     tables = [draw.normal(mean, size=(size, 3)) for mean, size in ((0, 20), (1, 40), (-2, 70))]
 
-    with begun(tmp_path, RECIPE) as sites:
+    with begun(tmp_path, RECIPE, cold=True) as sites:
         for name, rows in zip(NAMES, tables, strict=True):
             file = tmp_path / f"{name}.txt"
             np.savetxt(file, rows)

@@ -129,7 +129,7 @@ def test_single_sign_on_a_second_factor_and_training_behind_nginx(tmp_path: Path
             assert not murmur(*command, "--dir", tmp_path / name, *task).code
             page.get_by_role("link", name="Show new entries").click()  # appears through the event stream
             press(f"Approve {name}")
-            sites.begin(name, "client", "join", "--dir", tmp_path / name)
+            sites.start_agent(name)
         page.get_by_role("link", name="Settings").click()
         page.get_by_label("Purpose").fill("training")
         page.select_option("#token-role", "researcher")

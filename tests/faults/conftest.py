@@ -6,19 +6,12 @@ from pathlib import Path
 import pytest
 
 from ..seed import SEED
-from .federation import SITES, Coordinator, Federation, Launcher
+from .federation import SITES, Coordinator, Federation
 
 
 @pytest.fixture
 def draw() -> random.Random:
     return random.Random(SEED)
-
-
-@pytest.fixture(scope="session")
-def launcher() -> Iterator[Launcher]:
-    launcher = Launcher()
-    yield launcher
-    launcher.close()
 
 
 @pytest.fixture(scope="module")
@@ -42,9 +35,9 @@ def federation(agents: Federation, request: pytest.FixtureRequest) -> Iterator[F
 
 
 @pytest.fixture(scope="module")
-def lasting(launcher: Launcher, tmp_path_factory: pytest.TempPathFactory, agents: Federation) -> Iterator[Coordinator]:
+def lasting(tmp_path_factory: pytest.TempPathFactory, agents: Federation) -> Iterator[Coordinator]:
     """A coordinator shared by the tests of a module that do not end it."""
-    one = Coordinator(launcher, tmp_path_factory.mktemp("lasting") / "coordinator", port=free_port())
+    one = Coordinator(tmp_path_factory.mktemp("lasting") / "coordinator", port=free_port())
     agents.know(one.url)
     yield one.start()
     assert one.end() == 0
@@ -52,12 +45,12 @@ def lasting(launcher: Launcher, tmp_path_factory: pytest.TempPathFactory, agents
 
 
 @pytest.fixture
-def coordinator(launcher: Launcher, tmp_path: Path, federation: Federation) -> Iterator[Callable[..., Coordinator]]:
+def coordinator(tmp_path: Path, federation: Federation) -> Iterator[Callable[..., Coordinator]]:
     """Creates coordinators that know the agents; each ends with the test."""
     made: list[Coordinator] = []
 
     def make(name: str = "coordinator", *, known: bool = False, **options: object) -> Coordinator:
-        new = Coordinator(launcher, tmp_path / name, port=free_port(), **options)
+        new = Coordinator(tmp_path / name, port=free_port(), **options)
         if not known and not any(other.url == new.url for other in made):
             federation.know(new.url)
         made.append(new)

@@ -13,7 +13,7 @@ from murmur.coordinator.serve import _grant_operator_access
 from murmur.coordinator.settings import Settings
 
 from .conftest import free_port
-from .federation import Coordinator, Federation, Launcher, check_exact, finish, recipe, wait_until
+from .federation import Coordinator, Federation, check_exact, finish, recipe, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -23,8 +23,8 @@ DAY_S = 86_400.0
 class Inside(Coordinator):
     """A coordinator in this process, whose wall clock is `ahead_s` ahead."""
 
-    def __init__(self, launcher: Launcher, data: Path) -> None:
-        super().__init__(launcher, data, port=free_port())
+    def __init__(self, data: Path) -> None:
+        super().__init__(data, port=free_port())
         self.ahead_s = 0.0
 
     def start(self) -> "Inside":
@@ -51,8 +51,8 @@ class Inside(Coordinator):
 
 
 @pytest.fixture
-def inside(launcher: Launcher, federation: Federation, tmp_path: Path) -> Iterator[Inside]:
-    one = Inside(launcher, tmp_path / "data")
+def inside(federation: Federation, tmp_path: Path) -> Iterator[Inside]:
+    one = Inside(tmp_path / "data")
     federation.know(one.url)
     yield one
     federation.rest()

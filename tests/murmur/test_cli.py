@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from ..command import RECIPE, TASK, murmur
+from ..forked import running
 from ..small_disk import small_disk
 from ..waiting import wait_until
 
@@ -26,13 +27,10 @@ ROOT = Path(__file__).parents[2]
 def data(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """The data folder of a running coordinator."""
     folder = tmp_path_factory.mktemp("coordinator")
-    command = [sys.executable, "-m", "murmur", "coordinator", "serve", "--data", str(folder), "--port", "0", "--json"]
-    with (folder / "log").open("wb") as log:
-        server = subprocess.Popen([*command, "--insecure-http"], stdout=log, stderr=log)
-    wait_until((folder / "operator.json").exists, 30, "the coordinator", log=folder / "log")
-    yield folder
-    server.terminate()
-    assert server.wait(60) == 0
+    serve = ("coordinator", "serve", "--data", folder, "--port", "0", "--json", "--insecure-http")
+    with running(*serve, log=folder / "log"):
+        wait_until((folder / "operator.json").exists, 30, "the coordinator", log=folder / "log")
+        yield folder
 
 
 def test_an_organization_is_invited_enrolled_approved_and_revoked(data: Path, tmp_path: Path):
@@ -297,15 +295,10 @@ def test_models_are_in_the_folder_set_by_blobs(tmp_path: Path):
     (tmp_path / "recipe.toml").write_text(RECIPE)
     data, blobs = tmp_path / "data", tmp_path / "elsewhere"
     serve = ("coordinator", "serve", "--data", str(data), "--blobs", str(blobs), "--port", "0", "--insecure-http")
-    with (tmp_path / "log").open("wb") as log:
-        server = subprocess.Popen([sys.executable, "-m", "murmur", *serve], stdout=log, stderr=log)
-    try:
+    with running(*serve, log=tmp_path / "log"):
         wait_until((data / "operator.json").exists, 30, "the coordinator", log=tmp_path / "log")
         start = ("run", "start", tmp_path / "recipe.toml", "--task", f"{tmp_path / 'task.py'}:Line", "--data", data)
         assert murmur(*start).code == 0
-    finally:
-        server.terminate()
-        assert server.wait(60) == 0
     assert len([p for p in (blobs / "sha256").rglob("*") if p.is_file()]) == 1 and not (data / "blobs").exists()
 
 

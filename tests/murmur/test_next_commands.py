@@ -6,8 +6,6 @@ import ast
 import json
 import re
 import shlex
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -25,6 +23,7 @@ from murmur.protocol.system.commands import command_line
 from murmur.simulation.run_store import RunStore
 
 from ..command import COMMANDS, RECIPE, TASK, Done, murmur
+from ..forked import running
 from ..waiting import wait_until
 
 SITE = "Ada's [site]"  # a shell and Rich both have to take these names literally
@@ -137,16 +136,9 @@ def test_up_repeats_the_options_of_the_task():
 @pytest.fixture
 def coordinator(tmp_path: Path) -> Iterator[None]:
     """A running coordinator with the data folder `DATA`."""
-    options = ("--data", DATA, "--port", "0", "--insecure-http")
-    with (tmp_path / "log").open("wb") as log:
-        command = [sys.executable, "-m", "murmur", "coordinator", "serve", *options]
-        server = subprocess.Popen(command, stdout=log, stderr=log, cwd=tmp_path)
-    try:
+    with running("coordinator", "serve", "--data", DATA, "--port", "0", "--insecure-http", log=tmp_path / "log"):
         wait_until((tmp_path / DATA / "operator.json").exists, 60, "the coordinator", log=tmp_path / "log")
         yield
-    finally:
-        server.terminate()
-        server.wait(60)
 
 
 @pytest.mark.slow

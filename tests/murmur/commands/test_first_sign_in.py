@@ -4,8 +4,6 @@ import hashlib
 import re
 import shlex
 import ssl
-import subprocess
-import sys
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +11,7 @@ import httpx
 import pytest
 
 from ...command import murmur
+from ...forked import running
 from ...waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -28,14 +27,10 @@ class Served(NamedTuple):
 def served(tmp_path_factory):
     folder = tmp_path_factory.mktemp("first")
     log = folder / "output"
-    command = [sys.executable, "-u", "-m", "murmur", "coordinator", "serve", "--data", folder / "data", "--port", "0"]
-    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
-        try:
-            wait_until(lambda: "--tls-key" in log.read_text(), 60, "the explanation of the warning", log=log)
-            url = re.search(r"coordinator at (\S+)", log.read_text())[1]
-            yield Served(folder / "data", url, log.read_text())
-        finally:
-            process.terminate()
+    with running("coordinator", "serve", "--data", folder / "data", "--port", "0", log=log):
+        wait_until(lambda: "--tls-key" in log.read_text(), 60, "the explanation of the warning", log=log)
+        url = re.search(r"coordinator at (\S+)", log.read_text())[1]
+        yield Served(folder / "data", url, log.read_text())
 
 
 def test_serve_prints_the_fingerprint_of_the_certificate_that_browsers_see(served):
