@@ -1,0 +1,90 @@
+"""A run that release 0.5.0 left within a round ends in that release's model, with today's agents and with its own."""
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from jsonschema import Draft202012Validator
+from safetensors.torch import load_file
+
+from murmur import load_shared
+
+from ..command import murmur
+from ..fixtures.dialogue import Turn, raw
+from ..fixtures.interrupted_run import FINAL_MODEL, SITES, load, point_sites_to, stepped_coordinator, unpack
+from ..scripts import largest_difference
+from .sites import begun
+
+pytestmark = pytest.mark.slow
+
+
+def test_upgraded_agents_finish_the_run_with_their_kept_updates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    unpack(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    final = tmp_path / "final.safetensors"
+
+    with begun(tmp_path, recipe="") as sites:
+        point_sites_to(json.loads((sites.data / "operator.json").read_text())["url"], tmp_path)
+        for name in SITES:
+            sites.start_agent(name)
+        run = sites.told("run", "list")[0]["id"]
+        watched = murmur("run", "watch", run, "--timeout", "200", "--data", sites.data)
+        assert watched.code == 0, watched.out + watched.err
+        assert murmur("model", "pull", run, "--out", final, "--data", sites.data).code == 0
+
+    assert largest_difference(load_file(final), load_file(FINAL_MODEL)) < 1e-4
+    assert load_shared(final)["scaler"].mean_ == pytest.approx([49.5])
+    trained_epochs = {name: (tmp_path / "files" / name / "epochs.txt").read_text().split() for name in SITES}
+    assert trained_epochs == {"a": ["4"], "b": ["4"], "c": ["3", "4"]}
+
+
+def test_the_recorded_agents_finish_the_run_with_this_coordinator(tmp_path: Path):
+    """Their masks are bound to the hash of each version, so the coordinator must also write the same versions."""
+    unpack(tmp_path)
+    turns: list[Turn] = load("messages")
+    validators = {route: Draft202012Validator(schema) for route, schema in load("schemas").items()}
+    new_tokens: dict[str, str] = {}  # by the recorded one
+
+    with stepped_coordinator(tmp_path, turns[0]["request"]["at"]) as coordinator:
+        for turn in turns:
+            request, recorded = turn["request"], turn["reply"]
+            if token := request["headers"].get("authorization", "").removeprefix("Bearer "):
+                request["headers"]["authorization"] = f"Bearer {new_tokens[token]}"
+            response = coordinator.answer(request)
+
+            check_like_an_old_agent(f"{request['method']} {request['path']}", response, recorded, validators)
+            if request["path"] == "/v1/token":
+                new_tokens[json.loads(recorded["body"])["token"]] = response.json()["token"]
+
+        runs = coordinator.parts.store.runs
+        (training,) = (run for run in runs.all() if run.recipe.name == "ages")
+        assert training.state == "finished"
+        newest = runs.versions(training.id)[0]
+        assert (newest.n, newest.contributors) == (4, 3)
+        assert coordinator.parts.service.version_file(newest.sha256).read_bytes() == FINAL_MODEL.read_bytes()
+
+
+def check_like_an_old_agent(
+    request_line: str, response: httpx.Response, recorded: dict[str, Any], validators: dict[str, Draft202012Validator]
+) -> None:
+    """Check that the agent would understand a response, which it doesn't if that has an unknown field."""
+    where = f"{request_line}: {response.text[:300]}"
+    assert response.status_code == recorded["status"], where
+    for name, value in recorded["headers"].items():
+        if name.startswith("murmur-"):
+            assert response.headers.get(name) == value, where
+
+    if recorded["headers"].get("content-type") != "application/json":
+        assert response.content == raw(recorded["body"]), where
+        return
+    (validator,) = (validator for route, validator in validators.items() if re.match(route, request_line))
+    validator.validate(response.json())
+    assert instructions(response.json()) == instructions(json.loads(recorded["body"])), where
+
+
+def instructions(reply: dict[str, Any]) -> tuple[Any, ...]:
+    """Return what a reply tells an agent to do: its assignment, or the next step of one."""
+    return reply.get("assignment"), reply.get("kind")
