@@ -24,16 +24,12 @@ from jinja2 import FileSystemBytecodeCache
 from packaging.version import Version
 from sqlalchemy import Engine
 
+from . import durations, sets
 from .bubblewrap import needs_bubblewrap
 from .matrices import pytest_pycollect_makeitem  # noqa: F401
 from .ordinary_user import can_leave_root, run_as_nobody
 from .seed import SEED
-from .sets import (  # noqa: F401
-    pytest_addoption,
-    pytest_collection_modifyitems,
-    pytest_ignore_collect,
-    pytest_itemcollected,
-)
+from .sets import pytest_collection_modifyitems, pytest_ignore_collect, pytest_itemcollected  # noqa: F401
 
 hypothesis.settings.register_profile(
     "repeatable", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
@@ -41,12 +37,18 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("repeatable")
 
 
-def pytest_configure() -> None:
-    """Prepare what the tests' processes inherit.
+def pytest_addoption(parser: pytest.Parser) -> None:
+    sets.pytest_addoption(parser)
+    durations.add_options(parser)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Start the stopwatch, and prepare what the tests' processes inherit.
 
     A shell starts background jobs with SIGINT ignored, and tests that interrupt a process would wait forever.
     Temporary folders are in memory if there is enough, because a thousand tests wait for the disk otherwise.
     """
+    config.pluginmanager.register(durations.Stopwatch(config))
     signal.signal(signal.SIGINT, signal.default_int_handler)
     memory = Path("/dev/shm")
     if memory.is_dir() and shutil.disk_usage(memory).free > 8 << 30:

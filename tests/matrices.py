@@ -9,10 +9,11 @@ from itertools import combinations
 import pytest
 
 
-def covering_cases(cases: Sequence[Sequence[str]]) -> set[int]:
+def covering_cases(cases: Sequence[Sequence[str]], at_most: int | None = None) -> set[int]:
     """Return the positions of a few cases that together have each pair of values.
 
-    With two parameters, that would take all cases, so they only have each value.
+    With two parameters, that would take all cases, so they only have each value. With `at_most`, the selection ends
+    early; for a single parameter, it then has the first cases.
     """
     size = 2 if len(cases[0]) > 2 else 1
     covered_by = [list(combinations(enumerate(case), size)) for case in cases]
@@ -23,7 +24,7 @@ def covering_cases(cases: Sequence[Sequence[str]]) -> set[int]:
         return counts.count(0), -sum(counts)
 
     chosen: set[int] = set()
-    while not all(uses.values()):
+    while not all(uses.values()) and len(chosen) != at_most:
         best = max(range(len(cases)), key=merit)
         chosen.add(best)
         uses.update(covered_by[best])
@@ -33,9 +34,11 @@ def covering_cases(cases: Sequence[Sequence[str]]) -> set[int]:
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem() -> Generator[None, object, object]:
     items = yield
-    if isinstance(items, list) and items and items[0].get_closest_marker("matrix"):
-        chosen = covering_cases([[repr(value) for value in item.callspec.params.values()] for item in items])
-        for position, item in enumerate(items):
+    if isinstance(items, list) and items and (marker := items[0].get_closest_marker("matrix")):
+        candidates = [item for item in items if not item.get_closest_marker("release")] or items
+        cases = [[repr(value) for value in item.callspec.params.values()] for item in candidates]
+        chosen = covering_cases(cases, **marker.kwargs)
+        for position, item in enumerate(candidates):
             if position not in chosen:
                 item.add_marker("release")
     return items

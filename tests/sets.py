@@ -1,11 +1,13 @@
-"""Which tests run: the options `--sets` and `--gpu`. See docs/contributing/testing.md."""
+"""Which tests run: the options `--sets`, `--gpu` and `--only`. See docs/contributing/testing.md."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Collection
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -14,9 +16,23 @@ MARKS_OF_FILE = re.compile(r"^pytestmark = (?:\[\n(?: .*\n)*\]|.*)", re.MULTILIN
 MARK = re.compile(r"pytest\.mark\.(\w+)")
 
 
+class Part(NamedTuple):
+    """The tests of one file that run on one device, "cpu" or "gpu", in one set."""
+
+    file: str
+    device: str
+    set: str
+
+    @property
+    def is_in_ci(self) -> bool:
+        return self.set != "release"
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sets", type=set_names, default="quick,slow", help=f"the sets to run, of {','.join(SETS)}")
     parser.addoption("--gpu", action="store_true", help="run the tests for GPUs instead of those for the CPU")
+    parser.addoption("--only", type=read_parts, help="run only the parts that tests/changed.py has put in this file")
+    parser.addoption("--import-all", action="store_true", help="also import the files without a selected test")
 
 
 def set_names(text: str) -> list[str]:
@@ -26,15 +42,36 @@ def set_names(text: str) -> list[str]:
     return names
 
 
+def read_parts(path: str) -> set[Part]:
+    return {Part(*fields) for fields in json.loads(Path(path).read_text())}
+
+
 def set_of(marks: Collection[str]) -> str:
     if "release" in marks:
         return "release"
     return "slow" if "slow" in marks else "quick"
 
 
+def selected_device(config: pytest.Config) -> str:
+    return "gpu" if config.getoption("gpu") else "cpu"
+
+
+def part_of(item: pytest.Item, device: str) -> Part | None:
+    """Return the part in which a test runs on this device; None if it is not for that device."""
+    file = item.nodeid.partition("::")[0]
+    marks = {mark.name: mark for mark in item.iter_markers()}
+    if device == "cpu":
+        return None if "gpu" in marks else Part(file, device, set_of(marks))
+
+    on_gpu = marks.get("gpu") or marks.get("also_on_gpu")
+    if on_gpu is None:
+        return None
+    return Part(file, device, on_gpu.kwargs.get("in_set", set_of(marks)))
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Don't import a file if its text shows that none of its tests will run."""
-    if not collection_path.match("test_*.py"):
+    if not collection_path.match("test_*.py") or config.getoption("import_all"):
         return None
     source = collection_path.read_text(encoding="utf-8")
     marks_of_file = MARK.findall("".join(MARKS_OF_FILE.findall(source)))
@@ -43,8 +80,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
         suits_device = bool({"gpu", "also_on_gpu"} & set(MARK.findall(source)))
     else:
         suits_device = "gpu" not in marks_of_file
+    file = collection_path.relative_to(config.rootpath).as_posix()
     possible_sets = SETS[SETS.index(set_of(marks_of_file)) :]  # a test's own marks can move it to a later set
-    may_run = suits_device and any(name in config.getoption("sets") for name in possible_sets)
+    possible_parts = [Part(file, selected_device(config), name) for name in possible_sets]
+    may_run = suits_device and any(_is_wanted(part, config) for part in possible_parts)
     return None if may_run else True
 
 
@@ -62,13 +101,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _is_selected(item: pytest.Item) -> bool:
-    marks = {mark.name: mark for mark in item.iter_markers()}
-    sets = item.config.getoption("sets")
-    if not item.config.getoption("gpu"):
-        return "gpu" not in marks and set_of(marks) in sets
-
-    on_gpu = marks.get("gpu") or marks.get("also_on_gpu")
-    other_kind_of_gpu = "real_gpu" if "STAND_IN_GPUS" in os.environ else "stand_in_gpu"
-    if on_gpu is None or other_kind_of_gpu in marks:
+    part = part_of(item, selected_device(item.config))
+    if part is None or not _is_wanted(part, item.config):
         return False
-    return on_gpu.kwargs.get("in_set", set_of(marks)) in sets
+    other_kind_of_gpu = "real_gpu" if "STAND_IN_GPUS" in os.environ else "stand_in_gpu"
+    return part.device == "cpu" or item.get_closest_marker(other_kind_of_gpu) is None
+
+
+def _is_wanted(part: Part, config: pytest.Config) -> bool:
+    only = config.getoption("only")
+    return part.set in config.getoption("sets") and (only is None or part in only)

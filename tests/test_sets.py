@@ -29,10 +29,13 @@ FILES = {
         ("--sets release", "e", {"mixed", "slow"}),
         ("--gpu", "f", {"mixed", "device"}),
         ("--gpu --sets release", "c", {"mixed", "device"}),
+        ("--sets quick --import-all", "ac", {"mixed", "slow", "device"}),
+        ("--sets quick,slow,release --only parts.json", "e", {"slow"}),
     ],
 )
 def test_the_options_select_tests_and_files(tmp_path: Path, options: str, tests: str, imported: set[str]):
     shutil.copy(Path(__file__).with_name("sets.py"), tmp_path / "conftest.py")
+    (tmp_path / "parts.json").write_text('[["test_slow.py", "cpu", "release"]]')
     for name, source in FILES.items():
         start = f"import pytest\nprint('imported {name}')\n"
         (tmp_path / f"test_{name}.py").write_text(start + source.replace("MARK", "pytest.mark"))
@@ -53,3 +56,8 @@ def test_a_selection_covers_its_matrix(axes: tuple[str, ...], size: int, at_most
     for case in cases:
         for values in combinations(case, size):
             assert any(set(values) <= set(other) for other in chosen), values
+
+
+def test_a_limited_selection_has_different_values():
+    cases = list(product("abc", "def"))
+    assert [cases[position] for position in sorted(covering_cases(cases, at_most=2))] == [("a", "d"), ("b", "e")]

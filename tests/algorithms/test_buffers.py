@@ -31,6 +31,7 @@ class FedBn(Algorithm):
         return site.change.without("0.*")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("secure", [False, "ideal"])
 def test_statistics_that_are_not_sent_stay_at_the_site(secure: Any) -> None:
     history = simulate(sites(NORMED), algorithm=FedBn(), rounds=2, secure=secure)

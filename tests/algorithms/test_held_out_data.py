@@ -52,7 +52,7 @@ class Site:
         return TensorDataset(self.x, self.y)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", TRAINING)
 def test_other_test_rows_or_none_give_a_bit_identical_model(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

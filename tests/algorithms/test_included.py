@@ -63,12 +63,14 @@ def copied(algorithm: Algorithm) -> Algorithm:
     return kind(**vars(algorithm))
 
 
+@pytest.mark.release
 def test_fedavg_is_bit_identical(run: Run) -> None:
     assert torch.equal(flat(run()), flat(run(copied(FedAvg()))))
     assert torch.equal(flat(run()), flat(run(Algorithm())))
     assert torch.equal(flat(run(secure="ideal")), flat(run(Algorithm(), secure="ideal")))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("algorithm", "strategy"), BUILT_IN, ids=lambda value: type(value).__name__)
 def test_an_included_class_runs_its_fast_version(run: Run, algorithm: Algorithm, strategy: Strategy) -> None:
     assert torch.equal(flat(run(strategy=strategy, rounds=2)), flat(run(algorithm, rounds=2)))
@@ -83,7 +85,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.matrix
+@pytest.mark.release
 @pytest.mark.parametrize("settings", SETTINGS)
 @pytest.mark.parametrize("algorithm", [one for one, _ in BUILT_IN], ids=lambda value: type(value).__name__)
 @pytest.mark.also_on_gpu
@@ -112,6 +114,7 @@ class TwoHeads(nn.Module):
         return self.heads[int(x[0, 0] > 0)](x)
 
 
+@pytest.mark.release
 def test_fedprox_also_pulls_parameters_that_a_batch_does_not_use() -> None:
     x = torch.randn(120, 3, generator=torch.Generator().manual_seed(0))
     clients = from_arrays(x, (x[:, 1] > 0).long(), TwoHeads, by=iid(120, 3), test=0.2)
@@ -138,11 +141,13 @@ def test_a_file_explains_its_options_and_names_its_fast_version(name: str) -> No
     assert ("recipe and Python" in row) == (not Strategy(name=name).custom)
 
 
+@pytest.mark.release
 def test_an_algorithm_replaces_the_recipes(run: Run) -> None:
     for algorithm, strategy in [(FedAdam(), Strategy(name="feddyn")), (FedAvg(), fedprox(1)), (FedDyn(), fedprox(1))]:
         assert torch.equal(flat(run(algorithm, rounds=1)), flat(run(algorithm, strategy=strategy, rounds=1)))
 
 
+@pytest.mark.release
 def test_a_server_step_never_drops_the_recipes_local_training(run: Run) -> None:
     strategy = run(FedAdam(), strategy=fedprox(0.5), rounds=1).recipe.strategy
     assert (strategy.mu, strategy.server) == (0.5, "Adam")
@@ -150,6 +155,7 @@ def test_a_server_step_never_drops_the_recipes_local_training(run: Run) -> None:
         run(DecayingRate(), strategy=scaffold())
 
 
+@pytest.mark.release
 def test_fedadam_without_bias_correction_takes_the_papers_first_step(run: Run) -> None:
     start, plain = flat(run(rounds=1, strategy=Strategy(server_lr=1e-30))), flat(run(rounds=1))
     mean = plain - start
@@ -161,6 +167,7 @@ def test_fedadam_without_bias_correction_takes_the_papers_first_step(run: Run) -
         assert torch.allclose(flat(run(rounds=1, **how)), expected, atol=1e-6)
 
 
+@pytest.mark.release
 def test_feddyn_gives_the_same_model_with_every_backend_and_nearly_so_under_masks(run: Run) -> None:
     alone = run(FedDyn(alpha=0.1), rounds=6)
     assert torch.equal(flat(alone), flat(run(FedDyn(alpha=0.1), rounds=6, backend="processes", workers=2)))
@@ -172,6 +179,7 @@ def test_feddyn_gives_the_same_model_with_every_backend_and_nearly_so_under_mask
     assert torch.equal(flat(masked), flat(run(FedDyn(alpha=0.1), rounds=6, secure="ideal")))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("algorithm", [Ditto(), FedRep(head="2.*")], ids=lambda a: type(a).__name__)
 @pytest.mark.also_on_gpu
 def test_personal_models_fit_clients_with_few_classes_better(run: Run, algorithm: Algorithm) -> None:
@@ -179,12 +187,14 @@ def test_personal_models_fit_clients_with_few_classes_better(run: Run, algorithm
     assert run(algorithm, **everyone).final["accuracy"] > run(**everyone).final["accuracy"] + 0.1
 
 
+@pytest.mark.release
 def test_fedrep_sends_no_head(run: Run) -> None:
     before, after = run(FedRep(head="2.*"), rounds=1), run(FedRep(head="2.*"), rounds=2)
     for name, tensor in after.state_dict().items():
         assert torch.equal(tensor, before.state_dict()[name]) == name.startswith("2.")
 
 
+@pytest.mark.release
 @pytest.mark.also_on_gpu
 def test_power_of_choice_measures_everyone_once_and_then_only_candidates(run: Run) -> None:
     history = run(PowerOfChoice(candidates=6, chosen=2), rounds=2)
@@ -193,6 +203,7 @@ def test_power_of_choice_measures_everyone_once_and_then_only_candidates(run: Ru
     assert history.versions[0] != history.versions[2]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backend", ["vectorized", "processes", "auto"])
 def test_a_decaying_rate_reaches_every_backend(run: Run, backend: str) -> None:
     decaying, constant = DecayingRate(lr=0.1, halve_every=1), {"lr": 0.1, "epochs": 2}
@@ -201,6 +212,7 @@ def test_a_decaying_rate_reaches_every_backend(run: Run, backend: str) -> None:
     assert difference(alone, run(train=constant)) > 1e-3
 
 
+@pytest.mark.release
 @pytest.mark.also_on_gpu
 def test_the_server_takes_the_updates_that_do_best_on_its_own_data(run: Run, tmp_path: Path) -> None:
     x = torch.randn(50, 12, generator=torch.Generator().manual_seed(0))
@@ -225,6 +237,7 @@ def move_later(server: Any, mean: Any) -> None:
         server.move(mean)
 
 
+@pytest.mark.release
 def test_a_server_optimizer_is_also_refused_if_a_users_algorithm_ignores_it(run: Run) -> None:
     class Adds(Algorithm):
         def step(self, server: Any, mean: Any) -> None:

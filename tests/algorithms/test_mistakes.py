@@ -96,6 +96,7 @@ class Module(Algorithm):
         server.state["module"] = torch.nn.Linear(1, 1)
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize(
     ("algorithm", "said", "changes"),
     [
@@ -124,6 +125,7 @@ def test_a_mistake_is_named(run: Run, algorithm: Any, said: str, changes: dict[s
         run(algorithm, rounds=2, **changes)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("value", [torch.tensor([True, True]), np.array([2, 0], np.uint8), [0.5, 1.5]], ids=type)
 def test_whatever_holds_numbers_can_be_sent(run: Run, value: Any) -> None:
     model = run(Sends(value), rounds=1).state_dict()

@@ -42,6 +42,7 @@ def sites(count: int, kind: type[Site] = Site) -> dict[str, Site]:
     return {f"site-{number}": kind(number) for number in range(count)}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("algorithm", [FedDyn(), Scaffold()], ids=["FedDyn", "SCAFFOLD"])
 @pytest.mark.parametrize("cohort", [{"hold_out": ["site-3"]}, {"clients": ["site-0", "site-1", "site-2"]}])
 def test_an_excluded_client_does_not_count(algorithm: Algorithm, cohort: dict[str, Any]) -> None:
@@ -57,6 +58,7 @@ def test_scaffold_does_not_count_a_client_with_only_test_data() -> None:
     assert with_tester.final != absent.final  # it still measures the final version
 
 
+@pytest.mark.release
 def test_scaffold_reaches_the_optimum_although_clients_drop_out() -> None:
     clients = sites(4)
     settings = recipe(rounds=120, cohort={"min": 1, "attempts": 10})
@@ -73,6 +75,7 @@ class Normed(Site):
         return nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.Linear(3, 1)).double()
 
 
+@pytest.mark.release
 def test_the_server_gets_the_whole_model_and_may_move_by_whole_updates() -> None:
     modules: list[nn.Module] = []
 

@@ -39,6 +39,7 @@ def cut_after(n: int) -> Callable[[Round], None]:
     return cut
 
 
+@pytest.mark.release
 def test_the_model_is_that_of_an_uninterrupted_run(
     run: Callable[..., History], clients: Federation, tmp_path: Path
 ) -> None:
@@ -76,6 +77,7 @@ def test_a_users_algorithm_must_be_given_again() -> None:
         algorithm_for_resume(Strategy(), algorithm)
 
 
+@pytest.mark.release
 def test_a_run_is_not_resumed_with_other_settings(tmp_path: Path) -> None:
     def interrupt(_: Round) -> None:
         raise KeyboardInterrupt
@@ -93,6 +95,7 @@ def test_a_run_is_not_resumed_with_other_settings(tmp_path: Path) -> None:
     assert len(simulate(clients, **call | {"algorithm": None, "strategy": same}).rounds) == 2
 
 
+@pytest.mark.release
 def test_a_run_of_the_first_revision_of_power_of_choice_finishes_with_it(
     run: Callable[..., History], clients: Federation, tmp_path: Path
 ) -> None:

@@ -43,6 +43,7 @@ def test_a_site_knows_the_tasks_loss() -> None:
     assert losses == pytest.approx([CE(task.model()(task.x), task.y).item()] * 2)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("micro_batch", [0, 4])
 def test_a_term_is_added_to_the_loss(micro_batch: int) -> None:
     history = run(lambda site: site.train(term=lambda x, y, out: out.square().mean()), micro_batch=micro_batch)
@@ -50,6 +51,7 @@ def test_a_term_is_added_to_the_loss(micro_batch: int) -> None:
     torch.testing.assert_close(history.state_dict(), expected)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("micro_batch", "uses_argument"), [(0, False), (4, False), (0, True)])
 def test_gradients_can_be_computed_at_other_weights(micro_batch: int, uses_argument: bool) -> None:
     def work(site: Any) -> None:
@@ -70,6 +72,7 @@ def test_gradients_can_be_computed_at_other_weights(micro_batch: int, uses_argum
     torch.testing.assert_close(run(work, micro_batch=micro_batch).state_dict(), script(step))
 
 
+@pytest.mark.release
 def test_weights_that_an_algorithm_keeps_from_a_step_stay_as_they_were() -> None:
     kept: list[tuple[Any, Any]] = []
 
@@ -85,6 +88,7 @@ def test_weights_that_an_algorithm_keeps_from_a_step_stay_as_they_were() -> None
     assert all(torch.equal(given["weight"], copy["weight"]) for given, copy in kept)
 
 
+@pytest.mark.release
 def test_local_parts_are_kept_with_an_algorithms_own_work() -> None:
     case = Case(members={"local": ("bias",)})
     plain = simulate(sites(case)[:1], rounds=2, train={"lr": 0.5})

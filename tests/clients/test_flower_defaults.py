@@ -31,6 +31,7 @@ def main(grid, context):
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("server", "lr"), [(HALVES, 0.25), ("import os; os._exit(1)", 0.5)], ids=["sends", "dies"])
 def test_settings_come_from_the_server_app_or_else_from_the_project(tmp_path: Path, server: str, lr: float):
     (tmp_path / "pyproject.toml").write_text(PROJECT)

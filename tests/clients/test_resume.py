@@ -96,7 +96,7 @@ def begin(home):
     return subprocess.Popen(command, stderr=subprocess.PIPE, text=True, cwd=home, env=environment)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_agent_killed_during_training_resumes_from_its_checkpoint(tmp_path):
     (tmp_path / "task.py").write_text(TASK)
     home, seen = tmp_path / "home", tmp_path / "seen"

@@ -15,7 +15,7 @@ from murmur.protocol.messages import Assignment, Kind
 from .crash_plan import TURNS, Plan
 from .schedules import Crash, memory_folder, stage
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 class Obedient(Plan):

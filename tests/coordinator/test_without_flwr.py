@@ -31,6 +31,7 @@ def test_a_run_does_not_start_by_asking_a_site_for_a_model(world: World) -> None
         service(world).start_run(recipe, None, by="admin")
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 def test_a_run_from_before_the_removal_fails_with_the_reason(world: World, agents: list[Agent]) -> None:
     run = world.start(strategy=FEDYOGI, cohort={"min": 3, "attempts": 1})

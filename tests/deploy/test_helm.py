@@ -35,6 +35,7 @@ def render(chart: str, values: str, *flags: str) -> dict[str, Any]:
     return {manifest["kind"]: manifest for manifest in yaml.safe_load_all(rendered.stdout) if manifest}
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize(
     ("chart", "values", "kinds"),
     [

@@ -34,7 +34,7 @@ def reference(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return f"{file}:{request.param}"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_custom_loop_trains_in_masked_rounds(reference: str) -> None:
     train = Train(lr=0.01, batch_size=16, epochs=2)
     recipe = Recipe(name="r", task="t", rounds=2, metrics=("accuracy",), train=train)

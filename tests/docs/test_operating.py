@@ -46,7 +46,7 @@ def quoted_messages(page: str) -> list[str]:
     return [message for row in rows for message in re.findall(r"`([^`]+)`", row.split("|")[1])]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_message_that_the_reference_quotes_is_in_the_code(sources: list[str]) -> None:
     messages = quoted_messages((ROOT / "docs" / "reference" / "messages.md").read_text())
     code_strings = "\n".join(string for source in sources for string in strings(ast.parse(source)))

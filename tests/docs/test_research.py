@@ -22,7 +22,7 @@ from .outputs import ANY_NUMBERS, matches
 from .processes import screen
 from .reader import FILE_NAME, blocks
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 TOLERANCE = 0.02  # of a metric, for the rounding of other CPUs
 
@@ -72,7 +72,6 @@ def test_the_examples_of_a_guide_run(guide: str) -> None:
     follow(guide)
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("digits")
 def test_the_examples_of_experiments_run() -> None:
     follow("experiments.md")

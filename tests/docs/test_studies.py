@@ -14,7 +14,7 @@ from .examples import ROOT, examples, run_page
 from .outputs import matches
 from .processes import screen
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 TABLES = ["london.xlsx", "berlin.csv", "lyon.csv"]
 
 

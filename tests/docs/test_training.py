@@ -37,7 +37,7 @@ def simulate_as_shown(page: Path, number: int, task: str = "tasks.py:Heart") -> 
     assert matches(shown.text, done.out, tolerance=0.02), done.out + done.err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_task_trains_and_predicts_as_the_guides_show(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write_cleveland(folder / "patients.csv")
     simulate_as_shown(TASKS, 0)
@@ -48,7 +48,7 @@ def test_a_task_trains_and_predicts_as_the_guides_show(folder: Path, capsys: pyt
     assert matches(risks.text, capsys.readouterr().out, tolerance=0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_task_reports_the_scores_of_the_guide(folder: Path) -> None:
     pytest.importorskip("sklearn")
     write_cleveland(folder / "patients.csv")

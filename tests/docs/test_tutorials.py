@@ -106,6 +106,7 @@ def test_a_trial_leads_to_a_report(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "No aspirin" in Path("km.svg").read_text() and "Flow chart" in Path("paper/report.html").read_text()
 
 
+@pytest.mark.release
 def test_a_script_becomes_a_task_that_agents_and_a_simulation_train() -> None:
     follow("pytorch", TRAINING_TOLERANCE)
 

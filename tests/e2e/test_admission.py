@@ -9,7 +9,7 @@ from ..command import murmur
 from ..hosts import task
 from .sites import begun
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def test_people_keep_their_say_about_data_consent_and_fingerprints(tmp_path: Path, monkeypatch):

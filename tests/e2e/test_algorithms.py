@@ -19,7 +19,7 @@ from murmur.protocol.recipe import load_recipe
 from ..command import murmur
 from .sites import NAMES, TASKS, Sites, begun
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 Arrays = dict[str, np.ndarray[Any, Any]]
 
@@ -61,7 +61,6 @@ def test_fedyogi_moves_a_coordinator_as_it_moves_the_simulator(sites: Sites):
     assert model.keys() == {"0.weight"}
 
 
-@pytest.mark.release
 def test_a_run_ends_in_the_model_of_an_uninterrupted_one(tmp_path: Path):
     """An agent and the coordinator are killed, while an installed algorithm keeps state at both."""
     with three_sites(tmp_path) as sites:

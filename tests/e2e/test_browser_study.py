@@ -15,7 +15,7 @@ from murmur.client import Client, find_access
 from ..command import murmur
 from .sites import begun, enroll_arguments
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM = shutil.which("chromium")

@@ -193,6 +193,7 @@ def test_only_actions_that_would_reveal_an_update_are_stopped(week: Week, caplog
     assert all("subtract" in reason for reason in week.stopped)
 
 
+@pytest.mark.release
 def test_a_site_changes_its_answer_and_the_others_follow(week: Week, caplog: pytest.LogCaptureFixture):
     def evaluate(run: str) -> Done:
         return murmur("model", "evaluate", run, "--data", week.sites.data)

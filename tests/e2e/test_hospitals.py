@@ -132,6 +132,7 @@ def test_the_simulator_ends_in_the_coordinators_model(secure: Any, request: pyte
         np.testing.assert_array_equal(found[name], array, err_msg=name)
 
 
+@pytest.mark.release
 def test_masked_and_plain_runs_end_in_the_same_model(plain: Done):
     masked = simulated("real")  # bit-identical to the masked demo, as the test above shows
     assert masked.keys() == plain.model.keys()
@@ -179,6 +180,7 @@ def test_the_demo_prints_what_the_readme_shows_and_its_commands_work(tmp_path: P
     assert "3.45 (2.18 to 5.46)" in (tmp_path / "murmur-demo" / "forest.svg").read_text()
 
 
+@pytest.mark.release
 def test_ctrl_c_ends_every_process_of_the_demo(tmp_path: Path):
     folder = tmp_path / "demo"
     command = [sys.executable, "-m", "murmur", "demo", "--no-study", "--rounds", "500", "--dir", str(folder)]
@@ -191,6 +193,7 @@ def test_ctrl_c_ends_every_process_of_the_demo(tmp_path: Path):
     wait_until(lambda: not processes_of(folder), 5, "no process of the demo is left")
 
 
+@pytest.mark.release
 def test_a_folder_that_is_not_a_demos_is_not_deleted(tmp_path: Path):
     (tmp_path / "thesis.tex").write_text("x")
     command = [sys.executable, "-m", "murmur", "demo", "--exit", "--dir", str(tmp_path)]

@@ -7,7 +7,7 @@ import pytest
 from ..command import murmur
 from .sites import NAMES, begun
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 RECIPE = 'name = "t"\ntask = "t"\nrounds = 1\n[cohort]\nmin = 3\n'
 TASK = """
 from pathlib import Path

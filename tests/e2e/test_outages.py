@@ -80,6 +80,7 @@ def test_no_outage_costs_a_step_or_an_attempt(sites: Hospitals):
     until(lambda: not sites.kept_updates(), "the deletion of the updates")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("killed", [True, False])
 def test_a_restarted_site_rejoins_its_round_and_each_update_is_charged_once(sites: Hospitals, killed: bool):
     sites.trainers["lyon"].round_s = HOUR
@@ -97,6 +98,7 @@ def test_a_restarted_site_rejoins_its_round_and_each_update_is_charged_once(site
         assert [charge.state for charge in sites.ledger(name).charges() if charge.state != "void"] == ["left"]
 
 
+@pytest.mark.release
 def test_a_site_that_stops_after_its_round_waits_for_the_repeat_with_more_bits(sites: Hospitals):
     run = sites.start(rounds=BURST_ROUND + 1)
     reach_version(sites, run, BURST_ROUND - 1)
@@ -110,6 +112,7 @@ def test_a_site_that_stops_after_its_round_waits_for_the_repeat_with_more_bits(s
     assert sites.cohorts(run)[-2:] == [FOUR, FOUR[:3]]
 
 
+@pytest.mark.release
 def test_a_late_update_survives_a_restart_and_a_restore(sites: Hospitals):
     sites.trainers["perth"].round_s = 4.5 * HOUR
     run = sites.start(rounds=5, **WITH_LATE)
@@ -152,6 +155,7 @@ def test_a_run_that_can_never_repeat_a_sum_ends_with_a_command_that_works(sites:
     assert sites.cohorts(continued) == [FOUR[:3]] * 2
 
 
+@pytest.mark.release
 def test_a_trained_run_finishes_without_a_final_evaluation_that_it_cannot_repeat(sites: Hospitals):
     run = sites.start(rounds=1)
     sites.wait(MINUTE)
@@ -245,6 +249,7 @@ class Month:
         self.sites.bring_back(*names)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_month_of_outages(sites: Hospitals, seed: int):
     sites.add("quito")

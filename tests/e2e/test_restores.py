@@ -66,6 +66,7 @@ def actions(sites: Consortium) -> list[tuple[str, str]]:
     return [(entry.action, entry.subject) for entry in sites.service.audit_entries()]
 
 
+@pytest.mark.release
 def test_a_site_discards_the_local_state_of_an_update_that_did_not_count(sites: Consortium):
     run = sites.start(rounds=1)
     sites.finish(run)
@@ -89,6 +90,7 @@ def test_a_site_discards_the_local_state_of_an_update_that_did_not_count(sites: 
 # A restored coordinator
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_lost_rounds_are_repeated_with_their_cohorts_and_local_states(sites: Consortium, by_hand: bool):
     run, backup = backed_up_in_round_3(sites, rounds=6)
@@ -112,6 +114,7 @@ def test_lost_rounds_are_repeated_with_their_cohorts_and_local_states(sites: Con
     assert not sites.view(run).lost_state
 
 
+@pytest.mark.release
 def test_a_run_says_so_if_the_state_before_the_lost_rounds_is_gone(sites: Consortium, monkeypatch):
     monkeypatch.setattr(agent_state, "SPARE_BYTES", 0)
     sites.leave(A)
@@ -142,6 +145,7 @@ def test_the_noise_of_lost_rounds_is_counted_before_the_run_continues(sites: Con
     assert sites.finish(run).privacy.spent == 5 + 3
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("repeats_rounds", [False, True])
 def test_a_start_with_an_older_database_loses_no_local_state(sites: Consortium, repeats_rounds: bool):
     run, older = backed_up_in_round_3(sites, rounds=4, **PLAIN)
@@ -164,6 +168,7 @@ def test_a_start_with_an_older_database_loses_no_local_state(sites: Consortium, 
     assert sites.state_of(A, unknown_run, 1) == "1"
 
 
+@pytest.mark.release
 def test_sites_lose_nothing_to_an_empty_database_a_failing_one_or_a_missing_volume(sites: Consortium, monkeypatch):
     run = sites.start(rounds=2, **PLAIN)
     sites.finish(run)
@@ -206,6 +211,7 @@ def test_sites_lose_nothing_to_an_empty_database_a_failing_one_or_a_missing_volu
     assert [sites.state_of(name, run, 3) for name in (A, B, C)] == ["123"] * 3
 
 
+@pytest.mark.release
 def test_a_restart_or_a_move_without_a_loss_spends_nothing(sites: Consortium):
     run = sites.start(rounds=2, **CENTRAL)
     sites.finish(run)
@@ -229,6 +235,7 @@ def test_a_restored_coordinator_waits_for_a_site_that_has_left_since_the_backup(
     assert sites.finish(run).state == "finished"
 
 
+@pytest.mark.release
 def test_a_site_that_was_revoked_after_the_backup_is_suspended(sites: Consortium):
     backup = sites.back_up()
     sites.service.revoke(C, "admin")
@@ -271,6 +278,7 @@ def test_a_restored_site_recovers_its_ledger_and_journal_and_waits_for_its_staff
     assert not (sites.folder / A / "stopped.json").exists()
 
 
+@pytest.mark.release
 def test_a_site_gets_back_the_trainings_that_it_had_reported_to_a_restored_coordinator(sites: Consortium):
     site_backup = sites.back_up_site(A)
     run, backup = backed_up_in_round_3(sites, rounds=4, **PLAIN, **LOCAL)
@@ -283,6 +291,7 @@ def test_a_site_gets_back_the_trainings_that_it_had_reported_to_a_restored_coord
     assert [charge.dataset for charge in sites.ledger(A).charges()] == ["icu"] * 6
 
 
+@pytest.mark.release
 def test_a_restored_site_does_not_take_the_state_of_a_lost_round_for_that_of_its_repetition(sites: Consortium):
     run, backup = backed_up_in_round_3(sites, rounds=4, **PLAIN)
     site_backup = sites.back_up_site(A)
@@ -294,6 +303,7 @@ def test_a_restored_site_does_not_take_the_state_of_a_lost_round_for_that_of_its
     assert sites.finish(run, rounds=5).lost_state == {A: 4}
 
 
+@pytest.mark.release
 def test_a_denial_after_a_run_has_ended_holds_at_a_site_that_is_reinstalled_without_ask(sites: Consortium):
     sites.enroll(D, ask=True)
     run = sites.start(rounds=1, cohort={"min": 4}, **PLAIN)
@@ -311,6 +321,7 @@ def test_a_denial_after_a_run_has_ended_holds_at_a_site_that_is_reinstalled_with
     assert sites.finish(run, rounds=2).state == "finished"
 
 
+@pytest.mark.release
 def test_a_restored_site_keeps_a_denial_even_after_the_run_has_ended(sites: Consortium):
     sites.enroll(D, ask=True)
     sites.leave(A)
@@ -325,6 +336,7 @@ def test_a_restored_site_keeps_a_denial_even_after_the_run_has_ended(sites: Cons
     assert sites.decisions(D) == {run: "denied"}
 
 
+@pytest.mark.release
 def test_a_restored_site_stays_stopped_but_its_staff_can_resume_it_while_its_agent_is_off(sites: Consortium):
     backup = sites.back_up_site(A)
     sites.command(A, "stop")
@@ -338,6 +350,7 @@ def test_a_restored_site_stays_stopped_but_its_staff_can_resume_it_while_its_age
     assert sites.finish(sites.start(rounds=1)).state == "finished"
 
 
+@pytest.mark.release
 def test_a_run_waits_until_the_others_confirm_a_reinstalled_site_which_has_its_ledger_back(sites: Consortium):
     sites.finish(sites.start(rounds=3, **LOCAL))
     sites.reinstall(C)
@@ -365,11 +378,13 @@ def test_a_run_waits_until_the_others_confirm_a_reinstalled_site_which_has_its_l
     assert sum(charge.state == "left" for charge in sites.ledger(C).charges()) == 4
 
 
+@pytest.mark.release
 def test_the_coordinator_learns_a_sites_totals_agreed(sites: Consortium):
     sites.enroll(D, totals_agreed=(A, "st.mary-2"))
     until(lambda: sites.parts.store.sites.all()[-1].totals_agreed == {A, "st.mary-2"}, "the poll")
 
 
+@pytest.mark.release
 def test_a_run_that_can_do_without_a_reinstalled_site_continues(sites: Consortium):
     sites.enroll(D)
     sites.finish(sites.start(rounds=1, cohort={"min": 4}))

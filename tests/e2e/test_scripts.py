@@ -44,6 +44,7 @@ def final_model(sites: Sites) -> dict:
     return load_file(sites.folder / "final")
 
 
+@pytest.mark.release
 def test_a_site_creates_the_first_model_and_a_killed_agent_continues(tmp_path: Path):
     files = data_files(tmp_path)
     clients = {name: Script(write(tmp_path), data=file) for name, file in zip(NAMES, files, strict=True)}
@@ -61,6 +62,7 @@ def test_a_site_creates_the_first_model_and_a_killed_agent_continues(tmp_path: P
         assert largest_difference(final_model(sites), expected) < 1e-3
 
 
+@pytest.mark.release
 @needs_bubblewrap
 def test_an_offered_script_gets_the_sites_data_as_an_argument(tmp_path: Path):
     files = data_files(tmp_path)

@@ -31,7 +31,7 @@ from ..command import murmur
 from .servers import free_ports, server
 from .sites import NAMES, TASKS, begun, enroll_arguments
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
 CHROMIUM, NGINX, NODE = map(shutil.which, ("chromium", "nginx", "node"))

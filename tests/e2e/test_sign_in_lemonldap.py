@@ -26,7 +26,7 @@ from joserfc.jwk import RSAKey
 from ..command import murmur
 from .servers import free_ports, server
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 PORTAL = Path("/usr/share/lemonldap-ng/portal")
 SECRET = "for-tests"
@@ -161,7 +161,6 @@ def test_groups_in_signed_user_info_give_the_roles(deployment: Deployment):
     assert deployment.roles()["dwho"] == "researcher"
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("settings", "refusal"),
     [

@@ -86,6 +86,7 @@ def waits(sites: Sites, run: str) -> list[tuple[str, str]]:
     return [(wait["client"], wait["reason_data"]["code"]) for wait in sites.told("run", "show", run)["waits"]]
 
 
+@pytest.mark.release
 def test_a_queue_and_scancel_change_nothing_and_no_job_remains(tmp_path: Path, cluster: slurm.Slurm):
     for folder in ("forked", "launched"):
         (tmp_path / folder).mkdir()

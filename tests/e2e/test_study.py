@@ -66,6 +66,7 @@ def admit(sites: Sites, hospital: str) -> None:
     sites.join(hospital)
 
 
+@pytest.mark.release
 def test_commands_that_only_ask_a_coordinator_import_no_torch(tmp_path: Path) -> None:
     (tmp_path / "heart.toml").write_text(STUDY)
     with begun(tmp_path, "") as sites:

@@ -11,7 +11,7 @@ from safetensors.numpy import load_file
 from ..command import murmur
 from .sites import NAMES, begun
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 ROOT = Path(__file__).parents[2]
 RECIPE = """

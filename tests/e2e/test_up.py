@@ -175,6 +175,7 @@ def test_up_refuses_before_it_starts_a_process(arguments: list[str], message: st
     assert not (tmp_path / "logs").exists()
 
 
+@pytest.mark.release
 def test_a_split_that_differs_in_each_process_is_refused(tmp_path: Path):
     (tmp_path / "order.py").write_text("import numpy\nROWS = numpy.random.default_rng().permutation(10)")
     task = "from order import ROWS\n" + SLOPE.replace("[:, None] / 10", "[ROWS, None] / 10")
@@ -184,6 +185,7 @@ def test_a_split_that_differs_in_each_process_is_refused(tmp_path: Path):
     assert done.returncode == 1 and "another order" in " ".join(done.stderr.split())
 
 
+@pytest.mark.release
 def test_a_script_for_torchrun_trains_with_two_processes_at_each_site_and_is_compared(tmp_path: Path):
     start = "dist = torch.distributed\ndist.init_process_group()\nprint('processes', dist.get_world_size())"
     source = TRAIN.replace("import murmur", f"import murmur\n{start}")
@@ -201,6 +203,7 @@ def test_a_script_for_torchrun_trains_with_two_processes_at_each_site_and_is_com
     assert load_file(tmp_path / "murmur-up" / "model.safetensors").keys() == {"0.weight", "1.weight", "1.bias"}
 
 
+@pytest.mark.release
 def test_up_imports_torch_only_after_it_has_set_the_sites_threads(tmp_path: Path):
     program = """
 import sys

@@ -13,7 +13,7 @@ from murmur.commands.client.after_round import stop_after_round
 from ..command import murmur
 from .sites import NAMES, begun
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 RECIPE = 'name = "t"\ntask = "t"\nrounds = 2\nmetrics = ["loss"]\n[cohort]\nattempts = 1\n'
 TASK = """
 from pathlib import Path
@@ -36,7 +36,6 @@ class Task:
 """
 
 
-@pytest.mark.release
 def test_runs_wait_for_people_and_share_their_sites(tmp_path: Path):
     task, (asks, stops, lacks) = tmp_path / "task.py", NAMES
     task.write_text(TASK)

@@ -264,7 +264,7 @@ def in_new_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 WAYS = ("compare", "sweep", "tune", "up", "code_alone", "recipe", "python", "form", "clone", "real_tune", "offer")
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("kind", STEPS)
 def test_each_way_trains_like_the_simulation_or_says_why_not(inputs: dict[str, Input], kind: str, way: str):
@@ -283,6 +283,7 @@ def test_each_way_trains_like_the_simulation_or_says_why_not(inputs: dict[str, I
         assert (trained.recipe["train"]["optimizer"], trained.recipe["train"]["lr"]) == STEPS[kind][:2]
 
 
+@pytest.mark.release
 def test_a_script_has_its_own_settings_and_is_measured_by_a_clone(inputs: dict[str, Input]):
     script = inputs["script"]
     trained = script.code_alone()
@@ -298,6 +299,7 @@ def test_a_script_has_its_own_settings_and_is_measured_by_a_clone(inputs: dict[s
     assert script.newest().latest["loss"] == pytest.approx(trained.loss)
 
 
+@pytest.mark.release
 def test_searches_vary_a_scripts_arguments(inputs: dict[str, Input]):
     script = (inputs["script"].code, "--sites", "1", "--json")
     with observed_steps() as steps:

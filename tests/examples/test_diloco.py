@@ -38,6 +38,7 @@ def measure(module: Callable[[str], ModuleType], examples: Path, monkeypatch: py
     sys.modules.pop("task", None)
 
 
+@pytest.mark.release
 def test_the_masked_recipe_is_diloco(measure: Any, plays: str) -> None:
     sites = measure.federation(4, plays)  # each has less than a batch of examples, so their order doesn't matter
     recipe = load_recipe(measure.RECIPE, rounds=3, train__steps=2)

@@ -108,6 +108,7 @@ def test_poisoned_clients_train_towards_the_next_class_and_measure_like_everybod
     assert poisoned.loss(output.detach(), target) == honest(output.detach(), target)
 
 
+@pytest.mark.release
 def test_a_small_network_learns_what_the_large_one_says(examples: Path, images: Path, tmp_path: Path) -> None:
     teacher = task(examples, data=str(images)).model()
     with torch.no_grad():

@@ -65,6 +65,7 @@ def test_linear_regression_is_that_of_all_rows(module: Load) -> None:
     assert found["weights"].numpy() == pytest.approx(best, abs=1e-8)
 
 
+@pytest.mark.release
 @pytest.mark.also_on_gpu
 def test_logistic_regression_ends_where_the_gradient_over_all_rows_is_zero(module: Load) -> None:
     x = drawn.normal(size=(1500, 3))
@@ -83,6 +84,7 @@ def test_principal_components_are_those_of_all_rows(module: Load) -> None:
     assert abs((found["axes"] * axes.T.flip(0)).sum(1)).numpy() == pytest.approx(1, abs=1e-8)
 
 
+@pytest.mark.release
 def test_k_means_rests_at_centres_of_all_rows(module: Load) -> None:
     true = drawn.uniform(size=(4, 2))
     x = torch.from_numpy(true[drawn.integers(0, 4, 1500)] + drawn.normal(size=(1500, 2)) * 0.03)
@@ -92,6 +94,7 @@ def test_k_means_rests_at_centres_of_all_rows(module: Load) -> None:
         assert centres[k].numpy() == pytest.approx(x[nearest == k].mean(0).numpy(), abs=1e-8)
 
 
+@pytest.mark.release
 def test_boosted_trees_are_those_of_one_site_with_all_rows(module: Load) -> None:
     x = torch.from_numpy(drawn.uniform(size=(1500, 3)))
     y = ((x[:, 0] > 0.5) ^ (x[:, 1] > 0.3)).double()

@@ -59,6 +59,7 @@ def inside(federation: Federation, tmp_path: Path) -> Iterator[Inside]:
     assert one.end() == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("jump_s", [DAY_S, -DAY_S], ids=["ahead", "back"])
 def test_a_clock_change_during_a_run_loses_nothing(inside: Inside, federation: Federation, jump_s: float):
     """Signatures are refused meanwhile, because they contain the time. But no client is dropped and nothing expires."""
@@ -78,6 +79,7 @@ def test_a_clock_change_during_a_run_loses_nothing(inside: Inside, federation: F
     check_exact(inside, run, rounds)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("wrong_s", [DAY_S, -DAY_S], ids=["ahead", "back"])
 def test_a_clock_that_is_set_right_between_two_starts_loses_nothing(
     inside: Inside, federation: Federation, wrong_s: float

@@ -95,6 +95,7 @@ def restarting() -> Iterator[postgres.Server]:
         yield server
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("restarts", "rounds"), [(2, 20), pytest.param(10, 60, marks=pytest.mark.release)])
 def test_a_restarted_postgresql_is_waited_for(
     restarts: int,

@@ -35,6 +35,7 @@ RESERVE, NOTHING = 8 << 20, 0  # bytes that are left free
 ROOM = 40 << 20  # bytes that are free at the start: enough for the run, and quick to fill
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("secure", "leave"),
     [

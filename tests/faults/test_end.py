@@ -91,6 +91,7 @@ def taken(one: Coordinator, run: str) -> set[str]:
     return {a.client for r in rounds for a in r.assignments if a.state != "offered"}
 
 
+@pytest.mark.release
 def test_a_copy_taken_under_load_ends_in_the_same_model(
     coordinator: Callable[..., Coordinator], federation: Federation, tmp_path: Path
 ):

@@ -21,7 +21,7 @@ from .door import Weather
 from .federation import Coordinator, Federation, facts, wait_until
 from .slow_task import Held
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SITES = tuple(f"site-{n}" for n in range(5))
 SLOW = SITES[-1]
@@ -150,7 +150,6 @@ def test_a_killed_agent_still_sends_its_late_update(coordinator: Callable[..., C
     run.check_model()
 
 
-@pytest.mark.release
 def test_random_kills_of_the_coordinator_while_a_site_is_often_late(
     coordinator: Callable[..., Coordinator], federation: Federation, draw
 ):
@@ -166,7 +165,6 @@ def test_random_kills_of_the_coordinator_while_a_site_is_often_late(
     run.check_model()
 
 
-@pytest.mark.release
 def test_lost_and_repeated_requests_while_a_site_is_often_late(
     coordinator: Callable[..., Coordinator], federation: Federation, draw
 ):

@@ -38,6 +38,7 @@ def repeats(draw: random.Random) -> Weather:
     return Weather(again=lambda request: True)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("weather", "rounds", "secure"),
     [
@@ -91,6 +92,7 @@ def resent(pieces: list[tuple[str, int, int]]) -> list[int]:
     ]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "loudly",
     [
@@ -118,6 +120,7 @@ def test_a_poll_whose_connection_was_lost_takes_no_work_from_the_next_one(
     check_exact(one, run, rounds, secure=True)
 
 
+@pytest.mark.release
 def test_an_interrupted_upload_resumes_where_it_stopped(lasting: Coordinator, federation: Federation):
     """No connection carries more than 40,000 of an update's 66,000 bytes, so only resumed uploads can finish the run.
 

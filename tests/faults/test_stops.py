@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 PATIENCE_S = 2.0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("secure", [False, True], ids=["plain", "masked"])
 def test_no_client_is_dropped_for_the_time_that_the_coordinator_was_suspended(
     lasting: Coordinator, federation: Federation, draw: random.Random, secure: bool
@@ -52,6 +53,7 @@ def test_a_killed_agent_that_is_started_again_takes_part_in_the_same_round(
     check_exact(one, run, rounds)
 
 
+@pytest.mark.release
 def test_a_stopped_agent_keeps_its_place_until_it_is_killed_and_wakes_as_a_zombie_that_changes_nothing(
     lasting: Coordinator, federation: Federation
 ):

@@ -28,11 +28,13 @@ from tests.gpu.training import GPU, assert_alike, make_job, read_update, train
 pytestmark = pytest.mark.gpu
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("form", FORMS)
 def test_inputs_of_any_form_train_like_tensors(form):
     assert_alike(train(WrappedInputs(form), micro_batch=3), train(Plain(), "cpu"))
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("form", TRANSPARENT_FORMS)
 def test_outputs_and_targets_in_containers_are_joined_and_scored_like_tensors(form):
     assert_alike(train(AllWrapped(form), micro_batch=3), train(Plain(), "cpu"))
@@ -43,6 +45,7 @@ def test_an_object_that_cannot_be_joined_is_named():
         train(AllWrapped("object with to"), micro_batch=3)
 
 
+@pytest.mark.release
 def test_two_ranks_exchange_dataclasses(tmp_path):
     task = AllWrapped("dataclass")
     job = make_job(task, tmp_path)
@@ -54,6 +57,7 @@ def test_two_ranks_exchange_dataclasses(tmp_path):
     assert score_sum / examples == pytest.approx(expected.metrics["score"], rel=1e-4)
 
 
+@pytest.mark.release
 def test_two_ranks_train_a_sparse_embedding(tmp_path):
     job = make_job(SparseEmbedding(), tmp_path)
     with Trainer(f"{batch_tasks.__file__}:SparseEmbedding", {}, processes=2, workdir=tmp_path) as trainer:
@@ -92,6 +96,7 @@ class Stored(Plain):
         return CLASSES.to(GPU)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("balanced", [False, True])
 @pytest.mark.parametrize("form", ["tensors", "subset", "list"])
 def test_data_and_a_model_that_are_already_on_the_gpu_train_alike(form, balanced):

@@ -39,6 +39,7 @@ def offline() -> Iterator[None]:
         yield
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_gpu_gives_the_update_and_the_loss_of_the_cpu(name: str, tmp_path: Path):
     site = make_site(name, tmp_path)
@@ -49,6 +50,7 @@ def test_a_gpu_gives_the_update_and_the_loss_of_the_cpu(name: str, tmp_path: Pat
             assert site.train("cuda:0", precision=precision).error(expected) < tolerance, precision
 
 
+@pytest.mark.release
 def test_ranks_give_the_results_of_the_cpu_and_send_no_request(tmp_path: Path):
     """One test has all tasks, because each rank takes seconds to import their libraries."""
     sites = {name: make_site(name, tmp_path / name) for name in NAMES}
@@ -70,6 +72,7 @@ def test_ranks_give_the_results_of_the_cpu_and_send_no_request(tmp_path: Path):
     assert not hub.requests
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "most_waits"), [("chat", 0), ("texts-head", 0), ("texts-lora", 1), ("images-lora", 0), ("volumes", 0)]
 )
@@ -95,6 +98,7 @@ def test_a_step_waits_no_more_often_than_in_a_plain_loop(name: str, most_waits: 
     assert waits_of_a_step <= min(most_waits, len(plain_waits))
 
 
+@pytest.mark.release
 @pytest.mark.stand_in_gpu  # a real GPU allocates in blocks of 2 MiB
 def test_features_need_no_more_memory_than_a_step_with_one_example(tmp_path: Path):
     options = tiny_base(tmp_path) | {"folder": str(images(tmp_path / "site"))}
@@ -142,6 +146,7 @@ def read_predictions(site: Site, out: Path) -> Any:
     return [float(value) for row in rows for column, value in row.items() if column.startswith("p(")]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "name", ["chat", "texts-head", "texts-lora", "images-head", "images-all", "images-head-findings", "volumes"]
 )
@@ -162,6 +167,7 @@ def test_predictions_are_those_of_the_cpu_and_the_model_stays_where_it_was(name:
         assert {parameter.device.type for parameter in model.parameters()} == {device}
 
 
+@pytest.mark.release
 def test_answers_are_those_of_the_cpu_and_computed_without_tf32(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     site = make_site("chat", tmp_path)
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", True)
@@ -172,6 +178,7 @@ def test_answers_are_those_of_the_cpu_and_computed_without_tf32(tmp_path: Path, 
     assert not torch.backends.cudnn.allow_tf32
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("name", ["chat", "images-head", "volumes"])
 def test_an_export_has_the_weights_of_a_machine_without_a_gpu(name: str, tmp_path: Path):
     site = make_site(name, tmp_path)

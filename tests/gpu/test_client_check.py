@@ -61,6 +61,7 @@ def memory_for_a_step(examples: int) -> Generator[None]:
         torch.cuda.set_per_process_memory_fraction(1.0)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("task", ["AllOnGpu", "DataclassBatches"])
 def test_the_check_trains_on_all_gpus_and_names_them(tmp_path: Path, task: str):
     done = murmur("client", "check", "--task", f"{TASKS}:{task}", "--dir", tmp_path, "--json")
@@ -75,6 +76,7 @@ def test_the_check_trains_on_all_gpus_and_names_them(tmp_path: Path, task: str):
     assert all(report["facts"]["peak_gpu_bytes"])
 
 
+@pytest.mark.release
 @pytest.mark.stand_in_gpu  # a real GPU reserves memory in larger blocks
 @pytest.mark.parametrize(
     ("train", "world", "examples"),
@@ -107,6 +109,7 @@ def test_a_model_that_the_site_splits_is_not_put_on_one_gpu(tmp_path: Path):
     assert inspection.facts["memory"]["device"] == torch.cuda.get_device_name(0)
 
 
+@pytest.mark.release
 @pytest.mark.stand_in_gpu
 def test_a_comparison_that_does_not_fit_is_reported_and_runs_on_the_cpu(tmp_path: Path):
     train = {"batch_size": 4, "micro_batch": 1}

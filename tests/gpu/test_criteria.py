@@ -58,6 +58,7 @@ def test_a_function_may_hold_its_weights_on_the_gpu_as_in_a_script():
     assert_alike(train(Task(penalized(WEIGHTS.to(GPU)))), train(Task(penalized(WEIGHTS)), "cpu"))
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("home", ["cpu", GPU])
 @pytest.mark.parametrize("make_criterion", [Penalized, lambda: nn.CrossEntropyLoss(WEIGHTS.clone())])
 def test_a_module_works_from_any_device_and_stays_there(make_criterion, home):
@@ -66,6 +67,7 @@ def test_a_module_works_from_any_device_and_stays_there(make_criterion, home):
     assert [buffer.device for buffer in criterion.buffers()] == [torch.device(home)]
 
 
+@pytest.mark.release
 def test_a_scripted_module_works_too():
     with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated
         criterion = torch.jit.script(Penalized())
@@ -73,6 +75,7 @@ def test_a_scripted_module_works_too():
     assert criterion.inner.weight.is_cpu
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("home", ["cpu", GPU])
 @pytest.mark.parametrize("make_criterion", [Penalized, lambda: nn.CrossEntropyLoss(WEIGHTS.clone())])
 def test_class_weights_that_change_between_rounds_take_effect(make_criterion, home):
@@ -190,6 +193,7 @@ def test_each_method_is_called_on_the_device_that_the_manual_names():
     assert set(devices) == {("count", "cpu"), ("metrics", "cuda"), ("scores", "cpu")}
 
 
+@pytest.mark.release
 def test_the_loss_of_more_test_data_than_the_gpu_holds_is_computed_on_the_cpu():
     class Many(Task):
         def data(self, split):
@@ -204,6 +208,7 @@ def test_the_loss_of_more_test_data_than_the_gpu_holds_is_computed_on_the_cpu():
     assert_alike(on_gpu, train(Many(pairwise(WEIGHTS)), "cpu", batch_size=400, lr=0.01))
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 def test_bce_loss_trains_in_half_precision_with_a_warning_whose_remedies_work(precision, caplog):
     targets = F.one_hot(CLASSES).float()
@@ -233,6 +238,7 @@ def indices_into_the_batch(weights):
     return Task(loss=loss, collate=collate)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("make_task", [bce_of_tanh, indices_into_the_batch])
 def test_probing_a_loss_does_not_trigger_an_assertion_on_the_gpu(make_task):
     assert_alike(train(make_task(WEIGHTS.to(GPU))), train(make_task(WEIGHTS), "cpu"))
@@ -261,6 +267,7 @@ class Counting(Penalized):
         return super().forward(output, target) * (1 + self.calls / 100)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("micro_batch", [0, 1])
 def test_a_criterion_with_a_buffer_that_changes_trains_as_on_a_cpu(micro_batch):
     assert_alike(train(Task(Counting()), micro_batch=micro_batch), train(Task(Counting()), "cpu"))
@@ -285,6 +292,7 @@ def mean_as_loss():
     return Task(loss=lambda output, target: F.cross_entropy(output, target, weights))
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.filterwarnings("ignore:Using a target size")
 @pytest.mark.parametrize("micro_batch", [1, 4])
 @pytest.mark.parametrize(
@@ -318,6 +326,7 @@ def test_a_simulation_leaves_the_rules_of_the_callers_process_as_they_were(monke
         F.binary_cross_entropy(torch.ones(1, device=GPU), torch.ones(1, device=GPU))
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("precision", ["ieee", "tf32"])
 def test_a_simulation_accepts_and_keeps_the_newer_setting_for_tf32(precision):
     convolutions = torch.backends.cudnn.conv

@@ -84,6 +84,7 @@ def with_precision(job: Job, precision: str) -> Job:
     return replace(job, train=job.train.model_copy(update={"precision": precision}))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_a_loop_in_this_process_gives_the_update_of_the_cpu(name: str, tmp_path: Path):
     reference = write_task(name, tmp_path)
@@ -107,6 +108,7 @@ def test_a_plain_loop_trains(tmp_path: Path):
     assert outcome.loss == pytest.approx(expected.loss, rel=0.1)
 
 
+@pytest.mark.release
 def test_ranks_of_lightning_and_the_hugging_face_trainer_give_the_update_of_the_cpu(tmp_path: Path):
     processes = min(2, torch.cuda.device_count())
     with mock_hub(tmp_path) as hub, Trainer(f"{TASKS}:any_task", {}, processes=processes, workdir=tmp_path) as trainer:
@@ -121,6 +123,7 @@ def test_ranks_of_lightning_and_the_hugging_face_trainer_give_the_update_of_the_
     assert not hub.requests
 
 
+@pytest.mark.release
 def test_a_flower_app_gives_the_update_of_the_cpu(tmp_path: Path):
     job = make_job(FLOWER_APP, tmp_path, batch_size=8)
     options = {"node_config": {"partition-id": 0, "num-partitions": 2}}

@@ -47,6 +47,7 @@ def doctor(monkeypatch: pytest.MonkeyPatch, fault: str) -> tuple[list[dict[str, 
     return findings, report["facts"]["gpu"]
 
 
+@pytest.mark.release
 def test_healthy_gpus_pass_with_a_report_that_names_nobody_and_no_file_remains(tmp_path: Path):
     environment = os.environ | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path), "CUDA_CACHE_DISABLE": "1"}
     environment.pop(gpu_trial.CACHE_VARIABLE, None)
@@ -62,18 +63,21 @@ def test_healthy_gpus_pass_with_a_report_that_names_nobody_and_no_file_remains(t
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.release
 def test_a_wrong_gradient_on_one_gpu_is_an_error(monkeypatch: pytest.MonkeyPatch):
     (in_fp32, *_), facts = doctor(monkeypatch, "WrongKernel")
     assert in_fp32["level"] == "red" and "differs from the CPU's" in in_fp32["said"]
     assert "DIFFERS" in facts["outcome"]
 
 
+@pytest.mark.release
 def test_a_step_that_fp16_skips_is_no_error(monkeypatch: pytest.MonkeyPatch):
     findings, facts = doctor(monkeypatch, "Overflows")
     assert [measurement["steps"] for measurement in facts["measurements"][:2]] == [4, 3]
     assert "red" not in [finding["level"] for finding in findings]
 
 
+@pytest.mark.release
 def test_a_training_that_hangs_is_ended_with_a_remedy(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(gpu_trial, "TIME_LIMIT_S", 3.0)
     (finding,), _ = doctor(monkeypatch, "Hangs")
@@ -81,6 +85,7 @@ def test_a_training_that_hangs_is_ended_with_a_remedy(monkeypatch: pytest.Monkey
     assert ("NCCL_P2P_DISABLE" in finding["todo"]) == (torch.cuda.device_count() > 1)
 
 
+@pytest.mark.release
 def test_the_text_of_an_error_is_shown_but_stays_out_of_the_bug_report(monkeypatch: pytest.MonkeyPatch):
     (finding,), facts = doctor(monkeypatch, "Crashes")
     assert finding["level"] == "red" and "ward-pc-7" in finding["said"]

@@ -63,6 +63,7 @@ def update_on_gpus(request):
     return train
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("precision", TOLERANCES)
 def test_without_noise_the_update_equals_that_of_the_cpu(precision, update_on_gpus, private_job):
     expected = update_of(Images(), private_job(Images()), "cpu")
@@ -70,6 +71,7 @@ def test_without_noise_the_update_equals_that_of_the_cpu(precision, update_on_gp
     assert (update - expected).norm() <= TOLERANCES[precision] * expected.norm()
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("precision", TOLERANCES)
 def test_a_step_adds_the_accounted_noise_once_and_never_the_same(precision, update_on_gpus, private_job):
     settings = {"precision": precision, "steps": 1}
@@ -94,6 +96,7 @@ def test_an_example_that_is_not_finite_is_left_out_and_reported_once(private_job
     torch.testing.assert_close(update, update_of(OneInfinite(), job, "cpu"), rtol=0, atol=1e-6)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("precision", TOLERANCES)
 def test_steps_do_not_wait_for_the_device(precision, private_job):
     def count_waits(steps):
@@ -105,7 +108,7 @@ def test_steps_do_not_wait_for_the_device(precision, private_job):
     assert count_waits(steps=4) == count_waits(steps=1)
 
 
-@pytest.mark.matrix
+@pytest.mark.release
 @pytest.mark.stand_in_gpu  # a real GPU adds workspaces, and rounds each allocation up
 @pytest.mark.parametrize("precision", TOLERANCES)
 @pytest.mark.parametrize("micro_batch", [1, 2])
@@ -128,6 +131,7 @@ def test_the_check_fits_into_the_memory_of_a_step(task, micro_batch, precision, 
     assert ("only bf16 fits into memory" in caplog.text) == needs_bf16
 
 
+@pytest.mark.release
 @pytest.mark.stand_in_gpu
 def test_an_automatic_micro_batch_shrinks_if_the_check_runs_out_of_memory(private_job):
     expected = update_of(Wide(), private_job(Wide(), batch_size=4), "cpu")

@@ -31,6 +31,7 @@ class Images:
         return TensorDataset(images, torch.arange(32) % 3)
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -47,11 +48,13 @@ def test_a_gpu_trains_to_the_weights_of_a_cpu(settings):
     assert_alike(train(Images(), **settings), train(Images(), "cpu", **settings))
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(("precision", "tolerance"), [("fp16", 0.005), ("bf16", 0.03)])
 def test_half_precision_differs_only_by_its_rounding(precision, tolerance):
     assert 1e-5 < train(Images(), precision=precision).distance(train(Images(), "cpu")) < tolerance
 
 
+@pytest.mark.release
 def test_micro_batches_get_smaller_until_the_memory_is_enough(caplog):
     task = Images(side=128)  # each activation of the 32 images takes 33 MB
     with memory_limit(80e6):
@@ -97,6 +100,7 @@ def waits_per_step(task, **settings):
     return (len(long_job) - len(short_job)) / 10
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("micro_batch", [0, 4])
 @pytest.mark.parametrize("task", [Images, ClassWeights, Counted, WholeBatch, OnTheGpu])
 def test_a_step_does_not_wait_for_the_gpu(task, micro_batch):

@@ -67,6 +67,7 @@ def test_a_compressed_model_has_the_metrics_of_the_cpu(task: str, version: Path,
     assert (tmp_path / "exported").read_bytes() == (tmp_path / "expected").read_bytes()
 
 
+@pytest.mark.release
 @pytest.mark.stand_in_gpu  # a real GPU allocates in blocks of 2 MiB
 def test_a_model_is_measured_in_batches_that_fit(task: str, version: Path):
     expected = measure(version, task, {})
@@ -74,10 +75,12 @@ def test_a_model_is_measured_in_batches_that_fit(task: str, version: Path):
         assert measure(version, task, {}) == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.release
 def test_an_onnx_file_computes_what_the_model_does(task: str, version: Path, tmp_path: Path):
     assert export(version, "--onnx", "--task", task, "--out", tmp_path / "model.onnx")["difference"] < 1e-5
 
 
+@pytest.mark.release
 def test_a_hubs_folder_has_the_versions_weights(task: str, version: Path, tmp_path: Path):
     federation = Federation(tmp_path)
     for name in HOSPITALS:

@@ -36,7 +36,7 @@ def peaks_with_and_without_checks(task, **settings):
     return [peak_bytes(task, session, **settings) - in_use for _ in range(2)]
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 @pytest.mark.parametrize("micro_batch", [1, 2, 4])
 @pytest.mark.parametrize("task", [Language, Deep, Wide])
@@ -46,6 +46,7 @@ def test_the_checks_take_no_more_memory_than_the_steps(task, micro_batch, precis
     assert not caplog.records
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("settings", [{}, {"mu": 0.1, "precision": "fp16", "clip_norm": 1.0}], ids=str)
 def test_a_job_frees_its_optimizer_without_the_garbage_collector(settings):
     task = Wide()
@@ -62,6 +63,7 @@ def test_a_job_frees_its_optimizer_without_the_garbage_collector(settings):
         gc.enable()
 
 
+@pytest.mark.release
 def test_a_check_that_needs_two_examples_is_skipped_with_a_warning_if_only_one_fits(caplog):
     task = LanguageWithCriterion()
     _, step_bytes = peaks_with_and_without_checks(task, micro_batch=1)
@@ -75,6 +77,7 @@ def test_a_check_that_needs_two_examples_is_skipped_with_a_warning_if_only_one_f
     assert "too little memory to check that the parts of a batch give the step of the whole" in warning
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("room", [1.02, 1.1, 1.2, 1.4, 1.6])
 def test_a_check_that_runs_out_of_memory_leaves_the_weights_as_they_were(room):
     _, step_bytes = peaks_with_and_without_checks(FrozenFeatures(), micro_batch=1)
@@ -87,6 +90,7 @@ def test_a_check_that_runs_out_of_memory_leaves_the_weights_as_they_were(room):
     assert_alike(actual, train(FrozenFeatures(), "cpu", steps=1))
 
 
+@pytest.mark.release
 def test_micro_batches_shrink_for_an_algorithm_with_its_own_work_too():
     def weights(**train):
         history = simulate([Deep()], algorithm=FedDyn(), rounds=1, train={"batch_size": 8, "steps": 1, **train})
@@ -98,6 +102,7 @@ def test_micro_batches_shrink_for_an_algorithm_with_its_own_work_too():
         torch.testing.assert_close(weights(micro_batch="auto"), expected)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("plan", [Parallel(), Parallel(shard=2)], ids=["ddp", "shard"])
 def test_two_ranks_rehearse_with_no_more_examples_than_a_micro_batch(plan, tmp_path):
     job = replace(make_job(Deep(), tmp_path, steps=1, micro_batch=1), parallel=plan)

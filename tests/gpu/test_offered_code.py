@@ -59,6 +59,7 @@ def first_model(tmp_path) -> None:
     initial_model(load_task(write_files(OFFER, tmp_path / "author"), {"data": ""}), 0, tmp_path / "model")
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("first_model")
 def test_a_round_in_the_sandbox_uses_both_gpus(tmp_path, monkeypatch):
     install_stand_in(tmp_path / "packages", monkeypatch)

@@ -60,6 +60,7 @@ def test_a_script_for_torchrun_equals_its_plain_loop(tmp_path: Path):
     assert largest_difference(model, expected) < 2e-3
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["with_lightning.py", "with_hugging_face.py", "with_torchrun.py"])
 def test_auto_gives_the_same_model_on_two_gpus_as_on_one(name: str, tmp_path: Path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -70,6 +71,7 @@ def test_auto_gives_the_same_model_on_two_gpus_as_on_one(name: str, tmp_path: Pa
     assert largest_difference(on_two, on_one) < 1e-4
 
 
+@pytest.mark.release
 def test_a_script_for_the_cpu_stays_there_and_only_its_first_process_trains(tmp_path: Path):
     source = TRAIN.replace("range(1, 5)", "range(1, 3)")
     expected = plain_fedavg(write(tmp_path, source), [[]])
@@ -95,6 +97,7 @@ for epoch in murmur.epochs(range(1), model, 10):
 """
 
 
+@pytest.mark.release
 def test_a_script_keeps_tf32_and_its_steps_do_not_wait_for_the_gpu(tmp_path: Path):
     file = write(tmp_path, STEPS_WITHOUT_WAITS)
     assert simulate([Script(file)]).rounds[0].train_loss == -150

@@ -183,7 +183,7 @@ def devices_in(task: Site) -> list[torch.device]:
     return [tensor.device for tensor in (task.x, task.y, *buffers)]
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("kind", TASKS)
 def test_a_task_gives_the_results_of_the_cpu_and_stays_where_it_is(kind: type[Site], way: str) -> None:
@@ -222,6 +222,7 @@ class Unwrapping(nn.Linear):
         return super().forward(values_of(input))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", [{}, {"secure": "ideal"}, {"test": CentralTest(clients=1)}], ids=str)
 @pytest.mark.parametrize("container", [dict, Fields, Movable])
 def test_inputs_and_targets_may_be_containers(container: Any, how: dict[str, Any]) -> None:
@@ -247,6 +248,7 @@ def test_inputs_and_targets_may_be_containers(container: Any, how: dict[str, Any
     assert_same(on_gpu, on_cpu)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("inplace", [False, True])
 def test_clients_that_train_together_draw_the_dropout_masks_that_they_draw_alone(inplace: bool) -> None:
     class Dropping(Site):
@@ -271,6 +273,7 @@ def test_the_seed_decides_weights_that_are_drawn_on_the_gpu() -> None:
     assert torch.equal(torch.cuda.get_rng_state(), callers_state)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS)
 def test_a_module_that_the_user_holds_returns_to_its_device(way: str) -> None:
     backbone = nn.Linear(4, 8)
@@ -289,6 +292,7 @@ def test_a_module_that_the_user_holds_returns_to_its_device(way: str) -> None:
     assert backbone.weight.is_cuda
 
 
+@pytest.mark.release
 def test_clients_are_made_of_arrays_and_a_model_on_the_gpu() -> None:
     task = Site(0, 40)
     model = mlp()
@@ -321,11 +325,13 @@ ROUNDS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ROUNDS)
 def test_each_kind_of_round_gives_the_results_of_the_cpu(name: str) -> None:
     assert_same(*on_both(lambda: simulate(sites(), **SETTINGS, **ROUNDS[name])))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 def test_mixed_precision_is_close_to_float32(precision: str) -> None:
     class WithoutScores(Site):
@@ -337,6 +343,7 @@ def test_mixed_precision_is_close_to_float32(precision: str) -> None:
     assert_same(mixed, exact, tolerance=0.02)
 
 
+@pytest.mark.release
 def test_a_resumed_run_ends_with_the_model_of_a_whole_one(tmp_path: Path) -> None:
     def interrupt(round: Any) -> None:
         raise KeyboardInterrupt
@@ -354,6 +361,7 @@ def test_a_resumed_run_ends_with_the_model_of_a_whole_one(tmp_path: Path) -> Non
 # Measurements
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [AlreadyOnGpu, CriterionWithGpuTensor])
 def test_a_central_test_gives_the_results_of_the_cpu(kind: type[Site]) -> None:
     on_gpu, on_cpu = on_both(lambda: simulate(sites(kind), **SETTINGS, test=CentralTest(task=kind(9, 20))))
@@ -361,6 +369,7 @@ def test_a_central_test_gives_the_results_of_the_cpu(kind: type[Site]) -> None:
     assert on_gpu.tests[2] == pytest.approx(on_cpu.tests[2], rel=1e-4)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [Site, AlreadyOnGpu])
 def test_baselines_are_those_of_the_cpu(kind: type[Site]) -> None:
     on_gpu, on_cpu = on_both(lambda: simulate(sites(kind), **SETTINGS, baselines=True))
@@ -369,6 +378,7 @@ def test_baselines_are_those_of_the_cpu(kind: type[Site]) -> None:
             assert on_gpu.baselines.matrix[trained_at][tested_at] == pytest.approx(metrics, rel=1e-4, nan_ok=True)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("unit", ["example", "client"])
 def test_an_audit_finds_what_it_finds_on_the_cpu(unit: Any) -> None:
     recipe = parse_recipe({"name": "audit", "task": "audit", **SETTINGS})
@@ -400,6 +410,7 @@ class LargeActivations(Site):
         return nn.Sequential(*stretch, nn.Linear(4, 3))
 
 
+@pytest.mark.release
 @pytest.mark.stand_in_gpu
 def test_a_central_test_needs_no_more_memory_than_training() -> None:
     with free_memory(megabytes=3):
@@ -409,6 +420,7 @@ def test_a_central_test_needs_no_more_memory_than_training() -> None:
     assert on_gpu.tests[2] == pytest.approx(on_cpu.tests[2], rel=1e-4)
 
 
+@pytest.mark.release
 @pytest.mark.stand_in_gpu
 def test_clients_train_one_after_the_other_if_their_data_does_not_fit_together() -> None:
     class LargeData(Site):
@@ -427,6 +439,7 @@ def test_clients_train_one_after_the_other_if_their_data_does_not_fit_together()
     assert_same(on_gpu, on_cpu)
 
 
+@pytest.mark.release
 @pytest.mark.stand_in_gpu
 def test_vectorized_training_frees_the_gpus_memory_without_the_garbage_collector() -> None:
     simulate(sites(), **SETTINGS, backend="vectorized")  # imports leave cycles that hold their callers
@@ -440,7 +453,7 @@ def test_vectorized_training_frees_the_gpus_memory_without_the_garbage_collector
         gc.enable()
 
 
-@pytest.mark.matrix
+@pytest.mark.release
 @pytest.mark.stand_in_gpu
 @pytest.mark.parametrize("backend", ["vectorized", "sequential"])
 @pytest.mark.parametrize("kind", [Site, ClassWeights, CriterionWithBuffer, CriterionWithCount, LossWithCount])
@@ -458,6 +471,7 @@ def test_more_steps_do_not_wait_more_often_for_the_gpu(kind: type[Site], backend
 # Worker processes
 
 
+@pytest.mark.release
 def test_worker_processes_refuse_a_gpu_and_work_when_it_is_hidden() -> None:
     with pytest.raises(OperatorError, match='CUDA_VISIBLE_DEVICES=""'):
         simulate(sites(), backend="processes")

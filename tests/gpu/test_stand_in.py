@@ -107,6 +107,7 @@ with pytest.raises(RuntimeError, match="device-side assert"):
 """
 
 
+@pytest.mark.release
 def test_nccl_refuses_cpu_tensors_and_a_wrong_class_makes_the_device_unusable(tmp_path):
     process = run_python("-c", LASTING_MISTAKES, tmp_path / "store", GLOO_SOCKET_IFNAME="lo")
     assert process.returncode == 0, process.stderr
@@ -241,11 +242,13 @@ def test_a_wait_warns_or_fails_on_request():
 # Starting
 
 
+@pytest.mark.release
 def test_a_program_can_hide_gpus_before_it_imports_torch():
     program = "import os; os.environ['CUDA_VISIBLE_DEVICES'] = '1'; import torch; print(torch.cuda.device_count())"
     assert run_python("-c", program, STAND_IN_GPUS="2").stdout == "1\n"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("variables", "remedy"),
     [({"PATH": ""}, "Install g++"), ({"CUDA_VISIBLE_DEVICES": ""}, "unset CUDA_VISIBLE_DEVICES")],

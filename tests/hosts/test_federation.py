@@ -73,7 +73,7 @@ def assert_model_of_simulation(network: Network) -> None:
         torch.testing.assert_close(model[name], expected, atol=1e-4, rtol=0)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_squid_and_two_machines_give_the_simulated_model_through_a_partition_and_a_power_loss(network: Network):
     hub = start_federation(network, at_lyon=MACHINES)
     lyon, oslo, gpu2 = (network.hosts[name] for name in ("lyon", "oslo", "gpu2"))

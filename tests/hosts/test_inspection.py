@@ -8,7 +8,7 @@ from ..waiting import wait_until
 from . import squid
 from .network import Network
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 ISSUE = (
     "openssl req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out chain.pem -subj /CN=new.test -CA ca.pem "

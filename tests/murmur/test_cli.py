@@ -33,6 +33,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         yield folder
 
 
+@pytest.mark.release
 def test_an_organization_is_invited_enrolled_approved_and_revoked(data: Path, tmp_path: Path):
     join = json.loads(murmur("coordinator", "invite", "clinic", "--data", data, "--json").out)["join"]
     task = tmp_path / "task.py"
@@ -50,6 +51,7 @@ def test_an_organization_is_invited_enrolled_approved_and_revoked(data: Path, tm
     assert again.code == 1 and "invite a revoked organization again" in again.err
 
 
+@pytest.mark.release
 def test_a_run_is_started_shown_listed_and_stopped_and_its_first_model_pulled(data: Path, tmp_path: Path):
     (tmp_path / "task.py").write_text(TASK)
     (tmp_path / "recipe.toml").write_text(RECIPE)
@@ -108,6 +110,7 @@ def test_a_model_that_cannot_be_written_leaves_a_message_and_no_file(data: Path,
     assert "simulation" not in lost.err
 
 
+@pytest.mark.release
 def test_a_run_is_paused_resumed_and_stopped_while_it_is_watched(data: Path, run: str):
     watch = [sys.executable, "-m", "murmur", "run", "watch", run, "--data", str(data), "--json"]
     with subprocess.Popen(watch, stdout=subprocess.PIPE, text=True) as watching:
@@ -130,6 +133,7 @@ def test_a_run_is_paused_resumed_and_stopped_while_it_is_watched(data: Path, run
     assert again.code == 1 and "the run is stopped" in again.err
 
 
+@pytest.mark.release
 def test_a_latin_1_terminal_gets_a_hyphen_for_a_dash(data: Path, run: str):
     for command in (("run", "list"), ("coordinator", "clients")):
         done = subprocess.run(
@@ -209,6 +213,7 @@ def test_a_run_and_a_model_tell_who_is_in_them(data: Path, run: str):
     assert murmur("model", "show", f"{run}@1", "--data", data).code == 1
 
 
+@pytest.mark.release
 def test_an_alias_is_promoted_pulled_by_name_and_rolled_back(data: Path, run: str, tmp_path: Path):
     (tmp_path / "task.py").write_text(TASK)
     (tmp_path / "recipe.toml").write_text(RECIPE.replace('name = "t"', 'name = "line"'))
@@ -242,6 +247,7 @@ def test_an_alias_is_promoted_pulled_by_name_and_rolled_back(data: Path, run: st
         murmur("run", "stop", id, "--data", data)
 
 
+@pytest.mark.release
 def test_a_promotion_warns_if_other_sites_measured_the_version(data: Path, run: str, tmp_path: Path):
     (tmp_path / "recipe.toml").write_text(RECIPE.replace('name = "t"', 'name = "sites"'))
     start = ("run", "start", tmp_path / "recipe.toml", "--task", f"{tmp_path / 'task.py'}:Line", "--data", data)
@@ -290,6 +296,7 @@ def test_manifests_are_fetched_by_those_who_may_read_them(data: Path, run: str, 
     assert refused.code == 4 and "not selected for this run" in refused.err
 
 
+@pytest.mark.release
 def test_models_are_in_the_folder_set_by_blobs(tmp_path: Path):
     (tmp_path / "task.py").write_text(TASK)
     (tmp_path / "recipe.toml").write_text(RECIPE)
@@ -379,6 +386,7 @@ def test_an_interrupted_simulation_prints_how_to_resume_it(tmp_path: Path, monke
     )
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("changes", "masked"),
     [((), False), (("train.lr=0.1",), False), (("secure.ring_bits=24",), True), (("secure.on=true",), True)],

@@ -141,7 +141,7 @@ def coordinator(tmp_path: Path) -> Iterator[None]:
         yield
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("coordinator")
 def test_an_admins_commands_name_the_data_folder():
     Path("study.toml").write_text(STUDY)
@@ -166,7 +166,7 @@ def test_an_admins_commands_name_the_data_folder():
         assert str(parse(printed(murmur(*arguments.split(), "--data", DATA), start))["data"]) == DATA
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("coordinator")
 def test_an_interrupted_simulation_continues_with_its_options(monkeypatch: pytest.MonkeyPatch):
     def interrupt(*_: object) -> None:

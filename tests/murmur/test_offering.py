@@ -33,7 +33,7 @@ def test_an_offer_has_the_imported_files_and_packages(reference):
     assert offer.requirements == ("Torch>=2", "pyyaml", "scikit-learn")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("saved", [TASK.replace("\n", "\r\n").encode(), TASK.encode("utf-8-sig")])
 def test_a_file_from_windows_gives_the_same_hash(reference, tmp_path, saved):
     clean = make_offer("t", reference)

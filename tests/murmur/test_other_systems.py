@@ -41,7 +41,7 @@ def test_other_errors_keep_their_traceback(monkeypatch: pytest.MonkeyPatch):
             raise error
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_on_windows_tables_are_checked_and_their_analysis_is_refused_in_one_line(tmp_path: Path):
     study, mapping = (str(shutil.copy(DATA / name, tmp_path)) for name in ("study.toml", "map.toml"))
     shutil.copy(DATA / "processed.cleveland.data", tmp_path / "patients.csv")

@@ -80,6 +80,7 @@ def test_no_report_is_written_if_the_matches_are_rejected():
     assert load_mapping(Path("heart/berlin.toml")).columns["age"].guess
 
 
+@pytest.mark.release
 def test_a_script_gets_a_report_that_names_the_guesses_until_it_confirms_them():
     assert "add --yes" in try_study(*HEART).out
     assert "check or confirm" in Path("heart/report/report.html").read_text()
@@ -87,6 +88,7 @@ def test_a_script_gets_a_report_that_names_the_guesses_until_it_confirms_them():
     assert "check or confirm" not in Path("heart/report/report.html").read_text()
 
 
+@pytest.mark.release
 def test_without_a_dictionary_the_estimates_are_those_of_the_pooled_rows(pooled: np.ndarray):
     study = prepare_study(TABLES, "heart", outcome="ill")
     assert study.dictionary.person == "id" and "site" not in study.dictionary.columns
@@ -102,11 +104,13 @@ def test_without_a_dictionary_the_estimates_are_those_of_the_pooled_rows(pooled:
     assert table_one["by"] == "ill"
 
 
+@pytest.mark.release
 def test_a_continuous_outcome_gets_a_linear_regression_and_a_table_without_groups():
     table_one, fit = prepare_study(TABLES, "heart", outcome="weight").report()
     assert (table_one.kind, fit.to_dict()["family"]) == ("statistics", "linear")
 
 
+@pytest.mark.release
 def test_the_event_of_two_codes_is_stated_in_a_script_and_asked_once_at_a_terminal():
     for table in TABLES:
         change_column(table, 4, lambda ill: int(ill) + 1)
@@ -118,6 +122,7 @@ def test_the_event_of_two_codes_is_stated_in_a_script_and_asked_once_at_a_termin
     assert prepare_study(TABLES, "heart").outcomes_without_event() == []
 
 
+@pytest.mark.release
 def test_a_named_event_is_kept_for_later_commands():
     for table in TABLES:
         change_column(table, 4, lambda ill: int(ill) + 1)
@@ -125,6 +130,7 @@ def test_a_named_event_is_kept_for_later_commands():
     assert "ill = 1: logistic regression" in try_study(*TABLES, "--formula", "ill ~ weight").out
 
 
+@pytest.mark.release
 def test_the_first_report_passes_over_row_numbers_follow_up_times_and_redundant_columns():
     rng = random.Random(0)
     for site in "abc":
@@ -144,6 +150,7 @@ def test_the_first_report_passes_over_row_numbers_follow_up_times_and_redundant_
     assert study.report([time.reason.split("'")[1].replace("…", "age")])[-1].family == "cox"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("term", ["site", "factor(site)", "(1 | site)"])
 def test_the_centre_in_a_formula_gives_the_estimate_of_the_pooled_rows_with_that_term(term: str, pooled: np.ndarray):
     intercepts = np.eye(len(TABLES)).repeat(60, axis=0)
@@ -158,6 +165,7 @@ def test_the_centre_in_a_formula_gives_the_estimate_of_the_pooled_rows_with_that
         assert adjusted["estimates"][-1]["coefficient"] == pytest.approx(slope)
 
 
+@pytest.mark.release
 def test_the_command_says_that_site_effects_replace_the_centre_but_not_its_interaction():
     refused = try_study(*TABLES, "--formula", "age ~ ill * site")
     assert " ".join(refused.err.split()).endswith("it is constant within each table: leave out that term")
@@ -200,6 +208,7 @@ def report_table(name: str) -> list[list[str]]:
     return [[cell.strip() for cell in row] for row in csv.reader(file.read_text("utf-8-sig").splitlines())]
 
 
+@pytest.mark.release
 def test_the_first_report_counts_codes_by_level_and_has_no_model_of_all_columns():
     rows = write_trial(
         {
@@ -274,6 +283,7 @@ def test_one_high_value_that_resembles_a_rare_code_is_a_value(cells: list[int], 
     assert ("stay" in prepare_study(TABLES, "heart", outcome="age").unusable_columns()) == is_code
 
 
+@pytest.mark.release
 def test_the_advice_about_overdispersion_can_be_followed_with_the_same_command():
     arguments = (*TABLES, "--formula", "age ~ ill", "--family", "poisson")
     assert "scaled or robust" in try_study(*arguments).out
@@ -284,6 +294,7 @@ def test_the_likely_event_is_not_the_category_that_begins_with_a_negation():
     assert likely_events(Column(categories=("moderate or severe", "none or mild"))) == ["moderate or severe"]
 
 
+@pytest.mark.release
 def test_rows_without_an_outcome_do_not_make_crude_counts_safe():
     outcomes = iter([1] * 2 + [0] * 18 + [""] * 12 + [0, 1] * 150)
     blanks = iter([True] * 20)
@@ -296,6 +307,7 @@ def test_rows_without_an_outcome_do_not_make_crude_counts_safe():
     assert prepare_study(TABLES, "heart", outcome="ill").write_report().crude.uncounted == ["ill ~ stage"]
 
 
+@pytest.mark.release
 def test_codes_that_a_regression_or_the_groups_use_as_numbers_are_not_counted_by_level():
     write_trial({name: lambda rng: rng.randint(0, 4) for name in ("score", "dose", "grade")})
     formulas = ["score ~ dose + factor(grade)"]
@@ -351,6 +363,7 @@ def test_a_rare_code_is_suppressed_with_a_neighbour_and_gets_no_mean_beside_its_
         study.stats(columns=["age > 60"])
 
 
+@pytest.mark.release
 def test_a_number_that_is_constant_in_a_group_has_no_deviation_there():
     write_trial(
         {"age": lambda rng: round(rng.gauss(60, 9), 2), "stay": lambda rng: rng.choice([182, rng.randint(0, 99)])}
@@ -360,6 +373,7 @@ def test_a_number_that_is_constant_in_a_group_has_no_deviation_there():
     assert table.groups[1].columns["stay"].deviation == 0
 
 
+@pytest.mark.release
 def test_a_second_command_prints_no_note_of_an_earlier_model():
     write_trial(
         {
@@ -383,6 +397,7 @@ def test_a_short_table_as_r_prints_it_is_read():
     assert read_table("a.txt").columns["pop"] == ["3059", "800", "710"]
 
 
+@pytest.mark.release
 def test_a_status_with_three_codes_is_not_regressed_linearly():
     for table in TABLES:
         change_column(table, 2, lambda age: int(age) % 3)
@@ -394,6 +409,7 @@ def test_a_status_with_three_codes_is_not_regressed_linearly():
     assert "Crude odds ratios for status = 1 or 2" in try_study(*TABLES, answers="3\n1 or 2\n").out
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_second_call", [False, True])
 def test_a_formula_gets_its_columns_and_levels_whatever_was_guessed(is_second_call: bool):
     columns = {
@@ -416,6 +432,7 @@ def test_a_formula_gets_its_columns_and_levels_whatever_was_guessed(is_second_ca
     assert fit["estimates"][-1]["coefficient"] == pytest.approx(slope)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("first_numbers", [(1, 1, 1), (1, 101, 201), (1, 37, 73)])
 def test_visits_are_found_by_their_values_and_count_as_their_people(first_numbers: tuple[int, ...]):
     rng = random.Random(0)
@@ -460,6 +477,7 @@ def write_pain_tables() -> None:
         Path(table).write_text("\n".join(["pain,treated,days,died", *rows]))
 
 
+@pytest.mark.release
 def test_the_order_of_a_rare_level_is_asked_once():
     write_pain_tables()
     arguments = (*TABLES, "--formula", "died ~ pain")
@@ -469,6 +487,7 @@ def test_the_order_of_a_rare_level_is_asked_once():
     assert "pain: Moderate + Severe" in try_study(*arguments).out
 
 
+@pytest.mark.release
 def test_the_event_of_several_outcomes_is_stored():
     write_pain_tables()
     try_study(*TABLES, "--outcome", "pain", "--event", "Moderate or Severe")
@@ -479,6 +498,7 @@ def test_the_event_of_several_outcomes_is_stored():
     assert "Moderate" in Path("heart/questions.toml").read_text()
 
 
+@pytest.mark.release
 def test_a_random_intercept_and_a_count_are_asked_about_once():
     rng = random.Random(0)
     for table in TABLES:
@@ -492,6 +512,7 @@ def test_a_random_intercept_and_a_count_are_asked_about_once():
     assert (fit.family, fit.errors, fit.people) == ("poisson", "clustered", 60)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("terms", "curve_count"), [("treated + pain", 2), ("pain + treated", 1)])
 def test_a_cox_regression_comes_with_its_curves(terms: str, curve_count: int):
     write_pain_tables()
@@ -533,6 +554,7 @@ def test_an_age_with_its_age_group_identifies_nobody():
     assert prepare_study(TABLES, "heart", outcome="ill").repeated_people() is None
 
 
+@pytest.mark.release
 def test_the_unit_of_a_follow_up_time_is_asked_once():
     done = try_study(*TABLES, "--formula", "Surv(age, ill) ~ weight", answers="days\n")
     assert done.code == 0 and "What is the unit of age" in done.out
@@ -540,6 +562,7 @@ def test_the_unit_of_a_follow_up_time_is_asked_once():
     assert study.dictionary.columns["age"].unit == "days" and not any(site.unconfirmed for site in study.sites)
 
 
+@pytest.mark.release
 def test_crude_estimates_equal_single_regressions_and_codes_get_one_for_each_level():
     for table in TABLES:
         change_column(table, 3, lambda weight: 1 + int(float(weight)) % 3)
@@ -584,6 +607,7 @@ def test_a_table_in_another_unit_is_doubted_until_it_has_a_factor():
     assert not prepare_study(TABLES, "heart").sites[1].unconfirmed
 
 
+@pytest.mark.release
 def test_a_red_column_refuses_only_a_formula_that_has_it_until_its_map_is_corrected():
     replace_in("berlin.csv", "B001;29;m", "B001;290;m")
     assert try_study(*HEART, "--yes", "--formula", "ill ~ sex").code == 0
@@ -598,6 +622,7 @@ def test_a_red_column_refuses_only_a_formula_that_has_it_until_its_map_is_correc
     assert "290 → missing" in next(match for match in study.sites[1].columns.matches if match.name == "age").changes
 
 
+@pytest.mark.release
 def test_an_unmatched_column_is_named_and_left_out_until_the_map_has_it():
     change_column("c.csv", 2, lambda age: int(age) * 365)  # so that its values don't give it away
     replace_in("c.csv", "site,id,age,weight", "site,id,x1,weight")
@@ -609,6 +634,7 @@ def test_an_unmatched_column_is_named_and_left_out_until_the_map_has_it():
     assert "180 complete rows" in try_study(*TABLES, "--formula", "ill ~ age").out
 
 
+@pytest.mark.release
 def test_a_second_run_keeps_edited_questions_and_replaces_the_report():
     try_study(*TABLES, "--formula", "ill ~ age", "--formula", "ill ~ weight")
     Path("heart/report/2024-mine.csv").touch()
@@ -623,6 +649,7 @@ def test_a_second_run_keeps_edited_questions_and_replaces_the_report():
     assert Path("heart/report/2024-mine.csv").exists() and not [*Path("heart/report").glob("3-*")]
 
 
+@pytest.mark.release
 def test_refused_parts_get_their_reasons_and_leave_the_rest():
     for table in TABLES:  # only the 9 youngest at each site are ill, so age separates the outcomes
         rows = [
@@ -652,6 +679,7 @@ def test_tables_with_the_same_stem_get_separate_maps():
     assert [site.map.stem for site in prepare_study(tables[::-1], "heart").sites] == names[::-1]
 
 
+@pytest.mark.matrix(at_most=5)
 @pytest.mark.parametrize(
     ("tables", "folder", "outcome", "message"),
     [
@@ -714,12 +742,14 @@ def test_a_table_with_other_codes_is_doubted_until_they_are_mapped():
     assert unconfirmed() == [[], [], []]
 
 
+@pytest.mark.release
 def test_the_report_names_a_doubt_about_a_unit_that_no_one_has_confirmed():
     change_column("b.csv", 3, lambda weight: round(float(weight) / 0.4536, 1))
     assert "add --yes" in try_study(*TABLES, "--outcome", "ill").out
     assert "check or confirm" in Path("heart/report/report.html").read_text()
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize("code", ["999", "-9", "996"])
 @pytest.mark.parametrize("remedy", ['missing = ["CODE"]', 'values = {"CODE" = "CODE"}'])
 def test_a_code_for_missing_values_is_refused_until_the_map_decides(code: str, remedy: str):
@@ -731,6 +761,7 @@ def test_a_code_for_missing_values_is_refused_until_the_map_decides(code: str, r
     prepare_study(TABLES, "heart").check()
 
 
+@pytest.mark.matrix(at_most=6)
 @pytest.mark.parametrize("person", ["PatientID", "ptno", "participant", "patient_id"])
 @pytest.mark.parametrize("visit", ["visit_id", "id", ""])
 def test_the_person_is_found_by_its_name_next_to_the_numbers_of_visits(person: str, visit: str):
@@ -787,6 +818,7 @@ def test_a_confirmed_column_is_still_checked_after_its_table_has_changed():
         prepare_study(TABLES, "heart").check()
 
 
+@pytest.mark.release
 def test_a_filter_selects_the_rows_of_a_regression(pooled: np.ndarray):
     done = try_study(*TABLES, "--formula", "ill ~ weight", "--where", "age >= 50")
     assert f"{(pooled[:, 0] >= 50).sum()} complete rows from 3 sites, where age ≥ 50" in " ".join(done.out.split())
@@ -825,6 +857,7 @@ def test_a_grade_with_35_levels_is_no_free_text():
     assert len(prepare_study(TABLES, "heart", outcome="ill").dictionary.columns["grade"].categories) == 35
 
 
+@pytest.mark.release
 def test_a_column_that_is_left_out_raises_no_doubts_and_is_not_confirmed():
     change_column("b.csv", 3, lambda weight: round(float(weight) / 0.4536, 1))
     change_column("c.csv", 3, lambda weight: "heavy")

@@ -51,6 +51,7 @@ def look(folder: Path, **changes: Any) -> Search:
     return tune(given.pop("recipe", BASE), given.pop("federation", federation), folder=folder, **given)
 
 
+@pytest.mark.release
 def test_halving_finds_the_best_of_eight_rates_and_the_same_trials_for_the_same_seed(tmp_path: Path):
     found = look(tmp_path / "a")
     assert found.best and found.best.params == {"train.lr": 1.0} and found.best.value == pytest.approx(0.0, abs=1e-12)
@@ -63,6 +64,7 @@ def test_halving_finds_the_best_of_eight_rates_and_the_same_trials_for_the_same_
     assert other.best and other.best.params == found.best.params
 
 
+@pytest.mark.release
 def test_without_pruning_every_trial_ends_in_the_loss_that_its_rate_leaves(tmp_path: Path):
     found = look(tmp_path, pruner="none")
     for trial in found.trials:
@@ -110,6 +112,7 @@ def test_epsilon_is_that_of_all_trials_together_pruned_ones_too(tmp_path: Path, 
     assert found.epsilons["clients"].unit == "client"
 
 
+@pytest.mark.release
 def test_with_dp_sgd_each_clients_own_trainings_add_up(tmp_path: Path):
     local = BASE | {"rounds": 1, "dp": {"mode": "local", "noise_multiplier": 1.5, "delta": 1e-3}}
     found = look(tmp_path, recipe=local, space={"train.lr": [0.1, 0.2]}, pruner="none")
@@ -118,6 +121,7 @@ def test_with_dp_sgd_each_clients_own_trainings_add_up(tmp_path: Path):
     assert {e.value for e in found.epsilons.values()} == {twice} and len(found.epsilons) == 3
 
 
+@pytest.mark.release
 def test_a_budget_ends_the_search_before_the_trial_that_could_exceed_it(tmp_path: Path):
     def spent(rounds: int) -> float:
         return epsilon([PrivacyEvent(noise_multiplier=2.0, count=rounds)], 1e-5, unit="client").value
@@ -131,6 +135,7 @@ def test_a_budget_ends_the_search_before_the_trial_that_could_exceed_it(tmp_path
     assert more.epsilons["clients"].value == pytest.approx(spent(12))
 
 
+@pytest.mark.release
 def test_a_rate_at_which_training_diverges_is_a_failed_trial_and_not_the_end(tmp_path: Path):
     found = look(tmp_path, space={"train.lr": [0.5, 1000.0]}, recipe=BASE | {"rounds": 10}, pruner="none")
     assert sorted(t.state for t in found.trials) == ["complete", "failed"]
@@ -138,6 +143,7 @@ def test_a_rate_at_which_training_diverges_is_a_failed_trial_and_not_the_end(tmp
     assert next(t for t in found.trials if t.state == "failed").value is None
 
 
+@pytest.mark.release
 def test_a_folder_keeps_one_search(tmp_path: Path):
     look(tmp_path, trials=1, space={"train.lr": "0.1..1"})
     with pytest.raises(OperatorError, match="another space"):
@@ -163,11 +169,13 @@ def test_a_space_that_cannot_be_searched_says_why(tmp_path: Path, space: dict[st
         look(tmp_path, space=space)
 
 
+@pytest.mark.release
 def test_a_metric_that_the_run_does_not_have_is_named(tmp_path: Path):
     found = look(tmp_path, metric="auc", space={"train.lr": [0.1, 0.2]})
     assert found.best is None and "no metric 'auc' (it has: loss)" in found.trials[0].reason
 
 
+@pytest.mark.release
 def test_the_command_reads_the_table_of_a_recipe_and_writes_the_best_one(tmp_path: Path):
     (tmp_path / "task.py").write_text(Path(__file__).with_name("planted.py").read_text())
     recipe = tmp_path / "recipe.toml"
@@ -241,6 +249,7 @@ def on_coordinator(client: Runs, folder: Path, **changes: Any) -> Search:
     return look(folder, coordinator=client, first_model=first_model, federation=None, **changes)
 
 
+@pytest.mark.release
 def test_trials_are_runs_on_a_coordinator_and_the_pruned_ones_are_stopped(tmp_path: Path):
     client = Runs()
     found = on_coordinator(client, tmp_path)
@@ -256,6 +265,7 @@ def test_epsilon_of_runs_counts_the_sums_that_the_coordinator_took(tmp_path: Pat
     assert found.epsilons["clients"].value == pytest.approx(eight)
 
 
+@pytest.mark.release
 def test_a_coordinator_that_cannot_be_reached_fails_no_trial(tmp_path: Path):
     class Away(Runs):
         away = True
@@ -279,6 +289,7 @@ def test_an_impossible_budget_is_refused(tmp_path: Path):
         on_coordinator(Runs(), tmp_path, recipe=local, budget=3.0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("where", ["started", "watched"])
 def test_a_run_that_was_left_going_is_found_again(tmp_path: Path, where: str):
     client = Runs(cut=where)

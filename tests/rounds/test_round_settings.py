@@ -87,6 +87,7 @@ def test_rounds_that_only_measure_do_not_advance_the_schedule() -> None:
     torch.testing.assert_close(measuring.state_dict(), plain.state_dict())
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["fedavg", "fedprox", "scaffold", "fednova", "fedadagrad", "feddyn", "ditto", "power_of_choice"]

@@ -65,6 +65,7 @@ def rmse(site: Site, weights: Any) -> Any:
     return pytest.approx(root_mean_squared_error(site.y[-12:], site.x[-12:] @ weights), rel=1e-4)
 
 
+@pytest.mark.release
 def test_baselines_train_as_long_as_the_run_from_its_first_model_without_its_strategy(init: Path) -> None:
     sites = {"a": Site(0, 18), "b": Site(5, 20), "c": Site(9, 25), "outside": OnlyTests(3, 12)}
     settings = recipe(rounds=ROUNDS, train=WHOLE, strategy={"name": "fedprox", "mu": 1.0})
@@ -91,6 +92,7 @@ def test_baselines_train_as_long_as_the_run_from_its_first_model_without_its_str
     assert history.to_json()["baselines"]["overall"]["people"] == 36
 
 
+@pytest.mark.release
 def test_a_stored_simulation_has_its_baselines_for_its_page(tmp_path: Path) -> None:
     history = simulate({"a": Site(0, 18), "b": Site(5, 20)}, recipe(rounds=1), baselines=True, store=tmp_path)
     with closing(Store(f"sqlite:///{tmp_path / 'murmur.db'}", clock=time.time)) as store:
@@ -102,6 +104,7 @@ def test_a_stored_simulation_has_its_baselines_for_its_page(tmp_path: Path) -> N
     assert stored.federated == pytest.approx(history.baselines.mean("federated", "rmse"))
 
 
+@pytest.mark.release
 def test_each_client_is_measured_with_its_own_parts_of_the_model(tmp_path: Path) -> None:
     history = simulate([Personal(k, 20) for k in (0, 9)], recipe(train=WHOLE), baselines=True, store=tmp_path)
     assert history.baselines is not None

@@ -24,6 +24,7 @@ def loss_of(clients: list[str], weights: Any) -> float:
     return float((errors**2).mean() / 2)
 
 
+@pytest.mark.release
 def test_clients_that_are_held_out_train_in_no_round_and_every_version_is_measured_on_them(tmp_path: Path) -> None:
     told = CentralTest(clients=2, every=2)
     history = simulate(tasks.lines(clients=6), recipe(rounds=5), test=told, seed=3, store=tmp_path)
@@ -41,6 +42,7 @@ def test_clients_that_are_held_out_train_in_no_round_and_every_version_is_measur
     assert (3, "test_loss") not in values
 
 
+@pytest.mark.release
 def test_a_run_that_gets_no_better_on_another_task_s_data_ends_and_has_finished(tmp_path: Path) -> None:
     """The test data has another slope, so after some rounds the clients' training increases the test loss."""
     other = tasks.Line(0, 8)
@@ -56,6 +58,7 @@ def test_a_run_that_gets_no_better_on_another_task_s_data_ends_and_has_finished(
     assert found.rounds[-1].kind == "evaluate"
 
 
+@pytest.mark.release
 def test_a_resumed_run_stops_at_the_same_round_as_an_uninterrupted_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

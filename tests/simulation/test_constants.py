@@ -94,6 +94,7 @@ STATISTICS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", [{}, {"backend": "sequential"}, {"secure": "ideal"}], ids=str)
 @pytest.mark.parametrize("name", CACHES)
 def test_a_cache_trains_as_in_a_script(name: str, how: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
@@ -101,16 +102,19 @@ def test_a_cache_trains_as_in_a_script(name: str, how: dict[str, Any], caplog: p
     assert warnings_of(caplog) == []
 
 
+@pytest.mark.release
 def test_a_cache_that_depends_on_the_longest_input_is_no_statistic(caplog: pytest.LogCaptureFixture) -> None:
     run(volatile(rescales, factor=torch.ones(())))
     assert warnings_of(caplog) == []
 
 
+@pytest.mark.release
 def test_the_evaluation_of_a_large_model_may_fill_a_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(side_effects, "SMALL", 0)
     assert_equals_script(CACHES["rotary"])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", STATISTICS)
 def test_a_statistic_is_named(name: str, caplog: pytest.LogCaptureFixture) -> None:
     run(STATISTICS[name])
@@ -139,6 +143,7 @@ def test_local_differential_privacy_needs_a_cache_that_is_filled_in_advance(tmp_
     train_privately(Case(lambda site: called_once(layers(Rotary)(site))), Session())
 
 
+@pytest.mark.release
 def test_dynamic_rotary_embeddings_of_transformers_train(caplog: pytest.LogCaptureFixture) -> None:
     transformers = pytest.importorskip("transformers")
     config = transformers.LlamaConfig(
@@ -202,6 +207,7 @@ class DropsWithBuffer(nn.Linear):
         return F.dropout(super().forward(input), training=self.training)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("part", "warning"),
     [

@@ -40,6 +40,7 @@ class Nameless(Table):
         return self.rows()
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["sequential", "vectorized", "processes"])
 def test_a_client_with_another_order_is_named_once_before_round_1(backend, caplog):

@@ -44,11 +44,13 @@ def scales_in_place(task: Any, split: str) -> Any:
     return None
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", WAYS)
 def test_data_that_changes_the_task_takes_effect_once(way: str) -> None:
     assert_equals_script(Case(members={"data": scales_in_place}), **WAYS[way])
 
 
+@pytest.mark.release
 def test_a_large_array_that_data_changes_gets_a_warning_and_a_single_change_is_right(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -63,6 +65,7 @@ def test_a_large_array_that_data_changes_gets_a_warning_and_a_single_change_is_r
     assert "changes a large array" in caplog.text
 
 
+@pytest.mark.release
 def test_an_optimizer_that_a_task_keeps_still_has_the_sites_own_model() -> None:
     def train(task: Any, context: Any) -> None:
         if context.round >= 3:  # after the trial
@@ -77,6 +80,7 @@ def test_an_optimizer_that_a_task_keeps_still_has_the_sites_own_model() -> None:
     assert_equals_script(replace(script, members={"train": train, "optimizer": None}), rounds=4, script=script)
 
 
+@pytest.mark.release
 def test_local_parts_of_one_module_for_all_tasks_start_as_model_made_them() -> None:
     def trained(model: Any) -> dict[str, Tensor]:
         return simulate(zoo.sites(Case(model, members={"local": ("2.*",)})), rounds=2, train=TRAIN).state_dict()
@@ -86,6 +90,7 @@ def test_local_parts_of_one_module_for_all_tasks_start_as_model_made_them() -> N
     torch.testing.assert_close(trained(lambda _: one_module), trained(new_module))
 
 
+@pytest.mark.release
 def test_checks_do_not_advance_a_streams_own_counter() -> None:
     class Shifted(IterableDataset[Any]):
         def __init__(self, task: Any) -> None:
@@ -148,6 +153,7 @@ def agreement(output: Any, target: Tensor) -> Tensor:
 TWO_VIEWS = Case(lambda _: Net(lambda net, views: [net.head(view) for view in views]), agreement)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("case", "collate", "micro_batch", "warning"),
     [
@@ -180,6 +186,7 @@ def test_stacked_views_of_randomly_transformed_examples_are_refused_in_micro_bat
         simulate(zoo.sites(case), rounds=1, train={"micro_batch": 2})
 
 
+@pytest.mark.release
 def test_baselines_are_measured_on_the_random_test_data_of_the_run() -> None:
     def data(task: Any, split: str) -> Any:
         x = torch.randn(40, 4)

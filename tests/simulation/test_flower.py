@@ -69,6 +69,7 @@ def distance(history: History, model: dict[str, torch.Tensor]) -> float:
     return max(float((t - model[name]).abs().max()) for name, t in ours.items() if t.is_floating_point())
 
 
+@pytest.mark.release
 def test_a_flower_app_gives_the_same_model_and_metrics_as_flowers_fedavg(flowers: Any) -> None:
     model, metrics, _ = flowers
     history = simulate(f"flower:{APP}", recipe(), clients=3)
@@ -79,15 +80,18 @@ def test_a_flower_app_gives_the_same_model_and_metrics_as_flowers_fedavg(flowers
     assert history.final["accuracy"] == history.final["eval_acc"] > history.versions[0]["accuracy"]
 
 
+@pytest.mark.release
 def test_without_a_recipe_all_metrics_are_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     assert simulate(f"flower:{APP}", clients=3, rounds=1).final.keys() == {"loss", "accuracy", "rounds"}
     assert not caplog.text
 
 
+@pytest.mark.release
 def test_a_flower_app_works_under_masks(flowers: Any) -> None:
     assert distance(simulate(f"flower:{APP}", recipe(), clients=3, secure="real"), flowers[0]) < 1e-6
 
 
+@pytest.mark.release
 def test_what_an_app_keeps_in_its_context_is_there_in_the_next_round(flowers: Any) -> None:
     history = simulate(f"flower:{APP}", recipe(rounds=2), clients=3)
     assert [version["rounds"] for version in history.versions] == [0, 1, 2]
@@ -110,6 +114,7 @@ def test_the_first_model_is_the_one_that_the_server_app_sends(flowers: Any) -> N
 # Murmur's tasks in Flower's runtime
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mu", [0.0, pytest.param(0.5, marks=pytest.mark.also_on_gpu)])
 def test_a_murmur_task_gives_the_same_model_with_flowers_fedavg(tmp_path: Path, mu: float) -> None:
     """Clients with 6, 7, 8 and 6 rows. The message's lr and FedProx's mu override the app's settings."""
@@ -135,6 +140,7 @@ def test_a_murmur_task_gives_the_same_model_with_flowers_fedavg(tmp_path: Path, 
         assert theirs["loss"] == pytest.approx(history.versions[version]["loss"], rel=1e-5)
 
 
+@pytest.mark.release
 def test_an_app_trains_with_its_own_settings_unless_the_recipe_has_others() -> None:
     """Those of pyproject.toml and of the ServerApp's messages; 0.01, 1 and 32 are the recipe's defaults."""
     values: dict[str, Any] = {"name": "t", "task": "t", "rounds": 0}

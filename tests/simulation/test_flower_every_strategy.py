@@ -92,12 +92,14 @@ def test_each_strategy_of_this_release_of_flwr_is_tested(module):
     assert tested == set(module.__all__) - {"Strategy", "Result"}
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("strategy", SUMS)
 def test_a_strategy_that_needs_only_the_sum_gives_flowers_model_under_masks(tmp_path: Path, strategy: str):
     app = app_with(tmp_path, strategy)
     np.testing.assert_allclose(app.in_murmur(masked=True), app.in_flower(), atol=1e-5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("strategy", SINGLE_UPDATES)
 def test_a_strategy_that_needs_single_updates_gives_flowers_model_without_masks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, strategy: str
@@ -109,6 +111,7 @@ def test_a_strategy_that_needs_single_updates_gives_flowers_model_without_masks(
     np.testing.assert_allclose(app.in_murmur(), app.in_flower(), atol=1e-5)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("strategy", FIXED_CLIPPING)
 def test_a_wrapper_with_fixed_clipping_gives_flowers_distribution_under_masks(tmp_path: Path, strategy: str):
     options = {"size": 4000, "examples": "10", "run_config": {"num-server-rounds": 1}}
@@ -119,6 +122,7 @@ def test_a_wrapper_with_fixed_clipping_gives_flowers_distribution_under_masks(tm
         assert (model - expected_mean).std() == pytest.approx(0.05 * 2.0 / 10, rel=0.07)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("strategy", ADAPTIVE_CLIPPING)
 def test_flowers_adaptive_clipping_moves_the_wrong_way_and_is_only_replaced_on_request(tmp_path: Path, strategy: str):
     """Every update is clipped, so the norm should rise by exp(0.1) in each round."""
@@ -133,6 +137,7 @@ def test_flowers_adaptive_clipping_moves_the_wrong_way_and_is_only_replaced_on_r
     assert np.linalg.norm(app.in_flower() - first) < 0.95 * with_fixed_norm
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("strategy", REFUSED)
 def test_a_strategy_without_an_equivalent_is_refused_by_name_until_the_recipe_replaces_it(tmp_path: Path, strategy):
     app = app_with(tmp_path, strategy)

@@ -35,6 +35,7 @@ def apart(one: History, other: History) -> float:
     return max(float((t - theirs[name]).abs().max()) for name, t in ours.items())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("ours", "theirs"),
     [
@@ -57,6 +58,7 @@ def test_flower_strategies_give_the_same_model_as_murmurs(ours: Strategy, theirs
     assert apart(run(ours, tasks.Normed), run(theirs, tasks.Normed)) < 1e-6
 
 
+@pytest.mark.release
 def test_clients_are_trained_together_where_the_mean_is_enough() -> None:
     yogi = flower("fedyogi", eta=0.1)
     together, alone = run(yogi), run(yogi, backend="sequential")
@@ -65,6 +67,7 @@ def test_clients_are_trained_together_where_the_mean_is_enough() -> None:
     assert run(flower("fedmedian")).backend == "sequential"
 
 
+@pytest.mark.release
 def test_a_function_of_the_mean_works_under_masks_and_another_is_refused() -> None:
     rate = flower("fedavgm", Strategy(max_weight=16), server_momentum=0.5)
     assert apart(run(rate), run(rate, secure="real")) < 1e-5
@@ -72,6 +75,7 @@ def test_a_function_of_the_mean_works_under_masks_and_another_is_refused() -> No
         run(flower("fedmedian"), secure="real")
 
 
+@pytest.mark.release
 def test_a_class_is_a_strategy_of_a_simulation() -> None:
     assert apart(run(flower(FedYogi, eta=0.1)), run(flower("fedyogi", eta=0.1))) == 0
 

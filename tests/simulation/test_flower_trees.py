@@ -35,6 +35,7 @@ def run(config: dict[str, Any], **values: Any) -> History:
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("cyclic", "trees"), [(False, 12), (True, 4)])
 def test_the_trees_are_those_of_flowers_strategy(app: Any, monkeypatch: pytest.MonkeyPatch, cyclic: bool, trees: int):
     monkeypatch.setattr("random.sample", lambda nodes, count: nodes[:count])  # Flower's order of turns
@@ -51,6 +52,7 @@ def test_bagging_keeps_the_trees_of_all_classes_and_epochs(app: Any):
     np.testing.assert_allclose(model.predict(rows, output_margin=True) - 0.5, alone, atol=1e-6)
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize(
     ("config", "values", "words"),
     [

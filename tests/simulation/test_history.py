@@ -47,6 +47,7 @@ class Compiled(tasks.Line):
         return torch.compile(plain, backend="eager")
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("backend", ["auto", "sequential", "processes"])
 def test_the_final_model_of_tied_weights_loads(backend: Any) -> None:
     history = simulate(tasks.lines(Tied, 3), rounds=2, train={"lr": 0.01}, backend=backend, workers=1)
@@ -59,6 +60,7 @@ def test_the_final_model_of_tied_weights_loads(backend: Any) -> None:
     assert measure_version(line, history.model, metrics=("loss",)) == {"loss": pytest.approx(expected)}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backend", ["auto", "sequential"])
 def test_a_compiled_model_has_the_names_of_the_model_itself(backend: Any) -> None:
     given: dict[str, Any] = {"rounds": 2, "train": {"lr": 0.01}, "backend": backend, "seed": 3}
@@ -79,6 +81,7 @@ def test_a_history_is_short_in_print_and_has_the_values_of_a_run() -> None:
     assert len(str(history)) < 200 and "<svg" in history._repr_html_()
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, ValueError])
 def test_an_interrupted_call_keeps_its_finished_rounds(kind: type[BaseException]) -> None:
     def stop(done: Round) -> None:
@@ -95,6 +98,7 @@ def test_an_interrupted_call_keeps_its_finished_rounds(kind: type[BaseException]
         interrupted_history()
 
 
+@pytest.mark.release
 def test_progress_is_shown_in_terminals_and_notebooks_only(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     class Terminal(io.StringIO):
         def isatty(self) -> bool:
@@ -126,6 +130,7 @@ def test_progress_is_shown_in_terminals_and_notebooks_only(monkeypatch: pytest.M
     assert capsys.readouterr() == ("", "")
 
 
+@pytest.mark.release
 def test_baselines_show_their_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = io.StringIO()
     monkeypatch.setattr(terminal, "isatty", lambda: True)

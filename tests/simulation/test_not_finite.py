@@ -64,6 +64,7 @@ def sites(fault: str) -> dict[str, Faulty]:
     return {f"site-{k}": Faulty(k, fault if k == 2 else "") for k in range(4)}
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("fault", ADVICE)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_value_that_is_not_finite_names_its_client(way: str, fault: str) -> None:

@@ -464,6 +464,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize("name", FAULTS)
 def test_the_message_names_the_fault_and_its_remedies(name: str, caplog: pytest.LogCaptureFixture) -> None:
     fault = FAULTS[name]
@@ -479,6 +480,7 @@ def test_the_message_names_the_fault_and_its_remedies(name: str, caplog: pytest.
     assert [words for words in fault.remedies if words not in message] == []
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(("name", "remedy"), [(name, remedy) for name in FAULTS for remedy in FAULTS[name].remedies])
 def test_the_remedy_equals_a_plain_loop_without_a_warning(
     name: str, remedy: str, caplog: pytest.LogCaptureFixture
@@ -502,6 +504,7 @@ def test_a_large_model_may_change_itself_only_in_training(monkeypatch: pytest.Mo
     assert_equals_script(counting(lambda model: model.training))
 
 
+@pytest.mark.release
 def test_a_base_without_values_is_loaded_from_a_file(tmp_path: Path) -> None:
     def model(device: str, tensors: tuple[str, ...]) -> Case:
         def first() -> nn.Module:

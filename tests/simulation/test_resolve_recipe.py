@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 COLLUDERS = {"secure": "ideal", "strategy": {"weighting": "uniform"}, "dp": Dp(mode="distributed", colluders=4)}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("settings", "refusal"),
     [
@@ -36,6 +37,7 @@ def test_a_mistake_in_a_strategy_has_its_key() -> None:
         simulate(tasks.lines(), strategy={"byzantin": 1})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("parallel", "settings", "refusal"),
     [

@@ -71,7 +71,7 @@ def test_rounds_that_only_measure_are_not_training_rounds() -> None:
     assert history.to_json()["training_rounds"] == [0, 0, 1, 1, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("earlier_release", [False, True])
 @pytest.mark.parametrize(
     "given",

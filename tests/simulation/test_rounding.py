@@ -84,6 +84,7 @@ def test_a_slow_layer_is_named_and_a_lower_clip_value_helps(caplog: pytest.LogCa
     torch.testing.assert_close(masked.state_dict(), run(plain, SLOW_LAYER, secure=False).state_dict())
 
 
+@pytest.mark.release
 def test_the_small_last_rounds_of_a_schedule_cause_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     train = {"optimizer": "AdamW", "lr": 2e-5, "batch_size": 40, "schedule": "cosine"}
     recipe = parse_recipe({"name": "t", "task": "t", "rounds": 20, "train": train})
@@ -91,6 +92,7 @@ def test_the_small_last_rounds_of_a_schedule_cause_no_warning(caplog: pytest.Log
     assert not caplog.records
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("model", "train"),
     [

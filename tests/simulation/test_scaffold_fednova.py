@@ -82,6 +82,7 @@ def scaffold_by_hand(start: Array, cohort: int, uniform: bool, momentum: float =
     return x, c
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("secure", [False, "real"])
 @pytest.mark.parametrize("uniform", [True, False])
 @pytest.mark.parametrize("cohort", [4, 3])
@@ -98,6 +99,7 @@ def test_scaffold_equals_the_papers_algorithm(start: Array, cohort: int, uniform
     assert np.abs(x - weights(simulate(tasks.lines(), recipe(), strategy=base, cohort=cohort))).max() > 1e-2
 
 
+@pytest.mark.release
 def test_scaffold_ends_where_everybodys_gradients_cancel_and_fedavg_does_not() -> None:
     """Karimireddy et al. 2020, theorem III: no client drift. The expected optimum is least squares over all rows."""
     clients = [tasks.Line(k, 8) for k in range(4)]
@@ -109,6 +111,7 @@ def test_scaffold_ends_where_everybodys_gradients_cancel_and_fedavg_does_not() -
     assert np.abs(corrected - best).max() < 1e-3
 
 
+@pytest.mark.release
 def test_scaffold_with_momentum_equals_a_plain_loop(start: Array) -> None:
     wanted = recipe(train={"optimizer_options": {"momentum": 0.9}})
     history = simulate(tasks.lines(), wanted, strategy=scaffold(base=Strategy(max_weight=8)), cohort=3)
@@ -116,6 +119,7 @@ def test_scaffold_with_momentum_equals_a_plain_loop(start: Array) -> None:
     assert weights(history) == pytest.approx(x, abs=5e-6)
 
 
+@pytest.mark.release
 def test_scaffold_has_no_drift_with_momentum_and_some_of_its_unequal_clients() -> None:
     clients = [tasks.Line(k, 6 + 8 * k) for k in range(4)]
     x, y = np.concatenate([c.x for c in clients]).astype(float), np.concatenate([c.y for c in clients]).astype(float)
@@ -156,6 +160,7 @@ def fednova_by_hand(start: Array, momentum: float) -> Array:
     return x
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("secure", [False, "real"])
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
 def test_fednova_equals_the_papers_algorithm(start: Array, momentum: float, secure: Any) -> None:
@@ -165,6 +170,7 @@ def test_fednova_equals_the_papers_algorithm(start: Array, momentum: float, secu
     assert np.abs(weights(history) - weights(simulate(tasks.lines(), wanted, strategy=fedavg()))).max() > 1e-3
 
 
+@pytest.mark.release
 def test_statistics_of_a_batch_norm_are_not_scaled() -> None:
     """Four clients with equally many steps: FedNova equals FedAvg."""
     clients = [tasks.Normed(k, 6) for k in range(4)]
@@ -214,6 +220,7 @@ class Site:
             self.own.adopt(a.run, a.round, job.own_after)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["scaffold", "fednova"])
 def test_coordinator_and_simulator_are_bit_identical(name: str, world: World, tmp_path: Path) -> None:
     wanted = recipe(strategy={"name": name, "max_weight": 8})

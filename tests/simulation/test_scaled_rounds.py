@@ -65,6 +65,7 @@ def largest_difference(first: History, second: History) -> float:
     return max(float((tensor - other[name]).abs().max()) for name, tensor in first.state_dict().items())
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("strategy", "expected_bits"),
     [({}, [48, 32, 16]), ({"weighting": "uniform"}, [32, 32, 16]), ({"name": "fednova"}, [48, 32, 16])],
@@ -77,6 +78,7 @@ def test_the_model_is_that_of_plain_rounds(strategy: dict[str, Any], expected_bi
     assert not caplog.records
 
 
+@pytest.mark.release
 def test_an_outgrown_round_is_repeated_with_the_same_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("murmur.rounds.fixed_point_mean.FIRST_SCALED_ROUND", 2)  # the round of the jump
     settings = recipe(cohort={"size": 3})
@@ -87,6 +89,7 @@ def test_an_outgrown_round_is_repeated_with_the_same_clients(monkeypatch: pytest
     assert largest_difference(masked, plain) < 1e-5
 
 
+@pytest.mark.release
 def test_real_masks_and_a_resumed_run_give_the_same_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = simulate(sites(), recipe(), secure="ideal")
     run = cut_in(3, tmp_path, monkeypatch, sites(), recipe(), secure="real")

@@ -89,6 +89,7 @@ def test_a_call_before_the_run_is_refused():
         murmur.simulate([TooEarly()], rounds=1)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [("sites/*",), ("sites/*/patients.csv", "--", "{}")])
 def test_each_site_of_a_script_gets_its_own_files(words: tuple[str, ...], tmp_path: Path, monkeypatch):
@@ -102,7 +103,7 @@ def test_each_site_of_a_script_gets_its_own_files(words: tuple[str, ...], tmp_pa
     assert (values["classes"], values["scaler"].mean_) == (["middle", "old", "young"], pytest.approx([49.5]))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_script_in_a_package_shares_values_and_gets_a_warning_if_it_ignores_the_sites_folders(
     tmp_path: Path, monkeypatch, caplog
 ):

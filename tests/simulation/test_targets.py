@@ -32,6 +32,7 @@ class Declared(MeasuresFirst):
     measuring_rounds = 1
 
 
+@pytest.mark.release
 def test_a_central_test_ends_the_run_with_the_first_version_at_its_target() -> None:
     whole = simulate(tasks.lines(), recipe(), test=CentralTest(task=TESTED))
     target = whole.tests[2]["loss"]
@@ -57,6 +58,7 @@ def test_a_target_needs_a_metric_that_is_measured_and_has_a_direction() -> None:
     assert recipe(metrics=["ece"], stop={"metric": "ece:min", "target": 0}).model_dump()["stop"]["target"] == 0
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(("algorithm", "rounds"), [(Declared(), 4), (MeasuresFirst(), 8)])
 def test_tests_and_curves_count_training_rounds(algorithm: Algorithm, rounds: int) -> None:
     test = CentralTest(task=TESTED, every=2)
@@ -78,6 +80,7 @@ def test_rounds_that_only_measure_spend_no_privacy() -> None:
     assert len(simulate(tasks.lines(), private, algorithm=Declared()).ledger) == 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("began_with", "trained"), [(1, 4), (0, 2)])
 def test_a_stored_run_keeps_its_number_of_rounds(
     began_with: int, trained: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -95,6 +98,7 @@ def test_a_stored_run_keeps_its_number_of_rounds(
     assert history.training_rounds[-1] == stored_as(tmp_path, store.id).run.round == trained
 
 
+@pytest.mark.release
 def test_the_command_ends_at_a_target() -> None:
     command: list[Any] = ["simulate", f"{tasks.__file__}:federation", "--clients", 4, "--no-store"]
     assert "use --set stop.target=VALUE" in " ".join(murmur(*command, "--test-target", 1000).err.split())

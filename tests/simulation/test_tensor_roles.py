@@ -69,6 +69,7 @@ def by_hand(start: Path) -> tuple[np.ndarray[Any, Any], dict[str, float]]:
     return w, bias
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("secure", [False, "real"])
 def test_clients_with_a_bias_of_their_own_equal_the_loop_written_by_hand(secure: Any, tmp_path: Path) -> None:
     initial_model(Biased(0, 6), 0, tmp_path / "start")
@@ -85,6 +86,7 @@ def test_clients_with_a_bias_of_their_own_equal_the_loop_written_by_hand(secure:
     assert history.final["loss"] < history.versions[0]["loss"]
 
 
+@pytest.mark.release
 def test_versions_and_updates_are_the_adapters_and_name_the_base(tmp_path: Path) -> None:
     history = simulate(tasks.lines(Tuned), recipe(strategy={"server": "Adam", "server_lr": 0.1}), folder=tmp_path)
     layouts = [read_layout(tmp_path / f"version-{n}.safetensors") for n in range(5)]

@@ -45,7 +45,7 @@ class TrainOtherwise(tasks.Line):
         return super().data("test" if split == "test" else "train")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_validation_data_ends_the_run_and_selects_the_version_whose_test_result_is_reported(tmp_path: Path) -> None:
     settings = recipe(rounds=30, metrics=METRICS, stop={"patience": 2}, train={"lr": 0.2})
     history = simulate(tasks.lines(Validated), settings, store=tmp_path)
@@ -60,7 +60,7 @@ def test_validation_data_ends_the_run_and_selects_the_version_whose_test_result_
     assert run.best["loss"].value == pytest.approx(history.versions[best]["loss"])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_validation_does_not_change_the_training() -> None:
     one, two = (
         simulate(tasks.lines(Validated), recipe(rounds=2, metrics=names), secure="ideal")

@@ -44,6 +44,7 @@ class Scaled:
         return TensorDataset(self.x, self.x)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("exponent", [0, 0.5])
 @pytest.mark.parametrize("size", [1, 2])
 def test_asynchronous_rounds_average_the_statistics_that_clients_reached(
@@ -67,6 +68,7 @@ def test_asynchronous_rounds_average_the_statistics_that_clients_reached(
     assert state["mask"].tolist() == [0, -torch.inf]
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     "settings",
     [{}, {"strategy": {"combine": "median"}}, {"strategy": {"server": "Adam"}}, {"algorithm": DecayingRate()}],

@@ -40,6 +40,7 @@ def contents(folder: Path) -> dict[Path, bytes]:
     return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*.safetensors")}
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("backend", ["sequential", "processes"])
 def test_the_users_files_stay(tmp_path: Path, backend: str):
     users_files = [tmp_path / "clients" / "lyon.csv", tmp_path / "worker-notes" / "todo.txt"]
@@ -54,6 +55,7 @@ def test_the_users_files_stay(tmp_path: Path, backend: str):
     assert {path.name for path in tmp_path.iterdir() if path.is_dir()} == {"clients", "worker-notes"}
 
 
+@pytest.mark.release
 def test_a_second_simulation_neither_overwrites_nor_uses_the_files_of_the_first(tmp_path: Path, caplog):
     folder = tmp_path / "versions"
     simulate_in(folder, rounds=3, seed=1)

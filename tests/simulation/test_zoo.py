@@ -102,13 +102,14 @@ def assert_equals_script_or_is_refused(case: Case, **how: Any) -> None:
     return None
 
 
+@pytest.mark.matrix(at_most=10)
 @pytest.mark.also_on_gpu(in_set="release")
 @pytest.mark.parametrize("name", ZOO)
 def test_task_equals_a_plain_loop_or_is_refused(name: str) -> None:
     assert_equals_script_or_is_refused(ZOO[name], backend="sequential")
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=6)
 @pytest.mark.also_on_gpu(in_set="release")
 @pytest.mark.usefixtures("shortcuts")
 @pytest.mark.parametrize("way", WAYS)
@@ -127,6 +128,7 @@ def trainers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Trainer]
         yield [stack.enter_context(closing(trainer)) for trainer in started]
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize("name", ZOO)
 def test_three_rounds_in_the_trainers_of_agents_equal_a_plain_loop_or_are_refused(
     name: str, trainers: list[Trainer], tmp_path: Path
@@ -202,6 +204,7 @@ ACTIVE_LAYERS = [MaxNorm, WarmUp, DeepState, *(partial(Noisy, source) for source
 ACTIVE_LOSSES = ["criterion with a plain tensor", "criterion with a schedule", "random criterion", "state in the task"]
 
 
+@pytest.mark.release
 @pytest.mark.also_on_gpu
 @given(
     st.lists(st.sampled_from(PLAIN_LAYERS), max_size=3),
@@ -217,6 +220,7 @@ def test_combinations_equal_a_plain_loop(parts: list[Any], loss: str, collate: A
     assert_equals_script(case, **WAYS[way])
 
 
+@pytest.mark.release
 @pytest.mark.also_on_gpu(in_set="release")
 @pytest.mark.usefixtures("shortcuts")
 @given(
@@ -229,6 +233,7 @@ def test_combinations_with_state_and_randomness_equal_a_plain_loop(parts: list[A
     assert_equals_script(replace(ZOO[loss], model=layers(*parts), same_test_loss=False), **WAYS[way])
 
 
+@pytest.mark.release
 def test_test_examples_may_differ_in_shape() -> None:
     def data(task: Any, split: str) -> Any:
         return [(task.x[: 2 if split == "train" else 1 + n], task.x[n, :2].sigmoid()) for n in range(len(task.x))]
@@ -268,12 +273,14 @@ def test_evaluation_keeps_few_outputs(monkeypatch: pytest.MonkeyPatch) -> None:
     assert history.final["loss"] == pytest.approx(sum(losses) / sum(SIZES))
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("way", WAYS)
 def test_scores_are_reported_over_the_sites_where_they_are_defined(way: str) -> None:
     case = Case(members={"scores": lambda task, output, target: {"site": task.number or math.nan}})
     assert simulate(sites(case), rounds=1, **WAYS[way]).final["site"] == pytest.approx((8 * 1 + 11 * 2) / 19)
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("cap", "share"), [({}, 10 / 12), ({"max_weight": 140_000}, 2 / 4)])
 def test_sites_weigh_by_size_or_the_run_says_so(
@@ -295,6 +302,7 @@ def test_clipping_in_a_small_tensor_is_named(caplog: pytest.LogCaptureFixture) -
     assert "values of head.bias were clipped" in caplog.text
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("weighting", ["examples", "uniform"])
 def test_a_site_with_only_test_data_measures_and_does_not_train(weighting: Any) -> None:
     def data(task: Any, split: str) -> Any:
@@ -308,6 +316,7 @@ def test_a_site_with_only_test_data_measures_and_does_not_train(weighting: Any) 
         simulate(tasks, secure="ideal", **how)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "how",
     [

@@ -63,6 +63,7 @@ def trial(folder: Path) -> Federation:
     return Federation(folder, DICTIONARY, {site: [*map(patient, range(90))] for site in "abc"})
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("name", MODELS)
 def test_estimates_equal_those_of_r(tmp_path: Path, name: str):
     sites = trial(tmp_path)
@@ -73,12 +74,14 @@ def test_estimates_equal_those_of_r(tmp_path: Path, name: str):
     assert numbers == pytest.approx(json.loads(EXPECTED.read_text())[name], rel=1e-6)
 
 
+@pytest.mark.release
 def test_captions_name_the_strata_and_the_risk_difference(tmp_path: Path):
     sites = trial(tmp_path)
     assert "stratified by site and by Stage" in section(sites.fit(**MODELS["strata"])).title
     assert section(sites.fit(**MODELS["risk difference"])).parts[0].caption.startswith("Risk differences for died")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("formula", "message", "remedy"),
     [

@@ -80,6 +80,7 @@ def keep_few(rows: list[Row], **values: Any) -> None:
         rows.remove(row)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("family", "outcome"), [("logistic", "died"), ("cox", "Surv(days, died)"), ("linear", "days")])
 def test_the_sites_estimates_and_their_means_equal_metafor(tmp_path: Path, family: str, outcome: str):
     study = hospitals(tmp_path)
@@ -100,6 +101,7 @@ def test_the_sites_estimates_and_their_means_equal_metafor(tmp_path: Path, famil
     assert [sites.i2 for sites in without_names.heterogeneity] == pytest.approx([one.i2 for one in fit.heterogeneity])
 
 
+@pytest.mark.release
 def test_a_level_that_separates_a_sites_outcomes_only_costs_that_term(tmp_path: Path):
     def nobody_ill_survives(tables: dict[str, list[Row]]) -> None:
         tables["b"] = [row for row in tables["b"] if row["died"] or not row["ill"]]
@@ -115,12 +117,14 @@ def test_a_level_that_separates_a_sites_outcomes_only_costs_that_term(tmp_path: 
     assert fit.site_fits[1].estimates[0].coefficient == pytest.approx(np.log(odds(1) / odds(0)), rel=1e-5)
 
 
+@pytest.mark.release
 def test_a_site_without_the_reference_level_has_no_estimate_against_it(tmp_path: Path):
     study = hospitals(tmp_path, lambda tables: tables.update(c=[row for row in tables["c"] if row["stage"] != "I"]))
     fit = fit_by_site(study, "died ~ drug + stage")
     assert (named(fit, "drug"), named(fit, "stage: III")) == ("abcde", "abde")
 
 
+@pytest.mark.release
 def test_a_site_without_a_column_fits_the_other_terms(tmp_path: Path):
     study = hospitals(tmp_path, lambda tables: [row.update(age=None) for row in tables["c"]])
     fit = fit_by_site(study, "died ~ drug + age")
@@ -251,6 +255,7 @@ def test_without_a_cover_subtraction_would_isolate_a_few_people(tmp_path: Path, 
         assert any("people" in found for found in Reading(study, question, study.run(question)).disclosures())
 
 
+@pytest.mark.release
 def test_the_commands_name_the_tables_and_draw_their_forest_plot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(hospitals(tmp_path).folder)
     maps = [f"{site}.toml" for site in "edcba"]
@@ -320,6 +325,7 @@ def test_a_site_that_withdraws_during_the_run_ends_it(tmp_path: Path, monkeypatc
     assert table_by_site(study).few_silent_sites
 
 
+@pytest.mark.release
 def test_scaled_errors_allow_for_each_sites_own_overdispersion(tmp_path: Path):
     study = hospitals(tmp_path)
     plain, scaled = (fit_by_site(study, "days ~ drug", family="poisson", errors=kind) for kind in ("model", "scaled"))

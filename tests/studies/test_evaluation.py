@@ -40,6 +40,7 @@ def binary(**rows: tuple[list[float], list[int]]) -> dict[str, list[Predictions]
     return {site: [Predictions.of("binary", *own)] for site, own in rows.items()}
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("kind", MODELS)
 def test_the_figures_are_those_of_the_pooled_rows(kind: str):
     outputs, targets = MODELS[kind]

@@ -60,6 +60,7 @@ def by_sklearn(logits: np.ndarray, labels: np.ndarray) -> dict[tuple[str, int | 
     return expected | {("auc", None): np.mean(areas)}
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("labels", "covers"),
     [(LABELS, None), (changed(SITE >= 0, 0), (2, 3)), (changed(SITE > 0, 0, 0.0), (2, 3))],
@@ -150,6 +151,7 @@ def test_only_findings_may_lack_a_label_and_only_as_nan(kind: str, label: float)
         Predictions.of(kind, [0.0, 1.0], [1, label])
 
 
+@pytest.mark.release
 def test_baselines_leave_out_a_client_without_labels_and_say_what_the_auc_covers():
     labels = LABELS.copy()
     labels[SITE == 4] = np.nan

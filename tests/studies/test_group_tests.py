@@ -67,7 +67,7 @@ def test_suppressed_or_constant_numbers_give_no_test(groups: list[ColumnSummary]
     assert group_test(groups) is None
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_table_has_tests_only_on_request_and_only_for_independent_people(tmp_path: Path):
     dictionary = 'name = "trial"\n[columns]\narm = { categories = ["a", "b"] }\nage = { range = [0, 100] }'
     rows = [{"arm": "ab"[n % 2], "age": 30 + n + 3 * (n % 2)} for n in range(40)]

@@ -63,7 +63,7 @@ def local(study: Federation) -> tuple[Path, list[Path]]:
     return study.folder / "study.toml", [study.folder / f"{site}.toml" for site in study.sites]
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("name", QUESTIONS)
 def test_estimates_and_errors_are_those_of_the_pooled_rows(study: Federation, name: str, masked: bool):
@@ -73,6 +73,7 @@ def test_estimates_and_errors_are_those_of_the_pooled_rows(study: Federation, na
     assert result.notes
 
 
+@pytest.mark.release
 def test_joint_tests_references_and_exclusions_are_reported(study: Federation):
     result = fit(study, *QUESTIONS["interaction"])
     assert [(test.term, test.df) for test in result.tests] == [("arm", 2), ("arm:treated", 2)]
@@ -86,11 +87,13 @@ def test_joint_tests_references_and_exclusions_are_reported(study: Federation):
     assert (result.screened, result.incomplete, result.missing["log(age - 40)"]) == (1000, young, young)
 
 
+@pytest.mark.release
 def test_the_test_of_proportional_hazards_is_that_of_lifelines(study: Federation):
     tests = fit(study, "Surv(time, ill) ~ treated + age", FIRST).proportional_hazards
     assert [test.chi2 for test in tests[:2]] == pytest.approx(POOLED["hazards"], rel=1e-6) and tests[2].df == 2
 
 
+@pytest.mark.release
 def test_splitting_the_time_of_each_person_changes_no_clustered_error(study: Federation, tmp_path: Path):
     """With ties and late entry, for which the libraries have no robust errors."""
     tables: dict[str, list[Any]] = {site: [] for site in study.tables}
@@ -121,6 +124,7 @@ def test_a_pooled_fit_warns_if_site_effects_reverse_it(study: Federation):
     assert not any(one.any() for name, one in study.model.items() if name.startswith(("adjusted", "for_sites")))
 
 
+@pytest.mark.release
 def test_performance_is_that_of_the_pooled_rows(study: Federation):
     result = fit(study, "ill ~ treated + age", FIRST)
     assert result.performance.auc == pytest.approx(POOLED["performance"][0], abs=result.performance.auc_error + 1e-12)
@@ -131,6 +135,7 @@ def test_performance_is_that_of_the_pooled_rows(study: Federation):
     assert len(groups) == 10 and sum(group.rows * group.observed for group in groups) == pytest.approx(result.events)
 
 
+@pytest.mark.release
 def test_a_model_with_site_effects_has_a_calibration_in_tenths_of_each_site(study: Federation):
     result = fit(study, "ill ~ treated + age", FIRST | SITES)
     groups = result.performance.calibration
@@ -172,6 +177,7 @@ def test_the_area_and_its_interval_can_be_checked_by_hand():
     assert (result.auc, result.auc_low) == pytest.approx((11 / 12, 11 / 12 - 1.959964 * 72**-0.5))
 
 
+@pytest.mark.release
 def test_the_command_reports_heterogeneity_through_real_masks(study: Federation, tmp_path: Path):
     dictionary, maps = local(study)
     options = ("--where", "visit == 1 | age < 0", "--where", "age > 0", "--site-effects", "--save")
@@ -186,6 +192,7 @@ def test_the_command_reports_heterogeneity_through_real_masks(study: Federation,
     assert refused.code == 1 and "site effects" in " ".join(refused.err.split())
 
 
+@pytest.mark.release
 def test_predictions_use_derived_terms_and_the_offset(study: Federation, tmp_path: Path):
     result = LocalStudy(*local(study)).fit(QUESTIONS["rate"][0], **QUESTIONS["rate"][1])
     with pytest.warns(UserWarning, match="have no prediction: 100 of 200"):
@@ -199,6 +206,7 @@ def test_predictions_use_derived_terms_and_the_offset(study: Federation, tmp_pat
             assert float(row["expected"]) == pytest.approx(int(float(row["time"])) * rate, rel=1e-5)
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize(
     ("formula", "options", "cause"),
     [

@@ -59,6 +59,7 @@ def trial(tmp_path: Path) -> Federation:
     return Federation(tmp_path, DICTIONARY, {site: [*map(patient, range(100))] for site in "abc"})
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "question",
     [
@@ -96,6 +97,7 @@ def test_a_limited_time_keeps_its_unit(trial: Federation):
     assert trial.run(plan.survival(trial.study, "Surv(days / 365.25, died) ~ 1")).unit == "years"
 
 
+@pytest.mark.release
 def test_a_note_says_which_estimates_depend_on_an_interaction(trial: Federation):
     assert "of drug, local alone are not overall effects" in " ".join(trial.fit("died ~ drug * local + days").notes)
     assert "overall effects" not in " ".join(trial.fit("died ~ drug + local").notes)
@@ -111,6 +113,7 @@ def test_each_row_without_a_prediction_has_its_reason(trial: Federation, tmp_pat
     assert [row["missing"] for row in rows] == ["", "score, outside the filter score != 1", "log(days)", "days"]
 
 
+@pytest.mark.release
 def test_an_outdated_estimate_is_marked_where_it_is_printed(trial: Federation):
     crude = trial.fit("died ~ drug").model_copy(update={"outdated": Outdated(release=2)})
     alone, _, combined = report_sections([crude, trial.fit("died ~ drug + days")])
@@ -118,6 +121,7 @@ def test_an_outdated_estimate_is_marked_where_it_is_printed(trial: Federation):
     assert [cell for cell in combined.parts[0].rows[-1] if "/" in cell] == ["132/300†", "132/300"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("modifier", "filters"),
     [("drug", ["drug == 0", "drug == TRUE"]), ("cut(days, c(-Inf, 1500, 9000))", ["days <= 1500", "days > 1500"])],
@@ -130,6 +134,7 @@ def test_subgroups_are_found_in_the_spellings_of_r(trial: Federation, modifier: 
     assert "cover all levels of score" in subgroups.parts[0].caption
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("refused", "message", "remedy"),
     [
@@ -149,6 +154,7 @@ def test_a_term_with_two_meanings_is_refused_with_a_remedy(trial: Federation, re
     assert trial.fit(f"died ~ {remedy}").estimates
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("term", ["I(coded == 2)", "as.numeric(reversed)", "I(as.numeric(drug) %in% 1:3)"])
 def test_each_spelling_of_yes_gives_the_same_estimate(trial: Federation, term: str):
     expected = trial.fit("days ~ drug").estimates[1].coefficient
@@ -163,6 +169,7 @@ def test_corrected_labels_read_a_table_of_labels_again(trial: Federation):
     assert trial.fit('days ~ I(local == "Positive")').estimates[1].coefficient == pytest.approx(before) == -1500
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("terms", ["poly(days, 2, raw = TRUE) + drug", "days + drug + I(drug * days)"])
 def test_a_slope_that_holds_only_at_zero_is_no_adjusted_estimate(trial: Federation, terms: str):
     assert len(report_sections([trial.fit("died ~ days"), trial.fit(f"died ~ {terms}")])) == 2

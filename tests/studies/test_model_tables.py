@@ -71,6 +71,7 @@ def test_crude_and_adjusted_estimates_have_their_own_counts(fit: Fitter):
     assert "Crude and adjusted estimates are from separate models" in methods([crude, adjusted])
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("formula", "options"),
     [
@@ -103,6 +104,7 @@ def test_a_combined_table_keeps_the_marks_and_warnings_of_its_models(fit: Fitter
     assert any(warning.startswith("Result 2: A table has changed.") for warning in content.warnings)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("modifier", "filters"),
     [
@@ -136,6 +138,7 @@ def test_a_filter_that_is_no_level_of_the_interaction_is_no_subgroup(fit: Fitter
     assert rows_of(content)[3] == ["  yes", "", "not estimated", ""]
 
 
+@pytest.mark.release
 def test_a_subgroup_needs_the_terms_of_the_overall_model(fit: Fitter):
     overall, interaction = fit("died ~ arm + age + sex"), fit("died ~ arm * sex + age")
     assert combined(overall, interaction, fit("died ~ arm", where="sex == 'Male'")) == []

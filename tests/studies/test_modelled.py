@@ -64,6 +64,7 @@ def stored(analysis: plan.Analysis, rounds: int) -> dict[str, torch.Tensor]:
     return simulate(sites, algorithm=analysis, rounds=rounds, secure="ideal", progress=False).state_dict()
 
 
+@pytest.mark.release
 def test_an_event_that_is_listed_first_is_modelled_and_named_in_every_output():
     made(f'[columns]\nx = {YES_NO}\ny = {{ categories = [1, 0], labels = {{ 1 = "Yes", 0 = "No" }} }}', TWO_BY_TWO)
     files = ("--csv", "fit.csv", "--plot", "fit.svg", "--save", "fit.safetensors")
@@ -80,6 +81,7 @@ def test_an_event_that_is_listed_first_is_modelled_and_named_in_every_output():
     assert Path("risk.csv").read_text().splitlines()[1] == "no,0,0.2,"
 
 
+@pytest.mark.release
 def test_risk_models_predict_an_event_that_is_listed_first():
     study = made(f'outcome = "y"\n[columns]\nx = {YES_NO}\ny = {{ categories = [1, 0] }}', TWO_BY_TWO + TWO_BY_TWO[1:])
     model = study.fit_risk_model("curves", hold_out=False)
@@ -87,6 +89,7 @@ def test_risk_models_predict_an_event_that_is_listed_first():
     assert [*map(float, risks(model, "no", "yes"))] == pytest.approx([0.2, 0.5], abs=0.05)
 
 
+@pytest.mark.release
 def test_an_event_in_doubt_has_to_be_named():
     labels = 'labels = { 0 = "dead", 1 = "alive" }'
     study = made(f"[columns]\nx = {YES_NO}\ny = {{ categories = [0, 1], {labels} }}", TWO_BY_TWO)
@@ -106,6 +109,7 @@ def test_a_model_of_an_earlier_release_keeps_its_event_and_names_it():
     assert (fit.effect, fit.references, risks(fit, "no")) == ("odds ratio", {"x": "no"}, ["0.8"])
 
 
+@pytest.mark.release
 def test_a_second_end_point_needs_its_own_time():
     study = made(TIMED, TIMES)
     with pytest.raises(OperatorError, match="t is the time until y, not until z: name the time of z with --time"):
@@ -115,6 +119,7 @@ def test_a_second_end_point_needs_its_own_time():
     assert second.estimates == made(TIMED.replace('"t"', '"u"').replace('"y"', '"z"'), TIMES).fit("z ~ x").estimates
 
 
+@pytest.mark.release
 def test_missing_times_are_counted_as_such_and_negative_ones_are_refused():
     fit = made(TIMED, [*TIMES, "1,1,1,,1", "0,1,1,,1", "0,,1,5,1"]).fit("y ~ x")
     assert (fit.rows, fit.missing) == (60, {"x": 0, "y": None, "t": 6})
@@ -122,6 +127,7 @@ def test_missing_times_are_counted_as_such_and_negative_ones_are_refused():
         made(TIMED, [*TIMES, "1,1,1,-3,1"]).fit("y ~ x")
 
 
+@pytest.mark.release
 def test_sites_and_people_are_counted_by_their_complete_rows():
     rows = ["id,x,y", *(f"p{n // 2},{row}" for n, row in enumerate(TWO_BY_TWO[1:] * 2))]
     dictionary = f'person = "id"\n[columns]\nid = {{ type = "text" }}\nx = {YES_NO}\ny = {YES_NO}'
@@ -131,6 +137,7 @@ def test_sites_and_people_are_counted_by_their_complete_rows():
     assert fit.to_check == {"x": ["4.toml"]}  # as on a coordinator, which isn't told that 3.toml has only one value
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("reference", "other"), [("I", "III"), ("II", "IV")])
 @pytest.mark.parametrize("family", ["linear", "logistic", "poisson", "cox"])
 def test_unused_categories_are_named_and_change_no_estimate(family: str, reference: str, other: str):
@@ -146,6 +153,7 @@ def test_unused_categories_are_named_and_change_no_estimate(family: str, referen
         assert risks(fit, reference, other, fit.unused["x"][0]) == ["0.8", "0.8", ""]
 
 
+@pytest.mark.release
 def test_a_site_that_lacks_a_column_takes_part_in_everything_else():
     wide = [f"{row},{'w' if n == 0 else n}" for n, row in enumerate(TWO_BY_TWO)]
     study = made(f"[columns]\nx = {YES_NO}\ny = {YES_NO}\nw = {{ range = [0, 50] }}", wide, wide, TWO_BY_TWO)
@@ -155,6 +163,7 @@ def test_a_site_that_lacks_a_column_takes_part_in_everything_else():
     assert study.fit("y ~ x").rows == 60
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("rows", [10, 11, 12, 13])
 def test_quartiles_are_those_of_numpy_also_between_distant_values(rows: int):
     values = np.random.default_rng(rows).permutation(1000)[: 3 * rows + 1]
@@ -191,6 +200,7 @@ def test_the_command_offers_every_family():
     assert [*FAMILY_CHOICE.choices] == ["auto", *(family.name for family in FAMILIES)]
 
 
+@pytest.mark.release
 def test_rows_show_labels_and_the_paragraph_names_no_file(capsys: pytest.CaptureFixture[str]):
     fit = made(TIMED.replace(f"x = {YES_NO}", f"x = {LABELLED}"), TIMES).fit("y ~ x", family="logistic")
     fit = fit.model_copy(update={"to_check": {"x": ["a.toml"]}})

@@ -78,7 +78,7 @@ def predict(folder: Path, text: str, *, version: str = "fit") -> list[dict[str, 
         return [row | {"risk": row["risk"].replace(",", ".")} for row in csv.DictReader(file, delimiter=";")]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_row_keeps_its_cells_and_gets_a_risk_or_the_reason_why_not(folder: Path):
     rows = predict(folder, "Name;Alter;CRP;Geschlecht\n=Müller;61;2,5;w\nB;47;;m\nC;;;m\n")
     assert [row["Name"] for row in rows] == ["'=Müller", "B", "C"]
@@ -124,7 +124,7 @@ def fit(folder: Path, *options: str) -> str:
     return done.out
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_model_of_a_subgroup_names_its_filter_and_predicts_only_within_it(folder: Path):
     fit(folder, "--where", "age >= 40")
     rows = predict(folder, "Alter;CRP;Geschlecht\n40;2;w\n39;2;w\n;2;w\n", version="other")
@@ -144,7 +144,7 @@ def test_a_model_of_a_subgroup_names_its_filter_and_predicts_only_within_it(fold
         assert model.predict(folder / "0.csv", folder / "out.csv") == (60, young_count)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_filter_is_not_checked_without_its_columns_and_the_prediction_says_so(folder: Path):
     fit(folder, "--where", "age >= 40 & crp > 5")
     rows = predict(folder, "CRP;Notiz\n2;a\n0,2;b\n", version="other")
@@ -173,7 +173,7 @@ def test_a_saved_model_keeps_its_warnings_and_predictions_say_that_it_is_outdate
     assert load_result(folder / "old.safetensors").to_check == {"crp": ["b"]}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_model_with_site_effects_predicts_once_it_is_fitted_without_them(folder: Path):
     command = ("predict", folder / "other.safetensors", folder / "0.csv", "--out", folder / "out.csv")
     fit(folder, "--site-effects")
@@ -182,7 +182,7 @@ def test_a_model_with_site_effects_predicts_once_it_is_fitted_without_them(folde
     assert murmur(*command).code == 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_intercept_has_no_interval_among_those_of_odds_ratios_and_no_note_is_repeated(folder: Path):
     printed = fit(folder)
     header, intercept, crp = (line.split() for line in printed.splitlines()[1:4])

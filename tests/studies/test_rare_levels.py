@@ -56,6 +56,7 @@ def coefficients(fit: Any) -> list[float]:
     return [number for estimate in fit.estimates for number in (estimate.coefficient, estimate.error)]
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("outcome", ["died", "Surv(days, died)"])
 @pytest.mark.parametrize("rare_counts", [(1, 0), (40, 3), (40, 0)], ids=["few people", "few events", "no event"])
 def test_a_rare_level_gives_the_fit_of_the_recoded_table(tmp_path: Path, outcome: str, rare_counts: tuple[int, int]):
@@ -73,6 +74,7 @@ def test_a_rare_level_gives_the_fit_of_the_recoded_table(tmp_path: Path, outcome
     assert coefficients(fit) == pytest.approx(coefficients(expected)) and not expected.merged_levels
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("outcome", ["died", "Surv(days, died)"])
 @pytest.mark.parametrize(("rare_level", "levels"), [("b", ["kind: e"]), ("a", [])])
 def test_no_comparison_with_alphabetical_neighbours_is_reported(

@@ -79,7 +79,7 @@ def test_a_leaf_with_many_unexpected_events_takes_a_bounded_step(limit: int):
     assert left == pytest.approx(-1 if limit else -9.9 / 10.8)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_trees_find_a_rare_outcome(result: RiskFit):
     assert result.auc and result.auc > 0.98
     assert result.alerts and result.alerts.average_precision > 20 * result.alerts.event_share
@@ -175,7 +175,7 @@ def test_a_result_shows_thresholds_and_the_precision_recall_curve(result: RiskFi
     assert not shown.warnings
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_regression_shows_thresholds_for_a_rare_event(payments: Federation):
     fit = payments.fit("fraud ~ amount")
     assert [point.target.value for point in fit.alerts.points] == [0.01, 0.05]

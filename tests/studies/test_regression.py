@@ -59,6 +59,7 @@ def maps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return [f"{name}.toml" for name in HOSPITALS]
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("wide", [False, True], ids=["usual ranges", "wide ranges"])
 @pytest.mark.parametrize("pooled", POOLED["fits"], ids=lambda fit: fit["family"])
 def test_masked_sums_give_the_pooled_regression(maps: list[str], pooled: dict[str, Any], wide: bool):
@@ -72,12 +73,14 @@ def test_masked_sums_give_the_pooled_regression(maps: list[str], pooled: dict[st
         assert [one[name] for one in found["estimates"]] == pytest.approx(pooled[name], rel=1e-6, abs=1e-6), name
 
 
+@pytest.mark.release
 def test_the_result_is_a_table_for_people_and_one_for_programs(maps: list[str]):
     done = murmur("study", "fit", "heart.toml", "ill ~ age + exang", *maps, "--csv", "fit.csv")
     assert "complete rows from 4 sites" in done.out and "exang 55" in done.out
     assert Path("fit.csv").read_text().splitlines()[0].startswith("term,unit,coefficient,error,p")
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("formula", "said"),
     [
@@ -94,6 +97,7 @@ def test_what_has_no_estimate_is_refused_before_the_fit(maps: list[str], formula
     assert done.code == 1 and said in " ".join(done.err.split())
 
 
+@pytest.mark.release
 def test_a_term_that_follows_from_others_is_named(maps: list[str]):
     Path("heart.toml").write_text(STUDY + 'same = { type = "yes/no" }\n')
     for name in maps:
@@ -114,6 +118,7 @@ NUMBER, YES_NO, COUNT = "{ range = [0, 100] }", '{ type = "yes/no" }', '{ type =
 LEVELS = '{ categories = ["a", "b", "c"] }'
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("maps")
 @pytest.mark.parametrize(("usual", "rare"), [(1, 300), (1_000_000, 2_000_000)])
 def test_a_large_rate_ratio_and_large_counts_are_fitted(usual: int, rare: int):
@@ -126,6 +131,7 @@ def test_a_large_rate_ratio_and_large_counts_are_fitted(usual: int, rare: int):
     assert (found["ratio"], found["error"]) == pytest.approx((rare / usual, error), rel=1e-8)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("maps")
 @pytest.mark.parametrize(
     ("x", "y", "rows", "family", "said"),
@@ -187,6 +193,7 @@ def test_no_value_of_a_single_site_is_kept(maps: list[str]):
         assert not any(text in data for text in searched), path
 
 
+@pytest.mark.release
 def test_a_forest_plot_and_a_summary_for_a_paper(maps: list[str]):
     done = murmur("study", "fit", "heart.toml", "ill ~ age + exang", *maps, "--plot", "fit.svg", "--paragraph")
     picture = ElementTree.fromstring(Path("fit.svg").read_text())

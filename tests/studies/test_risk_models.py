@@ -66,6 +66,7 @@ def fitted(folder: Path, kind: str, *, visits: int = 1, **options: Any) -> dict[
     return simulate(sites, algorithm=analysis, rounds=most_sums(analysis), secure="ideal").state_dict()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", QUICK)
 def test_a_model_learns_what_a_regression_cannot(kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
@@ -96,6 +97,7 @@ def test_a_model_learns_what_a_regression_cannot(kind: str, tmp_path: Path, monk
         )
 
 
+@pytest.mark.release
 @pytest.mark.also_on_gpu
 def test_curves_recover_from_long_steps_and_ignore_a_rare_category(tmp_path: Path):
     version = fitted(tmp_path, "curves", rate=40.0)

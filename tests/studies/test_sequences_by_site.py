@@ -65,6 +65,7 @@ def read(study: Federation, question: plan.Analysis) -> Reading:
     return Reading(study, question, study.run(question))
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("seed", range(12))
 def test_no_sequence_of_results_by_site_isolates_a_few_people(tmp_path: Path, seed: int):
     rng = random.Random(seed)
@@ -110,6 +111,7 @@ def test_without_padding_the_minor_is_isolated_with_a_warning(tmp_path: Path):
     assert (study.folder / "b" / "near.log").read_text().count("\n") == 1
 
 
+@pytest.mark.release
 def test_results_that_are_far_apart_or_about_other_columns_keep_their_names(tmp_path: Path):
     study = ward(tmp_path, {"a": 0, "b": 5, "c": 30})
     for site in "abc":

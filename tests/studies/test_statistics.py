@@ -59,6 +59,7 @@ def test_masked_sums_describe_all_rows(rows: np.ndarray):
         assert about["quartiles"] == pytest.approx(np.quantile(known, [0.25, 0.5, 0.75]), abs=cell)
 
 
+@pytest.mark.release
 def test_values_that_fill_little_of_their_range_are_described_as_well(rows: np.ndarray):
     Path("made.toml").write_text(STUDY.replace("[0, 2000]", "[0, 1_000_000]"))
     about = json.loads(murmur("study", "stats", "made.toml", *MAPS, "--json").out)["columns"]["crp"]
@@ -67,6 +68,7 @@ def test_values_that_fill_little_of_their_range_are_described_as_well(rows: np.n
     assert about["quartiles"] == pytest.approx(np.quantile(known, [0.25, 0.5, 0.75]), rel=0.001)
 
 
+@pytest.mark.release
 def test_categories_are_counted_by_outcome(rows: np.ndarray):
     """A rare ward hides the others' outcomes too. So ward c becomes b, which then has enough people."""
     for site in range(4):

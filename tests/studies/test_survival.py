@@ -61,6 +61,7 @@ def test_bounds_use_the_total_of_events_and_events_at_a_time_of_the_grid(tmp_pat
     assert point.bounds == pytest.approx((1 - 8 / 78, (1 - 2 / 100) * (1 - 6 / 80)))
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize("seed", range(12))
 def test_bounds_hold_with_and_without_ties(tmp_path: Path, seed: int):
     rng = random.Random(seed)
@@ -72,6 +73,7 @@ def test_bounds_hold_with_and_without_ties(tmp_path: Path, seed: int):
         assert lowest - 1e-12 <= point.survival <= highest + 1e-12
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize(
     ("unit", "end", "ticks", "title"),
     [

@@ -51,6 +51,7 @@ def summed_people(study: Federation, analysis: Table, row_set: str) -> np.ndarra
     return np.array([row_sets[part + row_set] for part in analysis.parts], float)
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize("secret", range(3))
 @pytest.mark.parametrize("gaps", GAPS)
 def test_no_combination_of_a_padded_table_isolates_a_few_people(tmp_path: Path, gaps: str, secret: int):
@@ -67,6 +68,7 @@ def test_no_combination_of_a_padded_table_isolates_a_few_people(tmp_path: Path, 
     assert study.run(analysis) == table
 
 
+@pytest.mark.release
 def test_the_check_finds_the_people_if_groups_are_padded_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(Table, "groups_of_totals", lambda self: {})
     found: list[bool] = []

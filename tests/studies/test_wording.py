@@ -49,7 +49,7 @@ def test_a_derived_variable_is_labelled_by_its_meaning(text: str, label: str):
     assert parse_variable(text, study).column.label == label
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_derived_outcome_reads_well_and_can_have_a_name(tmp_path: Path):
     study = trial(tmp_path, [])
     assert study.fit("status != 0 ~ drug").target == "Status = transplant or dead"
@@ -59,7 +59,7 @@ def test_a_derived_outcome_reads_well_and_can_have_a_name(tmp_path: Path):
     assert "“Failure” stands for Status = transplant or dead." in named.notes
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_ones_and_zeros_suit_a_logistic_regression_and_give_risk_differences(tmp_path: Path):
     study = trial(tmp_path, [])
     logistic = study.fit("ifelse(status == 2, 1, 0) ~ drug", "logistic")

@@ -98,6 +98,7 @@ def site(folder: Path, seed: int, odd: float) -> tuple[Path, dict[str, list[Any]
     return folder / f"{seed}.toml", truth
 
 
+@pytest.mark.release
 def test_a_green_column_has_the_true_values(tmp_path: Path):
     green = 0
     for seed in range(SEEDS):

@@ -56,7 +56,7 @@ def test_a_changed_or_added_file_is_noticed(source: Path, tmp_path: Path, file: 
         find_base("tiny", bases=tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_unchanged_weights_are_read_once_and_a_later_change_is_noticed(source: Path, tmp_path: Path, monkeypatch):
     (source / "model.safetensors").write_bytes(bytes(bases.LARGE_FILE_BYTES))
     weights = get_base("tiny", tmp_path, source=source).folder / "model.safetensors"
@@ -98,7 +98,7 @@ def test_the_model_table_is_the_tasks_options_also_in_the_dashboards_form():
         parse_recipe(values | {"task_options": {"rank": 8}})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_base_with_only_pickled_weights_is_installed_by_the_named_commands(tmp_path: Path):
     source = tmp_path / "old model"
     make_base(source, "bert")

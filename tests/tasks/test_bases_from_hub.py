@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 import pytest
 
 pytest.importorskip("huggingface_hub")
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 OLD, NEW = "a" * 40, "b" * 40
 COMMITS = {"main": NEW, NEW: NEW, OLD: OLD}
 Get = Callable[..., tuple[int, str]]

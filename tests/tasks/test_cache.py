@@ -138,6 +138,7 @@ load_task("images", json.loads(sys.argv[1])).site
 """
 
 
+@pytest.mark.release
 def test_a_killed_start_is_continued(options, decoded, tmp_path):
     killed = subprocess.run([sys.executable, "-c", KILLED_START, json.dumps(options)], check=False)
     assert killed.returncode == -signal.SIGKILL

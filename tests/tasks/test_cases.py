@@ -45,6 +45,7 @@ def lines(task: Any, level: str) -> list[str]:
     return [line.said for line in task.findings(False) if line.level == level]
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("task", TASKS)
 def test_all_tasks_read_people_splits_and_other_column_names_alike(task: str, tmp_path: Path):
     rows, options = rows_and_options(task, tmp_path)

@@ -79,6 +79,7 @@ def compress_with_gdcm(path: Path, syntax: str) -> None:
     assert writer.Write()
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize("syntax", SYNTAXES, ids=lambda syntax: syntax.keyword)
 def test_compression_changes_neither_pictures_nor_scans(tmp_path: Path, syntax: uid.UID):
     slices = scan()

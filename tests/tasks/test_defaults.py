@@ -87,7 +87,7 @@ def sites_with(folder: Path) -> dict[str, Texts]:
     return sites
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_masked_run_without_settings_learns_and_one_that_learns_nothing_says_so(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ):
@@ -102,7 +102,7 @@ def test_a_masked_run_without_settings_learns_and_one_that_learns_nothing_says_s
     assert "no more accurate than always predicting each site's most common class" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_segmentation_that_finds_nothing_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture):
     site = Volumes(**PLAN, folder=str(volumes(tmp_path)))
     history = simulate({"a": site}, rounds=1, train={"lr": 1e-9}, progress=False)

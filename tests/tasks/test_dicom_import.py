@@ -146,7 +146,7 @@ def test_voxels_have_the_values_and_places_of_the_pixels(tags: Callable[[int], d
     assert_same_scan(only_file(run(ONE_ROW, *slices)), slices)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("step_mm", "decimals"), [(0.625, 2), (-0.625, 2), (1.25, 1)])
 def test_the_errors_of_rounded_positions_do_not_add_up(step_mm: float, decimals: int):
     slices = [image(n, ImagePositionPatient=[0, 0, round(step_mm * n, decimals)]) for n in range(121)]

@@ -150,6 +150,7 @@ def test_the_default_length_does_not_leave_out_most_conversations(
     assert task.agreed() == Chat(bases=bases, **CHAT, length=1024).agreed()
 
 
+@pytest.mark.release
 def test_the_check_shows_a_conversation_and_counts_long_ones(bases: str, tmp_path: Path):
     rows = [{"question": "1", "answer": "yes"}, {"question": "2", "answer": "no " * 9}]
     options = {"bases": bases, "file": write_lines(tmp_path / "a.jsonl", rows), "test_share": 0}
@@ -268,6 +269,7 @@ def test_a_site_may_create_the_first_adapters_and_a_wrong_target_is_refused(base
         Chat(bases=bases, **CHAT, targets=["q_proj", "key"]).model()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("base", ["llama", "gpt2"])
 def test_adapters_move_and_the_exported_chat_model_has_the_same_logits(bases: str, tmp_path: Path, base: str):
     from peft import PeftModel
@@ -288,6 +290,7 @@ def test_adapters_move_and_the_exported_chat_model_has_the_same_logits(bases: st
     assert json.loads((tmp_path / "adapter" / "adapter_config.json").read_text())["base_model_name_or_path"] == base
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize("model_type", ATTENTION_ONLY)
 def test_the_empty_cache_changes_neither_logits_nor_gradients(tmp_path: Path, model_type: str):
     from transformers import AutoConfig, AutoModelForCausalLM
@@ -318,6 +321,7 @@ def test_a_base_cannot_choose_a_kernel_on_the_hub(tmp_path: Path):
     assert network.config._attn_implementation == "sdpa"
 
 
+@pytest.mark.release
 def test_baselines_have_the_runs_loss_per_token_and_count_people(bases: str, tmp_path: Path):
     history = run("chat", CHAT, bases, tmp_path, {"train": TRAIN | {"precision": "fp32"}}, baselines=True)
     overall = history.baselines.overall.metrics
@@ -340,6 +344,7 @@ def test_merging_an_adapter_of_the_last_layer_leaves_tied_embeddings_alone(bases
     assert AutoModelForCausalLM.from_pretrained(tmp_path)(**inputs).logits.allclose(expected, atol=1e-4)
 
 
+@pytest.mark.release
 def test_the_tuned_model_answers_and_stops(bases: str, tmp_path: Path):
     model = CHAT | {"targets": ["q_proj", "v_proj", "up_proj", "down_proj"], "length": 16}
     run("chat", model, bases, tmp_path, {"rounds": 4, "train": TRAIN | {"epochs": 3}})
@@ -350,6 +355,7 @@ def test_the_tuned_model_answers_and_stops(bases: str, tmp_path: Path):
     assert (tmp_path / "out.csv").read_text() == f"row,id,question,prediction\n1,a,6,{answers['tuned']}\n"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("tune", ["head", "lora", "all"])
 def test_an_exported_classifier_gives_the_predicted_probabilities(bases: str, tmp_path: Path, tune: str):
     from transformers import AutoModelForSequenceClassification as Auto
@@ -376,6 +382,7 @@ def test_an_exported_classifier_gives_the_predicted_probabilities(bases: str, tm
         assert torch.cat(logits).softmax(1).allclose(predicted, atol=1e-5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("algorithm", "exact"), [(AlternatingLora, True), (FedAvg, False)])
 def test_alternating_makes_the_masked_mean_exact(bases: str, tmp_path: Path, algorithm: type[Algorithm], exact: bool):
     at_sites = {}
@@ -395,6 +402,7 @@ def test_alternating_makes_the_masked_mean_exact(bases: str, tmp_path: Path, alg
     assert bool((product(history.state_dict()) - mean).norm() < 1e-4 * mean.norm()) == exact
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("task", "model"),
     [

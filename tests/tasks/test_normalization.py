@@ -43,6 +43,7 @@ def processed(folder: Path) -> torch.Tensor:
     ).pixel_values
 
 
+@pytest.mark.release
 def test_training_and_exports_equal_the_processor_of_each_classifier_of_transformers(tmp_path: Path):
     from transformers.models.auto.image_processing_auto import IMAGE_PROCESSOR_MAPPING_NAMES as PROCESSORS
     from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES as CLASSIFIERS

@@ -180,6 +180,7 @@ def make_sites(kind: str, folder: Path, options: dict[str, Any], width: int = 16
     return sites, options
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "tune", "outcome"),
@@ -232,7 +233,7 @@ def test_a_masked_model_learns_and_its_figures_and_its_export_agree_with_its_pre
         assert output.item() == pytest.approx(predict("0 1 2 3")["age"], abs=1e-3)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("tune", "train"), [("head", {}), *((tune, {"optimizer": "SGD"}) for tune in ("head", "lora", "all"))]
 )

@@ -46,6 +46,7 @@ def read(site: Images, split: str = "train") -> dict[int, str]:
     return {int(example.arrays[0][0, 0, 0]): site.caption(example) for example in site.examples_of(split)}
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("layout", [{}, {"column": "labels"}, {"image_type": "BLOB"}])
 def test_each_image_gets_the_class_that_the_file_names(tmp_path: Path, layout: dict[str, Any]):
     site = images(file=write(tmp_path / "a.parquet", {10: 0, 20: 1, 30: 0}, **layout))

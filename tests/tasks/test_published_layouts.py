@@ -286,7 +286,7 @@ def test_scans_need_neither_the_suffix_tr_nor_a_dataset_file(tmp_path: Path, mas
     assert not lines(site(), "yellow") and names(site()) == ["images/a"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_simulation_takes_a_recipe_for_a_built_in_task(tmp_path: Path):
     table = write_table(tmp_path / "a.csv", good_rows(tmp_path, 12))
     model = tiny_base(tmp_path / "bases") | {"classes": CLASSES}

@@ -30,6 +30,7 @@ def test_a_built_in_task_is_known_by_its_revision(monkeypatch):
     assert task_code("images") != earlier_code
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["chat", "images-all", "texts-all", "volumes"])
 @torch.no_grad()

@@ -29,6 +29,7 @@ pytestmark = pytest.mark.slow
 ADAM = {"optimizer": "AdamW", "lr": 0.02, "batch_size": 4}
 
 
+@pytest.mark.release
 def test_a_masked_unet_learns_predicts_and_opens_in_monai_and_onnx(tmp_path):
     from monai.networks.nets import UNet
 
@@ -73,12 +74,14 @@ def test_windows_cover_a_larger_volume_and_the_loss_is_monais():
     torch.testing.assert_close(task.loss(logits, mask), 2 * monai(logits, mask[:, None]))
 
 
+@pytest.mark.release
 def test_a_site_may_create_the_first_unet(tmp_path):
     job = replace(job_for("volumes", PLAN, tmp_path), kind="create", random_only=True)
     runner = TaskRunner(Ranks.alone("cpu"), "volumes", PLAN, {})
     assert runner.run(job, report=None, stop=None).update.exists()
 
 
+@pytest.mark.release
 def test_describing_needs_no_plan(tmp_path):
     names = {"classes": PLAN["classes"], "channels": ["MRI"], "describe": True}
     sites = [
@@ -90,6 +93,7 @@ def test_describing_needs_no_plan(tmp_path):
     np.testing.assert_allclose(medians, [1, 1, 2, 8, 16, 16, *under_mask], rtol=0.05)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("tune", ["head", "lora", "all"])
 def test_an_image_model_learns_and_its_export_gives_the_same_predictions(tmp_path, tune):
     from transformers import AutoImageProcessor, AutoModelForImageClassification

@@ -85,6 +85,7 @@ def with_two_orientations(file):
 LABEL, PICTURE = "labelsTr/miller0.nii.gz", "imagesTr/miller0_0000.nii.gz"
 
 
+@pytest.mark.matrix(at_most=6)
 @pytest.mark.parametrize(
     ("file", "spoil", "rule"),
     [
@@ -131,6 +132,7 @@ TILTED = nib.affines.from_matvec(nib.eulerangles.euler2mat(x=0.5)) @ AFFINE
 SHEARED = nib.affines.from_matvec(np.array([[1, 0, 0], [0, 1, 0], [0, 0.1, 1]])) @ AFFINE
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("image", "mask", "affine", "warning"),
     [

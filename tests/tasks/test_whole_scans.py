@@ -49,6 +49,7 @@ def mean_loss(task, job, dataset):
     return np.mean([task.loss(model.eval()(image[None]), mask[None]) for image, mask in dataset])
 
 
+@pytest.mark.release
 def test_rounds_use_fixed_patches_and_the_end_uses_whole_scans(tmp_path):
     options = PLAN | {"folder": str(volumes(tmp_path / "site")), "patch": [8, 8, 8]}
     task = load_task("volumes", options)

@@ -25,7 +25,7 @@ SOUND = """<html lang="en"><head><title>T</title></head><body><header><a href="#
 <table><caption>C</caption><tr><th scope="col">D</th></tr></table><svg aria-hidden="true"></svg></main></body></html>"""
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_no_page_has_a_flaw(browse: Callable[[str], TestClient]) -> None:
     """In English; test_language.py covers the pages in other languages."""
     admin = browse("ada")

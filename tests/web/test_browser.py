@@ -89,6 +89,7 @@ def test_every_page_fits_a_phone_in_every_language(window: Callable, address: st
     assert [c for c in page.complaints if "404" not in c] == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("links", "rows"), [(4, [4]), (5, [3, 2]), (6, [3, 3]), (7, [4, 3]), (8, [4, 4])])
 def test_the_navigation_wraps_evenly_on_a_phone(window: Callable, address: str, links: int, rows: list[int]) -> None:
     """A site's own page has four to seven links."""
@@ -100,6 +101,7 @@ def test_the_navigation_wraps_evenly_on_a_phone(window: Callable, address: str, 
     assert [tops.count(top) for top in sorted(set(tops))] == rows
 
 
+@pytest.mark.release
 def test_a_filters_label_stays_on_one_line_in_chinese(window: Callable, address: str) -> None:
     page = window(locale="zh-CN")
     page.goto(address + "/models/versions")
@@ -116,6 +118,7 @@ def test_every_page_keeps_its_policy_and_stays_on_its_host(window: Callable, add
     assert {urlsplit(url).netloc for url in page.asked} == {urlsplit(address).netloc}
 
 
+@pytest.mark.release
 def test_no_page_scrolls_sideways_on_a_phone(window: Callable, address: str) -> None:
     page = window(viewport={"width": 360, "height": 780})
     for path in ["/login", *PAGES]:
@@ -127,6 +130,7 @@ def test_no_page_scrolls_sideways_on_a_phone(window: Callable, address: str) -> 
         assert hidden == 0, f"a table on {path} is wider than the phone"
 
 
+@pytest.mark.release
 def test_the_tabs_of_a_run_follow_it(window: Callable, address: str, federation: Federation) -> None:
     page = window()
     sites, rounds, events = (page.context.new_page() for _ in range(3))
@@ -150,6 +154,7 @@ def test_the_tabs_of_a_run_follow_it(window: Callable, address: str, federation:
     assert page.complaints == []
 
 
+@pytest.mark.release
 def test_the_first_screen_of_each_page_has_its_answer(window: Callable, address: str) -> None:
     page = window(viewport={"width": 1280, "height": 800})
     answers = {
@@ -166,6 +171,7 @@ def test_the_first_screen_of_each_page_has_its_answer(window: Callable, address:
             assert box["y"] + box["height"] <= 800, (path, selector)
 
 
+@pytest.mark.release
 def test_focus_and_scroll_position_survive_a_replaced_fragment(
     window: Callable, address: str, federation: Federation
 ) -> None:
@@ -183,6 +189,7 @@ def test_focus_and_scroll_position_survive_a_replaced_fragment(
     assert page.evaluate("scrollY") == 20
 
 
+@pytest.mark.release
 def test_an_unfolded_budget_stays_unfolded_and_new_audit_entries_are_one_press_away(
     window: Callable, console: Service, address: str, federation: Federation
 ) -> None:
@@ -204,6 +211,7 @@ def test_an_unfolded_budget_stays_unfolded_and_new_audit_entries_are_one_press_a
     assert page.complaints == log.complaints == []
 
 
+@pytest.mark.release
 def test_stopping_is_asked_twice_and_the_button_goes_with_the_run(
     window: Callable, console: Service, address: str
 ) -> None:
@@ -221,6 +229,7 @@ def test_stopping_is_asked_twice_and_the_button_goes_with_the_run(
     assert not other.locator(".stop").is_visible()
 
 
+@pytest.mark.release
 def test_a_confirmation_is_closed_by_escape_or_a_click_elsewhere(window: Callable, address: str) -> None:
     page = window()
     page.goto(address + RUN)
@@ -235,6 +244,7 @@ def test_a_confirmation_is_closed_by_escape_or_a_click_elsewhere(window: Callabl
     assert not stop.is_visible()
 
 
+@pytest.mark.release
 def test_a_pause_is_seen_in_another_window_and_resumed_from_there(
     window: Callable, console: Service, address: str
 ) -> None:
@@ -264,6 +274,7 @@ def test_a_pause_is_seen_in_another_window_and_resumed_from_there(
     assert page.complaints == other.complaints == viewer.complaints == []
 
 
+@pytest.mark.release
 def test_a_paused_run_and_one_that_waits_fit_on_a_phone(window: Callable, address: str, federation: Federation) -> None:
     federation.add_run("waiting", 2)
     federation.store.rounds.explain(federation.attempt("waiting").key, "2 clients are online, 3 are needed")
@@ -276,6 +287,7 @@ def test_a_paused_run_and_one_that_waits_fit_on_a_phone(window: Callable, addres
         assert page.evaluate("document.documentElement.scrollWidth") <= 360, path
 
 
+@pytest.mark.release
 def test_a_hidden_tab_gives_its_connection_back(window: Callable, address: str, federation: Federation) -> None:
     page = window()
     page.goto(address + RUN)
@@ -300,6 +312,7 @@ def test_a_hidden_tab_gives_its_connection_back(window: Callable, address: str, 
     assert len([url for url in page.asked if "/live?" in url]) == streams + 1
 
 
+@pytest.mark.release
 def test_an_organization_is_invited_enrols_and_is_approved(
     window: Callable, address: str, federation: Federation
 ) -> None:
@@ -323,6 +336,7 @@ def test_an_organization_is_invited_enrols_and_is_approved(
     assert page.complaints == []
 
 
+@pytest.mark.release
 def test_values_of_all_runs_are_read_by_keyboard_and_stay_selected(
     window: Callable, address: str, console: Service
 ) -> None:
@@ -350,6 +364,7 @@ def test_values_of_all_runs_are_read_by_keyboard_and_stay_selected(
     assert page.complaints == []
 
 
+@pytest.mark.release
 def test_signing_in_by_keyboard_alone(window: Callable, address: str) -> None:
     page = window("")
     page.goto(address + "/runs")
@@ -391,6 +406,7 @@ def elsewhere(address: str, federation: Federation) -> Iterator[str]:
     thread.join()
 
 
+@pytest.mark.release
 def test_a_one_time_link_on_another_site_signs_in(window: Callable, elsewhere: str, address: str) -> None:
     page = window("")
     page.goto(elsewhere)
@@ -403,6 +419,7 @@ def test_a_one_time_link_on_another_site_signs_in(window: Callable, elsewhere: s
     assert page.url == address + RUN
 
 
+@pytest.mark.release
 def test_the_pages_work_without_a_script(
     window: Callable, console: Service, address: str, federation: Federation
 ) -> None:
@@ -425,6 +442,7 @@ def test_the_pages_work_without_a_script(
     assert console.run("heart-disease").run.state == "stopped"
 
 
+@pytest.mark.release
 def test_a_point_of_a_chart_says_its_value(window: Callable, address: str) -> None:
     page = window()
     page.goto(address + RUN)
@@ -435,12 +453,14 @@ def test_a_point_of_a_chart_says_its_value(window: Callable, address: str) -> No
     page.wait_for_function("e => getComputedStyle(e).opacity === '1'", arg=note.element_handle())
 
 
+@pytest.mark.release
 def test_without_motion_nothing_moves(window: Callable, address: str) -> None:
     page = window(reduced_motion="reduce")
     page.goto(address + RUN)
     assert page.evaluate("document.getAnimations().length") == 0
 
 
+@pytest.mark.release
 def test_a_version_is_promoted_and_rolled_back_by_its_buttons(window: Callable, address: str) -> None:
     other, page = window(), window()
     other.goto(address + "/models")
@@ -459,6 +479,7 @@ def test_a_version_is_promoted_and_rolled_back_by_its_buttons(window: Callable, 
     assert page.complaints == other.complaints == []
 
 
+@pytest.mark.release
 def test_a_live_chart_keeps_its_zoom_and_the_keyboard(window: Callable, address: str, federation: Federation) -> None:
     page = window()
     page.goto(address + RUN)
@@ -483,6 +504,7 @@ def test_a_live_chart_keeps_its_zoom_and_the_keyboard(window: Callable, address:
     assert not page.complaints
 
 
+@pytest.mark.release
 def test_the_crosshair_has_no_value_for_a_run_that_had_ended(window: Callable, address: str) -> None:
     page = window()
     page.goto(f"{address}/runs/compare?id=heart-disease&id=heart-pilot")
@@ -510,6 +532,7 @@ def test_confirmations_and_the_choice_of_columns_can_be_read(window: Callable, a
     assert page.locator(".columns-of input:checked").count() == 3  # those that the table has
 
 
+@pytest.mark.release
 def test_a_table_gets_the_focus_only_while_it_scrolls(window: Callable, address: str) -> None:
     page = window(viewport={"width": 200, "height": 800})
     page.goto(f"{address}{RUN}/rounds")

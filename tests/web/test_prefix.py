@@ -21,7 +21,7 @@ WEB = Path(rendering.__file__).parents[1]
 PATHS = re.compile(r"""\s(?!value=)[\w:-]+=["']?(?:0;url=)?(/[^\s"'>]*)""")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_address_of_pages_and_fragments_has_the_prefix(federation: Federation):
     site, app = Pages(federation.service, secure_cookies=False, prefix="/under"), FastAPI()
     app.include_router(site.router)

@@ -97,7 +97,7 @@ def test_a_body_that_stalls_is_given_up(server: Server, monkeypatch):
     assert b" 503 " in until_closed(server.send(post(10, 5)))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_unfinished_bodies_share_one_limit_which_spares_small_ones(server: Server, monkeypatch):
     monkeypatch.setattr(request_limits, "MAX_UNFINISHED_BYTES", 900_000)
     with server.send(post(1_000_000, 900_000)):

@@ -382,7 +382,7 @@ def test_a_strategy_is_tried_on_a_model_like_the_run_s() -> None:
         find(recipe(OneLayer))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_trial_never_holds_the_updates_of_a_round() -> None:
     layout = Layout((TensorSpec("w", "F32", (200, 500)),))
     tracemalloc.start()

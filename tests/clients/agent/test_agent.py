@@ -59,6 +59,7 @@ def test_agents_take_part_in_a_round_from_poll_to_sum(running, coordinator):
     assert running.errors == [] and all(trainer.closed for trainer in running.trainers.values())
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("whole", [True, False])
 def test_a_model_that_comes_with_its_assignment_is_not_downloaded(running, coordinator, whole):
     coordinator.with_assignment = b64(coordinator.model if whole else coordinator.model[:-1] + b"x")
@@ -83,6 +84,7 @@ def test_settings_of_apps_are_left_out_for_a_coordinator_that_rejects_them(runni
     assert sorted(set(rejected)) == [*NAMES] and len(rejected) <= 3 * len(NAMES)  # newer fields go first
 
 
+@pytest.mark.release
 def test_agents_come_through_a_bad_network(running, coordinator):
     coordinator.faults = 0.3
     running.start(coordinator)
@@ -228,6 +230,7 @@ def begin(home):
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.release)], ids=["SIGTERM", "SIGINT"]
 )
@@ -273,6 +276,7 @@ def descendants(pid):
     return found - {pid}
 
 
+@pytest.mark.release
 def test_a_directory_that_is_not_enrolled_is_reported_in_one_line(tmp_path):
     process = begin(tmp_path)
     _, text = process.communicate(timeout=60)

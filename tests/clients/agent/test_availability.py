@@ -88,6 +88,7 @@ class Task:
 """
 
 
+@pytest.mark.release
 def test_a_real_training_pauses_outside_the_hours_and_continues_to_the_same_update(tmp_path, monkeypatch):
     (tmp_path / "gated.py").write_text(GATED)
     (batches := tmp_path / "batches").touch()

@@ -212,6 +212,7 @@ def test_steps_that_come_with_the_responses_need_no_requests_of_their_own(double
     assert not any(request.endswith("/step") for request in coordinator.requests)
 
 
+@pytest.mark.release
 def test_what_a_client_keeps_of_a_run_waits_at_its_site_for_the_next_round(double, party):
     party.trainers["beta"].keeps = True
     for round, attempt in ((1, 1), (2, 1), (2, 2)):
@@ -393,6 +394,7 @@ def test_a_silent_training_still_sends_five_heartbeats_within_its_patience(doubl
     assert statistics.median(b - a for a, b in itertools.pairwise(times)) < 0.25
 
 
+@pytest.mark.release
 def test_heartbeats_are_rarer_while_the_coordinator_is_unavailable(double, party):
     coordinator = double()
     party.trainers["alpha"].hold.clear()

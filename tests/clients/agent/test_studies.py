@@ -36,7 +36,7 @@ def asked(sha256: str) -> Assignment:
     return cast(Assignment, cast(Any, SimpleNamespace(task="heart", custom=SimpleNamespace(options={"study": sha256}))))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_run_with_another_dictionary_is_refused_and_so_is_a_table_that_no_longer_fits(
     studies: SiteStudies, tmp_path: Path
 ):
@@ -110,7 +110,7 @@ def test_digests_survive_a_restart_and_differ_between_sites_with_one_mapping(
     assert not {*other_site["heart"].values()} & {*digests["heart"].values()}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_sites_own_page_shows_mapping_and_report(studies: SiteStudies, tmp_path: Path):
     (tmp_path / "map.toml").write_text(
         'study = "study.toml"\ntable = "t.csv"\n[columns]\nsex = { from = "Geschlecht", values = { w = "f" } }\n'

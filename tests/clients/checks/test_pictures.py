@@ -14,7 +14,7 @@ from murmur.protocol.recipe import parse_recipe
 
 from ...tasks.scans import PLAN, volumes
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def test_the_checks_picture_is_on_the_sites_page_and_not_in_its_report(party, tmp_path):

@@ -73,6 +73,7 @@ def test_a_task_that_is_right_is_green_throughout(tmp_path: Path):
     assert (found.facts["train_examples"], found.facts["test_examples"]) == (40, 40)
 
 
+@pytest.mark.matrix(at_most=9)
 @pytest.mark.parametrize(
     ("fault", "subject", "said"),
     [
@@ -133,6 +134,7 @@ def test_whole_numbers_that_may_be_what_a_person_has_are_counted_and_not_shown(t
     assert said["data train"] == "40 examples; input float32[3], target int64[]; 40 different whole numbers"
 
 
+@pytest.mark.matrix(at_most=7)
 @pytest.mark.parametrize(
     ("contract", "fault", "said"),
     [
@@ -173,6 +175,7 @@ def test_a_task_without_names_is_told_how_to_report_them(tmp_path: Path):
     assert "set dataset.columns in data()" in said and "set dataset.classes in data()" in said
 
 
+@pytest.mark.release
 def test_a_task_that_kills_its_process_leaves_the_lines_before_it(tmp_path: Path):
     report = Report()
     inspect(

@@ -97,7 +97,7 @@ def test_a_launcher_replaces_nodes(tmp_path):
         parse_settings(SITE | {"nodes": 2, "trainer": {"launcher": ["srun"]}}, tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_check_runs_behind_the_launcher(tmp_path, monkeypatch):
     monkeypatch.setattr("murmur.clients.checks.connection_check.check_connection", lambda *_: None)
     launcher = shell(f'echo started | tee -a {tmp_path}/starts; exec "$@"')

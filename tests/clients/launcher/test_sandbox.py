@@ -33,6 +33,7 @@ def create(folder: Path, *names: str) -> None:
         (folder / name).touch()
 
 
+@pytest.mark.release
 def test_a_python_behind_links_starts_without_the_files_beside_them(tmp_path, monkeypatch):
     create(tmp_path, "disk/bin/private")
     (tmp_path / "disk/bin/python3").symlink_to(os.path.realpath(sys.executable))
@@ -66,6 +67,7 @@ def test_a_link_is_no_way_into_a_hidden_folder(tmp_path):
     assert visible(sandbox, tmp_path, "data/rows", "data/site/key", "disk/site/key") == {"data/rows"}
 
 
+@pytest.mark.release
 def test_the_devices_and_variables_of_gpus_are_passed_on(tmp_path, monkeypatch):
     devices = ("nvidia0", "nvidia-uvm", "nvidia-caps/nvidia-cap1", "dxg")
     create(tmp_path, *devices, "sda")
@@ -80,17 +82,20 @@ def test_the_devices_and_variables_of_gpus_are_passed_on(tmp_path, monkeypatch):
     assert variables["NCCL_SOCKET_IFNAME"] == "lo"
 
 
+@pytest.mark.release
 def test_pretrained_bases_in_a_closed_home_are_left_out(tmp_path):
     (tmp_path / "home").mkdir(mode=0)
     Sandbox(bases=str(tmp_path / "home/.cache/murmur/bases")).require_working()
 
 
+@pytest.mark.release
 def test_the_test_has_the_real_mounts_and_names_one_that_fails(tmp_path):
     sandbox = Sandbox(readable=[f"/proc/{os.getppid()}/status"])  # the sandbox has another /proc
     with pytest.raises(OperatorError, match=r"sandbox can't start .*/proc/.*bubblewrap itself works"):
         sandbox.require_working()
 
 
+@pytest.mark.release
 @pytest.mark.skipif(os.geteuid() == 0 and not can_leave_root(), reason="root can't change its user here")
 def test_these_tests_do_not_run_as_root(tmp_path):
     assert evaluate(Sandbox(), "os.getuid()") == os.getuid() != 0

@@ -120,7 +120,7 @@ def test_offered_code_reaches_neither_a_key_nor_a_listener(tmp_path, listener):
 
 
 @needs_bubblewrap
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_missing_package_is_named_before_anything_is_imported(tmp_path, listener):
     offer = Offer(
         task="t", reference="a.py:A", files={"a.py": "1 / 0"}, requirements=("torch>=2", "numpy<1", "no-such")
@@ -169,7 +169,7 @@ def test_missing_data_or_an_unusable_workdir_is_a_fault_of_the_site(tmp_path):
 
 
 @needs_bubblewrap
-@pytest.mark.slow
+@pytest.mark.release
 def test_data_that_the_launchers_machine_lacks_is_a_fault_of_the_site(tmp_path):
     settings = settings_with(tmp_path, workdir=tmp_path / "work", trainer={"launcher": ["env"]})
     at_site, for_researcher = read_failure(settings)

@@ -16,7 +16,7 @@ from murmur.protocol.offers import Offer
 from ...bubblewrap import needs_bubblewrap
 from ...command import TASK, murmur
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 READS_ITS_FILES = """
     def __init__(self, data):

@@ -153,6 +153,7 @@ def page_after_the_comparison(browser):
     return browser.get("/results").text
 
 
+@pytest.mark.release
 def test_the_button_gives_the_result_of_the_command_and_only_downloads_the_model(site, browser):
     folder = site.settings.directory
     assert f'name="run" value="{A.run}"' in browser.get("/").text
@@ -180,6 +181,7 @@ def test_a_comparison_shows_its_step_blocks_no_page_and_can_be_cancelled(site, b
     assert "was cancelled" in page and "Compare now" in page
 
 
+@pytest.mark.release
 def test_cancelling_ends_a_training_that_has_begun(site, browser):
     folder = site.settings.directory
     (folder / "task.py").write_text(f"import time\nopen({str(folder / 'begun')!r}, 'w')\ntime.sleep(600)")
@@ -195,6 +197,7 @@ def test_a_failed_download_is_shown_as_text(site, browser):
     assert "failed: &lt;b&gt;no such model" in page_after_the_comparison(browser)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("task", "cause"),
     [

@@ -380,7 +380,7 @@ def test_a_run_with_its_own_algorithm_shows_what_the_site_will_send():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_sites_studies_show_mapping_and_check(site, tmp_path):
     (tmp_path / "study.toml").write_text('name = "heart"\n[columns]\nage = { range = [18, 110] }\n')
     (tmp_path / "map.toml").write_text('study = "study.toml"\ntable = "t.csv"\n[columns]\nage = { from = "Alter" }\n')

@@ -80,7 +80,7 @@ def test_offered_code_gets_no_cache_and_sees_none(settings, tmp_path):
     assert ".png" in suffixes and ".arrays" not in suffixes
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_check_gets_the_progress_of_its_task(tmp_path):
     (tmp_path / "slow.py").write_text(SLOW_TASK)
     site = find_site(tmp_path, f"{tmp_path}/slow.py:Slow", None, {}, limit=1, show=False)

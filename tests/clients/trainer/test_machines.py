@@ -62,7 +62,7 @@ def test_a_machines_new_connection_replaces_its_old_one_and_a_port_scan_does_not
             assert [type(message) for message in first] == [Refusal]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_group_equals_one_process_and_returns_after_each_loss(tmp_path):
     roster = Roster([HERE], 0, tmp_path)
     command = [sys.executable, "-m", "murmur", "client", "ranks", "--agent", f"{HERE}:{roster.port}"]
@@ -104,7 +104,7 @@ def test_the_group_equals_one_process_and_returns_after_each_loss(tmp_path):
         machine.wait()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_stale_copy_of_the_data_is_refused_until_it_is_copied_again(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     there = tmp_path / "there"

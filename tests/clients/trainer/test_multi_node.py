@@ -122,6 +122,7 @@ def test_nodes_with_other_data_are_refused(make, trainer, ranks):
         trainer(fault="fewer on rank 1").run(make())
 
 
+@pytest.mark.release
 def test_a_lost_rank_ends_the_job_and_ranks_that_come_again_do_the_next(make, trainer, ranks):
     job, there, processes = make(), trainer(), ranks()
     there.run(job)

@@ -242,6 +242,7 @@ def test_running_out_of_memory_is_a_separate_error(fault, trainer, job):
     assert fragile.run(replace(job, kind="evaluate")).examples == 21  # the next job gets new ranks
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("processes", [1, 2])
 def test_pieces_are_halved_until_memory_is_enough_and_stay_so(processes, trainer, job, caplog):
     small = trainer(fault="out of memory above 5", processes=processes)
@@ -284,6 +285,7 @@ def test_a_cancelled_job_ends_at_its_next_batch_and_its_ranks_stay(processes, tr
     assert slow.pids == pids
 
 
+@pytest.mark.release
 def test_a_rank_that_does_not_listen_is_killed_when_its_job_is_cancelled(trainer, job, monkeypatch):
     monkeypatch.setattr("murmur.clients.trainer.trainer.CANCEL_GRACE_S", 0.3)
     deaf = trainer(fault="hangs")
@@ -355,6 +357,7 @@ def descendants(pid: int) -> list[int]:
     return found[1:]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", [pytest.param("idle", marks=pytest.mark.release), "busy", "exits"])
 def test_no_process_outlives_the_agent_and_its_script_is_imported_once(how, job, tmp_path):
     killed = how != "exits"

@@ -67,6 +67,7 @@ def test_answers_of_the_admin_api_are_not_stored(app: FastAPI):
     assert TestClient(app, base_url=BASE).get("/v1/admin/users").headers["cache-control"] == "no-store"
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("name", ["Nora Møller", "what? #1", "100%", "李娜"])
 def test_a_user_of_any_name_is_changed_removed_and_signs_in(app: FastAPI, name: str):
     ada = caller(app, "ada", "admin")

@@ -144,6 +144,7 @@ def begin_again(store: Store, assignment: str) -> None:
         t.execute(update(tables.assignment).where(fits).values(state="working", reason="", phase="waiting"))
 
 
+@pytest.mark.release
 def test_the_check_takes_right_files_only(holder: Agent):
     draw, taken, world = random.Random(14), 0, holder.world
     attempt, _ = world.conversation._load_assignment(holder.assignment.id, holder.name)
@@ -166,6 +167,7 @@ def test_the_check_takes_right_files_only(holder: Agent):
     print(f"{taken} of {CHECKED} still right")
 
 
+@pytest.mark.release
 def test_uploads_that_are_wrong_in_any_step_leave_nothing_behind(holder: Agent):
     draw, talk, a = random.Random(15), holder.world.conversation, holder.assignment
     counts = {"refused": 0, "accepted": 0}

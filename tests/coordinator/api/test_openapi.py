@@ -78,6 +78,7 @@ def attack(http: TestClient, tokens: list[dict[str, str]], cases: int, *, derand
     return sent
 
 
+@pytest.mark.release
 def test_no_request_from_the_schema_causes_a_server_error(http: TestClient, tokens: list[dict[str, str]]):
     sent = attack(http, tokens, CASES, derandomize=True)
     print(f"{sent} requests")

@@ -157,6 +157,7 @@ class Twice(Wire):
         return answer(first.status_code, first.headers, first.content)
 
 
+@pytest.mark.matrix(at_most=1)
 @BOTH
 def test_every_request_delivered_twice_changes_nothing(which: str, undisturbed: dict[str, Any]):
     with played(which, Twice) as (_, parts, _):
@@ -177,12 +178,14 @@ class Late(Wire):
         return deliver(self.app, request)
 
 
+@pytest.mark.release
 @BOTH
 def test_old_requests_in_between_change_nothing(which: str, undisturbed: dict[str, Any]):
     with played(which, Late) as (_, parts, _):
         assert facts(parts) == undisturbed
 
 
+@pytest.mark.release
 @BOTH
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.release)])
 def test_a_recording_replayed_in_any_order_after_the_end_changes_nothing(which: str, seed: int):

@@ -18,6 +18,7 @@ CURRENT = tuple(header_entry(name, identity(name)) for name in REVISIONS)
 EARLIER = tuple(entry for entry in CURRENT if not entry.startswith("study.trees="))
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("version", "knows", "outdated", "ready"),
     [

@@ -107,6 +107,7 @@ def test_a_hash_that_is_remembered_is_of_what_is_there(place: Place):
     assert not first.stored()
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 def test_large_pieces_keep_their_bytes(blobs: Blobs):
     data = os.urandom(20 << 20)  # several chunks of a put in S3, and hashed in threads in a folder

@@ -23,6 +23,7 @@ def recipe_of(**strategy):
     return parse_recipe({"name": "heart", "task": "heart", "strategy": strategy})
 
 
+@pytest.mark.release
 def test_only_an_idle_worker_begins_an_analysis(tmp_path, monkeypatch):
     blobs = open_blobs(str(tmp_path / "blobs"), tmp_path / "cache")
     with blobs.new() as file:

@@ -84,6 +84,7 @@ def measure(clients: list[Agent], loss: float) -> None:
             agent.send(Layout(()).header(), weight=0.0, metrics=metrics)
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("stop", "trained", "reason"),
     [

@@ -117,7 +117,7 @@ def test_a_sum_that_outgrows_its_bound_fails_its_attempt_and_the_next_has_none(w
     assert agents[0].context().total_weight == 256
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @SQLITE_IN_CI
 def test_a_fixed_point_that_is_too_coarse_is_warned_of(world: World, agents: list[Agent], caplog):
     """With 16 bits and the default bounds, a unit is 8 * 65536 / 4095 = 128, and the mean a quarter."""

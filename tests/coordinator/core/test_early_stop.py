@@ -14,6 +14,7 @@ from ..harness import MASKED, MODEL, PLAIN, SQLITE_IN_CI, Agent, World, masked_r
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("masked", [False, True])
 @SQLITE_IN_CI
 def test_a_run_ends_when_its_metric_no_longer_improves(world: World, agents: list[Agent], masked: bool) -> None:
@@ -46,6 +47,7 @@ def test_only_agents_that_know_the_field_get_the_number_of_rounds(world: World, 
     assert old.poll() is not None and "rounds" not in old.assignment.model_dump(mode="json")
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("masked", [False, True])
 @pytest.mark.parametrize("layout", [MODEL, Layout(())], ids=["a model", "none"])
 def test_a_run_without_rounds_only_measures(world: World, agents: list[Agent], masked: bool, layout: Layout) -> None:
@@ -57,6 +59,7 @@ def test_a_run_without_rounds_only_measures(world: World, agents: list[Agent], m
     assert [(m.version, m.name, m.value) for m in found.metrics] == [(0, "loss", 2.0)]
 
 
+@pytest.mark.matrix(at_most=1)
 def test_a_run_with_a_validation_metric_does_not_stop_on_test_data(world: World, agents: list[Agent]) -> None:
     """These agents measure only the test loss, which never improves."""
     run = world.start(**PLAIN, rounds=10, metrics=["loss", "validation.loss"], stop={"patience": 1})

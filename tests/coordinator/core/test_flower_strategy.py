@@ -46,6 +46,7 @@ def test_fedmedian_sees_each_update_of_a_plain_round(world: World, agents: list[
     assert world.model(run)["w"].tolist() == [[2.5] * 3] * 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("recipe", "words"),
     [

@@ -47,6 +47,7 @@ def delivered(world: World, layout: Layout, knows: tuple[str, ...], **recipe: An
     return world.store.rounds.load(world.store.rounds.open()[0])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("knows", [(), (WIDE_RING, LONG_BLOCK)], ids=str)
 @pytest.mark.parametrize("secure", [PLAIN, MASKED], ids=["plain", "masked"])
 def test_pieces_give_the_same_version_and_manifest_with_a_fraction_of_the_memory(

@@ -154,6 +154,7 @@ def test_a_backup_holds_them(tmp_path: Path):
         assert copy.execute("SELECT body FROM manifest").fetchall() == [(text,)]
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("after", [0, 1, 2])
 def test_the_rounds_after_one_that_is_known_come_in_pieces(
     world: World, agents: list[Agent], monkeypatch: pytest.MonkeyPatch, after: int

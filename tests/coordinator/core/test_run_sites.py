@@ -99,6 +99,7 @@ def report_names(world: World, agent: Agent, kind: Any, names: str) -> None:
     world.conversation.report_names(agent.name, agent.assignment.id, found)
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize(
     ("kind", "names", "warning"),
     [

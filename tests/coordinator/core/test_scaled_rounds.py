@@ -142,6 +142,7 @@ def test_a_round_that_outgrows_its_scales_is_repeated_without_using_an_attempt(
     assert bits(sites[0]) == 16
 
 
+@pytest.mark.release
 def test_neither_a_warm_up_nor_a_warm_restart_repeats_a_round(
     world: World, sites: list[Agent], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +170,7 @@ def test_the_round_after_a_drop_out_keeps_all_bits(world: World, sites: list[Age
     assert (sites[0].assignment.round, bits(sites[0])) == (2, 32)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("cause", ["the setting", "an older agent"])
 def test_32_bits_are_kept_for(cause: str, world: World, sites: list[Agent]) -> None:
     if cause == "an older agent":
@@ -231,6 +233,7 @@ def test_a_site_that_joins_cannot_derive_the_previous_version(world: World, site
         world.conversation.model_file("d", change.sha256)
 
 
+@pytest.mark.release
 def test_a_change_is_kept_only_while_its_round_is_open(world: World, sites: list[Agent]) -> None:
     run = begin(world)
     train(world, sites)
@@ -249,6 +252,7 @@ def test_a_change_is_kept_only_while_its_round_is_open(world: World, sites: list
     assert not world.blobs.marked(Mark.UPDATE)
 
 
+@pytest.mark.release
 def test_a_run_that_is_restored_to_a_bucket_continues_with_scales_and_changes(
     world: World, sites: list[Agent], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

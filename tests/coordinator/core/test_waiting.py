@@ -36,6 +36,7 @@ def three(world: World) -> list[Agent]:
     return [world.agent(name) for name in "abc"]
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 def test_a_site_gets_its_request_before_round_1_and_may_take_days(world: World, three: list[Agent]):
     c = three[2]
@@ -166,6 +167,7 @@ def test_a_site_outside_its_hours_is_asked_only_if_it_is_needed(world: World, ag
     assert [len(world.store.runs.round(run, 1).assignments) for run in runs] == [3, 4]
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 def test_a_masked_round_starts_again_if_the_others_are_enough_for_a_smaller_one(world: World, agents: list[Agent]):
     agents.append(world.agent("e"))

@@ -75,6 +75,7 @@ def test_classes_have_the_names_of_the_recipe(world: World, console: Service):
     assert "The outcome, or class 1, is b." in evaluation_section(console.evaluation(run)).notes
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize(
     ("wanted", "problem"),
     [
@@ -149,6 +150,7 @@ def test_a_file_belongs_to_the_run_that_trained_it(world: World, agents: list[Ag
     assert console.evaluation(evaluation_run).name == f"{run}@1"
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize(("code", "options"), [("b" * 64 + ":T", {}), ("a" * 64 + ":TWide", {}), ("", {"size": 2})])
 def test_a_card_leaves_out_the_figures_of_a_later_run_with_other_code(world: World, console: Service, code, options):
     sha256 = console.versions("run0")[0].sha256

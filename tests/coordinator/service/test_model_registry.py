@@ -137,6 +137,7 @@ def test_what_an_alias_names_or_may_go_back_to_is_never_removed(world: World, ru
             t.execute(delete(tables.version).where(*rows))
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 def test_the_lineage_names_parent_contributors_recipe_and_the_runs_code(world: World, agents: list[Agent]):
     run = world.start(rounds=2, secure={"on": False})

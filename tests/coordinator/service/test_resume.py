@@ -28,6 +28,7 @@ def fail(world: World, agents: list[Agent]) -> None:
     world.tick()
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("end", ["failed", "stopped", "finished"])
 def test_a_resumed_run_ends_like_an_uninterrupted_one(world: World, agents: list[Agent], end: str):
     straight = world.start(**ADAM, rounds=2)

@@ -386,6 +386,7 @@ WENT_WRONG = [  # before PostgreSQL's transactions used a lock
 ]
 
 
+@pytest.mark.matrix(at_most=1)
 def test_each_write_beside_itself_and_the_known_races_end_as_in_sequence(races: Races):
     check(races, [*((name, name) for name in OPERATIONS), *WENT_WRONG, *((b, a) for a, b in WENT_WRONG)])
 

@@ -66,6 +66,7 @@ def test_a_deleted_run_leaves_the_lists_but_not_the_privacy_budgets(world: World
         store.registry.promote(run, 5, "production", by="ada")
 
 
+@pytest.mark.matrix(at_most=1)
 def test_rules_delete_files_of_their_age_and_a_models_own_rule_comes_first(world: World, monkeypatch):
     run, rules = ran(world), world.store.deletion
     monkeypatch.setattr(cleanup, "SWEEP_S", 0.0)

@@ -48,6 +48,7 @@ def stop_before_large_result(connection: psycopg.Connection) -> None:
     connection.pgconn.send_query(b"SELECT repeat('x', 1000) FROM generate_series(1, 100000)")
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("statement", "stop"),
     [

@@ -57,6 +57,7 @@ def test_the_log_keeps_one_event_of_progress(world: World, agents: list[Agent]):
     assert [e.kind for e in world.store.events.recent()].count("progress") == 1
 
 
+@pytest.mark.matrix(at_most=1)
 def test_repeated_heartbeats_count_as_contact_but_not_as_progress(world: World, agents: list[Agent]):
     run = working(world, agents)
     for _ in range(8):  # never silent for 10 s; an unknown client may be silent for five times that between two steps
@@ -132,6 +133,7 @@ def test_a_slow_client_is_known_by_its_last_assignments(world: World, agents: li
     assert world.store.rounds.gaps_s("a") == []
 
 
+@pytest.mark.matrix(at_most=1)
 def test_a_client_that_was_dropped_alive_is_given_longer_the_next_time(world: World, agents: list[Agent]):
     working(world, agents)
     for _ in range(8):

@@ -27,6 +27,7 @@ def server_folder() -> Iterator[str]:
         yield str(make_url(server.url).query["host"])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("round_robin", [0, 1])
 def test_transaction_pooling_is_refused_at_the_start(server_folder: str, tmp_path: Path, round_robin: int):
     with pooler(server_folder, f"pool_mode = transaction\nserver_round_robin = {round_robin}") as url:

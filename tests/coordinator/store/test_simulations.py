@@ -115,6 +115,7 @@ def test_a_real_run_is_not_gone_on_with_as_a_simulation(begun: World):
     assert begun.store.simulations.unfinished("c0") == [("run", 0)] and not begun.store.simulations.unfinished("c1")
 
 
+@pytest.mark.matrix(at_most=1)
 def test_the_pages_hear_of_what_another_process_has_written(begun: World):
     hub = Hub()
     hub.newest_event = begun.store.events.newest()

@@ -29,6 +29,7 @@ def test_a_version_names_who_is_in_it_and_who_was_dropped_and_why(world: World, 
     assert version.missing == (Missing(client="d", **reason_fields(Why.NO_CONTACT(s=10, state="collecting"))),)
 
 
+@pytest.mark.matrix(at_most=1)
 def test_a_masked_version_names_them_too(world: World, agents: list[Agent]):
     run = world.start(**MASKED)
     masked_up_to(world, agents, "advert", "share")
@@ -57,6 +58,7 @@ def test_a_late_client_is_missing_with_that_reason(world: World, agents: list[Ag
     assert version.missing == (Missing(client="a", **reason_fields(Why.LATE())),)
 
 
+@pytest.mark.matrix(at_most=1)
 def test_one_that_failed_after_its_update_was_in_the_sum_is_not_missing(world: World, agents: list[Agent]):
     run = world.start(**MASKED)
     world.tick()
@@ -90,6 +92,7 @@ def test_only_the_attempt_that_created_the_version_is_shown(world: World, agents
     assert (version.n, version.who, version.missing) == (1, ("b", "c", "d"), ())
 
 
+@pytest.mark.matrix(at_most=1)
 def test_the_missing_clients_of_another_run_are_not_reported(world: World, agents: list[Agent]):
     other = world.start(**PLAIN)
     world.tick()
@@ -111,6 +114,7 @@ def test_version_0_of_a_run_has_no_contributors(world: World, agents: list[Agent
     assert (version.n, version.who, version.missing) == (0, (), ())
 
 
+@pytest.mark.release
 def test_a_list_of_all_runs_is_short_and_the_queries_do_not_grow_with_the_versions(world: World, agents: list[Agent]):
     run = world.start(rounds=3, **MASKED)
     asked: list[str] = []

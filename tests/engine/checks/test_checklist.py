@@ -71,6 +71,7 @@ def inspect(reference: str, recipe: Recipe, folder: Path) -> list[str]:
     return sorted(str(finding) for finding in inspection.findings if finding.level != "green")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "train", "phrase"),
     [
@@ -106,6 +107,7 @@ def test_agent_simulation_and_check_report_the_same_once(name, train, phrase, tm
     assert inspect(reference, recipe, tmp_path) == at_agent
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "how"),
     [
@@ -120,6 +122,7 @@ def test_many_simulated_clients_get_one_warning(name, how, caplog):
     assert len(logged(caplog)) == 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["UnsavedStatistic", "FrozenNorm"])
 def test_a_sites_check_also_shows_what_only_a_training_reveals(name, tmp_path, caplog):
     reference = f"{warning_tasks.__file__}:{name}"
@@ -131,6 +134,7 @@ def test_a_sites_check_also_shows_what_only_a_training_reveals(name, tmp_path, c
     assert [str(finding) for finding in report.findings if finding.subject == "model"][1:] == [at_agent]
 
 
+@pytest.mark.release
 def test_a_new_check_needs_a_function_and_a_line(tmp_path, caplog, monkeypatch):
     def check_bias(trial: TaskTrial) -> Iterator[CheckResult]:
         with torch.no_grad():
@@ -160,6 +164,7 @@ def test_warnings_of_trial_passes_are_not_shown_but_those_of_real_ones_are(tmp_p
         assert bool(caught) == is_shown
 
 
+@pytest.mark.release
 def test_a_second_simulation_of_a_federation_warns_again(caplog):
     federation = Federation([FrozenNorm() for _ in range(3)])
     for _ in range(2):
@@ -203,7 +208,7 @@ class NotNamed(Hardness):
         return loss
 
 
-@pytest.mark.matrix
+@pytest.mark.release
 @pytest.mark.parametrize("clients", [3, 10])
 @pytest.mark.parametrize("task", [NamedLikeAMethod, NotNamed])
 def test_test_data_does_not_change_the_model_however_the_loss_reaches_its_state(task, clients, caplog):
@@ -329,6 +334,7 @@ def test_a_split_model_that_is_too_large_for_the_step_checks_is_noted(tmp_path, 
     assert note.level == "green" and "not compared with a script's" in note.said
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(("is_divided", "loss_checks"), [(True, 1), (False, 3)])
 def test_shares_of_one_task_check_its_loss_once_and_each_its_data(
     is_divided: bool, loss_checks: int, monkeypatch: pytest.MonkeyPatch
@@ -345,6 +351,7 @@ def test_shares_of_one_task_check_its_loss_once_and_each_its_data(
     assert (subjects.count("loss"), subjects.count("data")) == (loss_checks, 3)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(("probe_bytes", "passes"), [(1, 1), (1 << 20, 4)])
 def test_the_model_runs_only_until_the_loss_has_enough_outputs(
     probe_bytes: int, passes: int, monkeypatch: pytest.MonkeyPatch

@@ -33,7 +33,7 @@ def rows(n=20):
     return TensorDataset(torch.arange(n * 3.0).view(n, 3), torch.arange(n))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_ranks_share_every_epoch_without_overlap(make_job):
     dice = random.Random(seed := random.randrange(1 << 32))
     print("seed", seed)
@@ -62,7 +62,7 @@ def test_ranks_share_every_epoch_without_overlap(make_job):
         assert schedules[0].steps == number + 1
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_steps_are_the_first_of_as_many_epochs_as_it_takes(make_job):
     dice = random.Random(seed := random.randrange(1 << 32))
     print("seed", seed)
@@ -78,7 +78,7 @@ def test_steps_are_the_first_of_as_many_epochs_as_it_takes(make_job):
             assert [step.micro_batch_rows[0].tolist() for step in Schedule(short, n, r, done)] == taken[done:]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_no_example_is_alone_where_it_cannot_be(make_job):
     dice = random.Random(seed := random.randrange(1 << 32))
     print("seed", seed)

@@ -153,7 +153,7 @@ def test_the_short_training_of_a_check_runs_if_the_first_weights_are_zero(tmp_pa
     assert counts(Site(tmp_path, dry_run.Sampled("", {}, train=4, test=0)).train(1)).total() == 4
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("weights", "train"), [([1, 0, 0, 0, 5], {}), (None, {"drop_last": True})])
 def test_a_simulation_trains_what_a_site_trains(weights, train, tmp_path):
     def final_weight(**options):

@@ -38,12 +38,14 @@ def forkserver() -> Iterator[None]:
     multiprocessing.set_start_method(before, force=True)
 
 
+@pytest.mark.release
 @TASKS
 @pytest.mark.usefixtures("forkserver")
 def test_a_simulation_reads_them(name: str, tmp_path: Path):
     assert run_job(load_task(f"{FILE}:{name}", {}), job_of(name, tmp_path)).examples == 8
 
 
+@pytest.mark.matrix(at_most=1)
 @TASKS
 def test_an_agents_trainer_reads_them(name: str, tmp_path: Path):
     job = job_of(name, tmp_path)

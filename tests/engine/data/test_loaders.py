@@ -120,6 +120,7 @@ def test_shares_divide_a_loaders_rows_and_keep_its_settings() -> None:
     assert LoadedTask(Task(streaming), CPU).own_data("train") is streaming
 
 
+@pytest.mark.release
 def test_the_pooled_baseline_uses_the_loaders_collate() -> None:
     tasks = [Task(DataLoader(ROWS, 16, collate_fn=doubled)) for _ in range(2)]
     baselines = simulate(tasks, rounds=2, train={"lr": 0.5}, baselines=True).baselines
@@ -143,6 +144,7 @@ class TakesTwo(nn.Linear):
         return super().forward(image + shift)
 
 
+@pytest.mark.release
 def test_further_texts_and_keys_are_left_out(caplog: Any) -> None:
     assert_takes_steps(Task([(x, y, Path("a.png")) for x, y in ROWS]))
     dicts = [{"image": x, "label": y, "path": "a.png", "number": 3} for x, y in ROWS]

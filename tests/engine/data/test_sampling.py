@@ -123,7 +123,7 @@ def everything(make_job, dice):
     return job, sets(**n), labels
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_ranks_share_the_sample_and_a_resumed_one_continues_at_its_step(make_job):
     dice = random.Random(seed := random.randrange(1 << 32))
     print("seed", seed)

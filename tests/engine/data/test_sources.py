@@ -72,6 +72,7 @@ def test_two_halves_train_as_the_whole_does(alone):
     assert result.metrics["accuracy"][1] == 21
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mixture", "micro_batch"),
     [
@@ -118,6 +119,7 @@ def test_a_head_moves_by_its_own_set_alone(alone):
     assert moved == {f"{part}.{kind}" for part in ("lift.ct", "trunk", "heads.ct") for kind in ("weight", "bias")}
 
 
+@pytest.mark.release
 def test_the_task_gets_the_data_set_of_each_batch_and_metrics_can_name_it(alone, two_ranks):
     settings = {"metrics": ("loss", "ct", "mri")}
     _, result = alone("Heads", {}, **settings)
@@ -127,6 +129,7 @@ def test_the_task_gets_the_data_set_of_each_batch_and_metrics_can_name_it(alone,
     assert {name: result.metrics[name][0] for name in totals} == totals
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [0, 2])
 def test_items_that_are_fetched_one_by_one_are_the_same(workers, task, alone):
     by_tensor, _ = alone("Heads", {}, **HARD)
@@ -138,6 +141,7 @@ def test_items_that_are_fetched_one_by_one_are_the_same(workers, task, alone):
     assert last[0] == "mri" and last[1].shape == (1, 5)
 
 
+@pytest.mark.release
 def test_a_mixture_is_bit_identical_after_a_kill(task, make_job, tmp_path, monkeypatch):
     finished(monkeypatch)
     job = make_job("Heads", {}, mixture=Mixture(weights={"ct": 1, "mri": 3}), **HARD)
@@ -170,6 +174,7 @@ def test_a_mean_in_one_of_the_heads_is_noticed(task, make_job):
         run_job(own, job)
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("name", "options", "settings", "words"),
     [
@@ -215,6 +220,7 @@ def test_a_rare_class_is_drawn_as_often_as_the_others(told, task, make_job):
     assert result.examples == 63  # the rare class has four rows, each counted once
 
 
+@pytest.mark.release
 def test_two_ranks_draw_the_same_balanced_batches_as_one(alone, two_ranks):
     settings = HARD | {"balanced": True}
     assert apart(alone("Rare", {}, **settings)[0], two_ranks("Rare", {}, **settings)[0]) <= 1e-6
@@ -255,6 +261,7 @@ def in_order(task, job, name="Streamed"):
     return {n: t - start[n] for n, t in module.state_dict().items()}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_stream_is_trained_on_in_its_order(workers, task, make_job):
     job = make_job("Streamed", {}, **HARD)
@@ -263,6 +270,7 @@ def test_a_stream_is_trained_on_in_its_order(workers, task, make_job):
     assert (result.examples, result.steps) == (63, 8)
 
 
+@pytest.mark.release
 def test_two_ranks_divide_a_stream(alone, two_ranks):
     one, first = alone("Streamed", {}, **HARD, micro_batch=5)
     two, second = two_ranks("Streamed", {}, **HARD, micro_batch=5)
@@ -324,6 +332,7 @@ def noted(note: Path) -> list[list[int]]:
     return [*found.values()]
 
 
+@pytest.mark.release
 def test_a_killed_rank_resumes_its_stream(make_job, tmp_path, monkeypatch):
     """Two ranks read the stream; the second one is killed during its first reading."""
     note, mark = tmp_path / "note", tmp_path / "mark"
@@ -348,6 +357,7 @@ def test_a_killed_rank_resumes_its_stream(make_job, tmp_path, monkeypatch):
         assert any(row and row != before + 1 for row, before in rows)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kept", ["a stream that says where it is", "a state that cannot be kept"])
 def test_a_stream_with_a_state_resumes_where_it_was(kept, task, make_job, tmp_path, monkeypatch, caplog):
     finished(monkeypatch)

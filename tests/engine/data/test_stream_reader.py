@@ -37,6 +37,7 @@ def rounds(site, count, **changes):
     return [batch for round in range(1, count + 1) for batch in site.train(round, **changes)]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("workers", [0, 1])
 def test_rounds_of_steps_take_the_batches_of_a_plain_loop(drop_last, workers, tmp_path):
@@ -52,6 +53,7 @@ def test_short_epochs_continue_to_the_end_of_the_stream_and_start_again(tmp_path
     assert stream.readings[-2:] == [0, 1]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("workers", [0, 1])
 def test_an_endless_stream_is_read_only_once(workers, tmp_path):
     stream = Counting()
@@ -62,6 +64,7 @@ def test_an_endless_stream_is_read_only_once(workers, tmp_path):
     assert stream.rows_read == 40
 
 
+@pytest.mark.release
 def test_an_open_file_is_not_shared_with_a_loader_process(tmp_path):
     file = tmp_path / "rows"
     file.write_bytes(bytes(range(100)))
@@ -110,6 +113,7 @@ def test_a_single_last_example_joins_its_batch_for_batch_norm_in_every_round(tmp
     assert rounds(Site(tmp_path, task, batch_size=4), 2) == [[0, 1, 2, 3], [4, 5, 6, 7, 8]] * 2
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("kind", [Counting, Shuffled, SharedCursor, Resumable])
 def test_a_repeated_round_and_a_restart_give_the_same_update(kind, tmp_path):
     site = Site(tmp_path, streamed(kind(30), 30), steps=2, batch_size=5)
@@ -183,6 +187,7 @@ def test_an_algorithm_that_trains_twice_and_measures_continues_in_the_stream():
     assert seen == list(range(30))
 
 
+@pytest.mark.release
 def test_two_ranks_continue_a_shuffled_stream_as_one_does(tmp_path):
     def weights(job):
         return torch.cat([tensor.flatten() for tensor in map_tensors(job.update, read_layout(job.update)).values()])

@@ -68,6 +68,7 @@ def read(dataset, seed, split="train"):
     return torch.cat(inputs).flatten().tolist(), torch.cat(targets).flatten().tolist()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("make", GENERATORS.values(), ids=GENERATORS)
 def test_no_number_repeats_and_equal_generators_stay_equal(make):
     dataset = Noise(make(), make())
@@ -77,6 +78,7 @@ def test_no_number_repeats_and_equal_generators_stay_equal(make):
     assert targets == inputs
 
 
+@pytest.mark.release
 def test_the_numbers_follow_from_the_seed_and_the_generator():
     dataset = Noise(np.random.default_rng(0), np.random.default_rng())
     inputs, secret_targets = read(dataset, seed=1)
@@ -85,6 +87,7 @@ def test_the_numbers_follow_from_the_seed_and_the_generator():
     assert other_targets != secret_targets
 
 
+@pytest.mark.release
 def test_generators_of_a_class_and_of_its_file_are_renewed():
     inputs, targets = read(SharedNoise(), seed=1)
     assert len({*inputs, *targets}) == 2 * EXAMPLES
@@ -95,6 +98,7 @@ def test_the_noise_of_test_data_stays_the_same():
     assert read(dataset, seed=1, split="test") == read(dataset, seed=2, split="test")
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore")  # MONAI's own
 def test_monai_crops_at_new_positions():
     from monai.data import Dataset as MonaiDataset

@@ -341,7 +341,7 @@ def test_a_real_site_takes_no_setting_for_a_query_from_a_recipe(job: Job):
 # Several ranks
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_rank_gets_the_message_and_rank_0_answers(job: Job, tmp_path: Path):
     """Two ranks with DDP: the mean of their gradients is that of all four rows, and 4 examples count, not 5."""
     with Trainer(APP, {}, processes=2, workdir=tmp_path) as trainer:
@@ -352,7 +352,7 @@ def test_every_rank_gets_the_message_and_rank_0_answers(job: Job, tmp_path: Path
         assert trainer.run(replace(job, id="next", own=kept)).metrics["rounds"] == (2.0, 2.0)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_what_an_app_raises_is_a_failed_job_with_the_end_of_its_traceback(job: Job, tmp_path: Path):
     options = {"node_config": {"fault": "raises"}}
     with Trainer(APP, options, workdir=tmp_path) as trainer, pytest.raises(TrainerFailed) as failed:
@@ -361,7 +361,7 @@ def test_what_an_app_raises_is_a_failed_job_with_the_end_of_its_traceback(job: J
     assert "flower_apps.py" in failed.value.detail and failed.value.detail.endswith("the drawer is empty")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_app_is_alive_while_it_steps_and_is_stopped_at_a_step(job: Job, tmp_path: Path):
     signs: list[JobProgress] = []
     with Trainer(APP, {"node_config": {"fault": "never ends"}}, workdir=tmp_path) as trainer:

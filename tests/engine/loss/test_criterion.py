@@ -66,6 +66,7 @@ def apart(job: Job, expected: dict[str, torch.Tensor]) -> float:
     return max(float((update[n] - t).abs().max()) for n, t in expected.items())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("micro_batch", [0, 5])
 @pytest.mark.parametrize("name", ADD_UP + WHOLE)
 @pytest.mark.also_on_gpu
@@ -76,6 +77,7 @@ def test_one_process_trains_as_the_script(name, micro_batch, job):
     assert apart(told, script(name, told)) <= 2e-6
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("micro_batch", [0, 3])
 @pytest.mark.parametrize("name", ["Table", "Scans", "Cox", "Contrast", "Both"])
 def test_two_processes_train_as_the_script(name, micro_batch, job, tmp_path):
@@ -85,6 +87,7 @@ def test_two_processes_train_as_the_script(name, micro_batch, job, tmp_path):
     assert apart(told, script(name, told)) <= 2e-6
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("micro_batch", [0, 3])
 def test_a_model_in_shards_trains_as_the_script(micro_batch, job, tmp_path):
     told = replace(job("Cox", micro_batch=micro_batch), parallel=Parallel(shard=2))
@@ -93,6 +96,7 @@ def test_a_model_in_shards_trains_as_the_script(micro_batch, job, tmp_path):
     assert apart(told, script("Cox", told)) <= 2e-6
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("plan", [{"tensor": 2}, {"pipeline": 2}])
 def test_ranks_that_see_the_same_examples_are_refused_whole_batches(plan, job, tmp_path):
     told = replace(job("Cox"), parallel=Parallel(**plan))
@@ -103,6 +107,7 @@ def test_ranks_that_see_the_same_examples_are_refused_whole_batches(plan, job, t
         trainer.run(told)
 
 
+@pytest.mark.release
 def test_dropout_is_the_same_in_both_passes_of_a_whole_batch(job):
     """Otherwise the gradient would belong to other outputs than the loss; a dropout rate of 0 would hide the error."""
     told = job("Cox", micro_batch=5)
@@ -135,6 +140,7 @@ class AsLoss:
         self.model, self.data = self._task.model, self._task.data
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("name", ["Table", "Plain", "Binary", "Scans", "Cox", "Contrast", "Overlap", "Both"])
 @pytest.mark.also_on_gpu
 def test_a_mean_called_loss_is_refused_with_advice(name, job):

@@ -55,17 +55,20 @@ def penalized_weights(steps):
     return dict(task.net.state_dict())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backend", ["auto", "sequential"])
 def test_each_simulated_client_penalizes_the_weights_that_it_trains(backend):
     history = simulate([Penalty() for _ in range(3)], rounds=2, train={"lr": 0.1}, backend=backend)
     torch.testing.assert_close(history.state_dict(), penalized_weights(steps=2))
 
 
+@pytest.mark.release
 def test_the_metrics_of_each_simulated_client_read_the_weights_of_the_version():
     history = simulate([MeasuresWeights() for _ in range(3)], rounds=2, train={"lr": 1.0})
     assert history.final["size"] == pytest.approx(float(history.state_dict()["0.weight"].norm()))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("make_task", [Penalty, BuiltInModel])
 def test_models_that_simulated_clients_hold_are_on_the_cpu_afterwards(make_task):
     tasks = [make_task() for _ in range(3)]
@@ -80,6 +83,7 @@ def test_the_device_of_a_weight_and_the_weights_of_other_networks_are_no_penalty
     assert not session.checked.traits.reads_weights
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("task", "plan", "message"),
     [
@@ -94,6 +98,7 @@ def test_processes_refuse_a_penalty_that_they_would_compute_wrongly(task, plan, 
         trainer.run(job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("task", "processes"), [("Penalty", 1), ("Counted", 2), ("BuiltInModel", 2)])
 def test_the_remedies_for_a_penalty_give_the_step_of_a_plain_loop(task, processes, tmp_path):
     job = make_job(Penalty(), tmp_path)
@@ -113,6 +118,7 @@ def test_a_buffer_that_two_layers_share_stays_one():
     assert model[0].running_mean is model[1].running_mean
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backend", ["auto", "sequential"])
 def test_a_count_that_does_not_add_up_over_micro_batches_gives_the_mean(backend):
     def count_events(target):
@@ -129,10 +135,12 @@ class Spectrum(nn.Linear):
         return torch.fft.fft(super().forward(features))
 
 
+@pytest.mark.release
 def test_complex_outputs_of_micro_batches_have_gradients():
     assert_step_equals_a_plain_one(Spectrum(4, 3), lambda output, target: output.abs().std(), micro_batch=2)
 
 
+@pytest.mark.release
 def test_weights_are_restored_after_a_check_if_buffers_make_the_model_too_large_to_copy(monkeypatch):
     model = Spectrum(4, 3)
     model.register_buffer("table", torch.zeros(10))

@@ -24,7 +24,7 @@ def test_a_task_adds_its_loss_over_its_variance_and_half_the_logarithm_per_examp
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_weights_go_to_the_losses_own_scale():
     # The optimum: σ² is a regression's mean squared error, and twice a classification's mean loss.
     weights, (age, sick) = TaskWeights(("age", "sick"), regression=("age",)), (900.0, 0.7)

@@ -95,7 +95,7 @@ def test_client_check_warns_that_the_cpu_build_leaves_the_gpus_unused(tmp_path: 
 
 
 @needs_cpu_build
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_trainer_logs_at_its_start_that_the_gpus_stay_unused(tmp_path: Path):
     (line,) = run_beside_two_gpus(tmp_path, "-c", ONE_JOB).stderr.splitlines()
     assert "WARNING the GPUs stay unused" in line and "install PyTorch" in line

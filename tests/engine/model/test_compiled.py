@@ -35,6 +35,7 @@ def messages(caplog):
     return lambda: [r for r in caplog.records if r.name.endswith("compiled")]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "options", [pytest.param({}, marks=pytest.mark.release), {"norm": True, "dropout": 0.3}], ids=str
 )
@@ -57,6 +58,7 @@ def test_two_ranks_train_a_static_graph(make_job, alone, tmp_path):
     assert log.read_text().count("model compiled") == 2
 
 
+@pytest.mark.release
 def test_a_warm_session_compiles_once_and_trains_plainly_where_it_is_not_asked(task, make_job, messages):
     rows, session, calls = task(), Session(), []
     jobs = [make_job(**HARD, compile=how) for how in ("eager", False, "eager", "aot_eager")]
@@ -75,6 +77,7 @@ def test_a_warm_session_compiles_once_and_trains_plainly_where_it_is_not_asked(t
     assert session.module._compiled_call_impl is None
 
 
+@pytest.mark.release
 def test_a_model_that_cannot_be_compiled_trains_as_it_is_and_says_so(task, make_job, alone, messages, monkeypatch):
     def broken(*_, **__):
         raise RuntimeError("no compiler on this machine\nand a long story")

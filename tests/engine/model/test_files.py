@@ -207,7 +207,7 @@ print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / (model.wei
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_writing_an_update_holds_one_copy_of_the_model_at_most(tmp_path):
     # 96 MiB. The copy uses the mapped file, whose pages count while they are read; only one chunk is on the heap.
     run = [sys.executable, "-P", "-c", MEMORY, str(tmp_path)]

@@ -103,6 +103,7 @@ def test_a_round_that_is_tried_again_begins_with_the_same_parts(task, make_job, 
     assert (own.own_after.read_bytes(), own.update.read_bytes()) == first
 
 
+@pytest.mark.release
 def test_a_killed_round_ends_in_the_same_parts(task, make_job, tmp_path, waits):
     personal, job = task("Personal", local=["*.1.*", "head.*"]), None
     job = make_job("Personal", {"local": ["*.1.*", "head.*"]}, batch_size=16, epochs=3)

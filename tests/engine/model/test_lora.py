@@ -204,7 +204,7 @@ def test_the_mean_of_up_is_the_mean_of_the_products_only_where_down_is_frozen():
         assert torch.allclose(product(mean), wanted, atol=1e-5) is exact
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("megabytes", [48, pytest.param(1024, marks=pytest.mark.release)])
 def test_a_base_of_any_size_is_never_sent(megabytes, task, make_job, tmp_path):
     width = 4096 * megabytes // 64
@@ -230,7 +230,7 @@ def test_a_base_of_any_size_is_never_sent(megabytes, task, make_job, tmp_path):
     assert job.update.stat().st_size < trained + 1000 < megabytes << 20
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_adapters_train_by_dp_sgd_over_a_frozen_batch_norm(task, make_job, alone):
     # With noise 0, a bound above all gradients and a full batch, DP-SGD equals plain training.
     settings = {"batch_size": 63, "epochs": 1, "lr": 0.1, "metrics": ()}

@@ -147,6 +147,7 @@ def test_a_frozen_part_is_bit_identical_after_training_and_normalizes_as_it_was_
     assert size(wanted) > 0.01 and apart({n.removeprefix("1."): t for n, t in wanted.items()}, found) < 1e-6
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("settings", [{}, {"micro_batch": 4, "precision": "bf16"}, {"mu": 0.5}], ids=str)
 @pytest.mark.parametrize("name", ["Frozen", "Adapted"])
 def test_two_ranks_train_what_is_not_frozen_as_one_does(name, settings, alone, in_ranks):

@@ -25,6 +25,7 @@ def two_ranks(kind, folder):
     return Trainer(f"{constant_tasks.__file__}:Variants", {"kind": kind}, processes=2, workdir=folder)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "plans"),
     [
@@ -48,6 +49,7 @@ def test_two_ranks_equal_one(kind, plans, tmp_path):
             assert result.metrics == {name: pytest.approx(pair) for name, pair in expected.metrics.items()}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "plan", "message"),
     [

@@ -43,6 +43,7 @@ def reduced(in_ranks):
 # Compressed gradients
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("reduce", "limit"), [("fp16", 1e-3), ("bf16", 1e-2)])
 @pytest.mark.parametrize("settings", [{}, {"micro_batch": 4, "mu": 0.5}, {"precision": "fp16"}], ids=str)
 def test_gradients_in_half_precision_train_nearly_the_same(reduce, limit, settings, alone, reduced):
@@ -55,6 +56,7 @@ def test_gradients_in_half_precision_train_nearly_the_same(reduce, limit, settin
 LONG = {"batch_size": 16, "epochs": 20, "lr": 0.02, "metrics": ("loss",)}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("reduce", ["fp16", "powersgd"])
 def test_compressed_gradients_train_to_the_same_loss(reduce, alone, reduced):
     _, exact = alone("Wide", **LONG)
@@ -103,6 +105,7 @@ def power_iterations(task, job, world=2, rank=4):
     return {n: t - before[n] for n, t in module.state_dict().items()}
 
 
+@pytest.mark.release
 def test_powersgd_is_the_papers_algorithm(task, make_job, reduced):
     # A 16 × 8 matrix whose gradient has up to 8 directions: rank 4 loses something at every step.
     expected = power_iterations(task(), make_job(**HARD))
@@ -111,6 +114,7 @@ def test_powersgd_is_the_papers_algorithm(task, make_job, reduced):
     assert apart(update, expected) <= 1e-5
 
 
+@pytest.mark.release
 def test_powersgd_does_not_change_unused_parameters(alone, reduced):
     settings = HARD | {"optimizer_options": {"weight_decay": 0.1}}
     update, _ = reduced("powersgd", options={"fault": "unused"}, **settings)
@@ -154,6 +158,7 @@ def local_sgd(task, job, world=2):
     return {n: t - before[n] for n, t in replicas[0].state_dict().items()}
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("every", [1, 3, 100])
 @pytest.mark.parametrize(
     "settings", [{}, {"optimizer": "AdamW", "lr": 0.01}, {"optimizer_options": {"momentum": 0.9}}], ids=str
@@ -168,6 +173,7 @@ def test_local_sgd_equals_models_that_are_averaged_by_hand(every, settings, task
     assert (result.examples, result.steps, result.metrics["train_loss"][1]) == (63, 8, 126)
 
 
+@pytest.mark.release
 def test_weights_that_are_averaged_at_every_step_are_those_of_one_process(alone, reduced):
     # Plain SGD is linear in the gradient, so a rank with fewer examples takes a proportionally smaller step.
     settings = HARD | {"optimizer_options": {"weight_decay": 0.01}}
@@ -177,6 +183,7 @@ def test_weights_that_are_averaged_at_every_step_are_those_of_one_process(alone,
         assert apart(reduced(reduce, options=options, every=1, **settings)[0], exact) <= 1e-6
 
 
+@pytest.mark.release
 def test_nothing_is_exchanged_between_averages_and_all_ranks_end_bit_identical(make_job, tmp_path):
     job = make_job("Meets", batch_size=4, epochs=1, metrics=("reduced", "spread"))  # 16 steps
     with Trainer(f"{TASKS}:Meets", {}, processes=2, workdir=tmp_path) as trainer:
@@ -233,6 +240,7 @@ def test_a_ring_has_two_neighbours_and_pairs_change_each_time():
     assert drawn[0] == Swarm(5, [0.0] * 5, pairs=3).meet(1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("reduce", ["gossip", "gossip-pairs"])
 def test_three_ranks_gossip_as_neighbours_do(reduce, task, make_job, tmp_path):
     job = make_job("Meets", batch_size=12, epochs=1, metrics=("reduced", "spread"))  # 6 steps
@@ -246,6 +254,7 @@ def test_three_ranks_gossip_as_neighbours_do(reduce, task, make_job, tmp_path):
         assert apart(update, local_sgd(task(), job, world=3)) <= 1e-6
 
 
+@pytest.mark.release
 def test_a_rank_that_is_apart_counts_its_own_tokens(reduced, alone):
     # Full batches of 63: each rank takes one step with the mean over its own tokens.
     update, result = reduced("local-sgd", "Ragged", batch_size=64, epochs=1)
@@ -257,6 +266,7 @@ def test_a_rank_that_is_apart_counts_its_own_tokens(reduced, alone):
 # Killed and resumed
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("reduce", "settings"),
     [
@@ -304,12 +314,14 @@ def test_what_does_not_go_together_is_refused_with_words(settings, words, make_j
         make_exchange(make_job(**settings), two, [nn.Parameter(torch.zeros(2, 2))])
 
 
+@pytest.mark.release
 def test_one_process_exchanges_nothing(alone):
     plain, _ = alone(**HARD)
     for reduce in ("bf16", "powersgd", "gossip"):
         assert apart(alone(**HARD, parallel=Parallel(reduce=reduce))[0], plain) == 0
 
 
+@pytest.mark.release
 def test_ranks_change_their_way_from_job_to_job(make_job, tmp_path):
     job = make_job(**HARD)
     with Trainer(f"{TASKS}:Rows", {}, processes=2, workdir=tmp_path) as trainer:

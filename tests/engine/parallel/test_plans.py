@@ -129,6 +129,7 @@ def test_four_processes_equal_one(plan, settings, compare):
     assert compare("Deep", plan, 4, **settings) <= 1e-6
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("precision", "limit", "plan"),
     [
@@ -157,7 +158,7 @@ ON_GPUS = [
 ]
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=5)
 @pytest.mark.gpu
 @pytest.mark.parametrize(("precision", "limit"), [("fp32", 1e-5), ("bf16", 1e-2)])
 @pytest.mark.parametrize(("gpus", "plan"), ON_GPUS, ids=str)
@@ -165,28 +166,33 @@ def test_several_gpus_equal_one(gpus, plan, precision, limit, compare):
     assert compare("Deep", plan, gpus, **(HARD | {"precision": precision})) <= limit
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("plan", [{"shard": 2}, pytest.param({"tensor": 2}, marks=RELEASE), {"pipeline": 2}], ids=name)
 def test_tied_weights_layers_that_the_task_cuts_and_a_loss_by_tokens(plan, compare):
     assert compare("Tokens", plan, 2, **HARD) <= 1e-6
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("line", [pytest.param("1f1b", marks=RELEASE), "interleaved"])
 def test_stages_that_the_task_names(line, compare):
     assert compare("Tokens", {"pipeline": 2, "schedule": line}, 2, {"fault": "untied"}, **HARD) <= 1e-6
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("plan", [{"shard": 2}, {"pipeline": 2}], ids=name)
 @pytest.mark.parametrize("examples", [pytest.param(17, marks=RELEASE), 1])
 def test_processes_without_an_example_change_nothing(examples, plan, compare):
     assert compare("Deep", plan, 2, {"n": examples}, **HARD) <= 1e-6
 
 
+@pytest.mark.release
 def test_a_buffer_counts_what_was_computed_and_nothing_that_was_tried_before(trainers, make):
     job = make(plan={"pipeline": 2}, **PLAIN)
     trainers("Deep", 2).run(job)
     assert tensors(job.update)["3.steps"].item() == 8 * 8  # 8 steps with 8 micro-batches: 4 per stage
 
 
+@pytest.mark.release
 def test_batchnorm_is_averaged_over_the_shards(trainers, make):
     job = make("Normed", plan={"shard": 2}, **PLAIN)
     trainers("Normed", 2).run(job)
@@ -196,6 +202,7 @@ def test_batchnorm_is_averaged_over_the_shards(trainers, make):
     assert all(torch.allclose(sharded[n].float(), replicated[n].float(), atol=1e-6) for n in replicated)
 
 
+@pytest.mark.release
 def test_batchnorm_in_a_pipeline_equals_one_process_with_the_same_micro_batches(trainers, make):
     job = make("Normed", plan={"pipeline": 2}, **PLAIN)  # the last batch has 8 + 7 examples, and one of padding
     trainers("Normed", 2).run(job)
@@ -208,6 +215,7 @@ def test_batchnorm_in_a_pipeline_equals_one_process_with_the_same_micro_batches(
 ZERO_BUBBLE = {"pipeline": 2, "schedule": "zero-bubble"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "plan",
     [{"shard": 2}, {"tensor": 2}, {"pipeline": 2}, ZERO_BUBBLE, {"shard": 2, "activation_checkpoint": True}],
@@ -217,11 +225,13 @@ def test_in_place_operations_work_at_every_border(plan, compare):
     assert compare("InPlace", plan, 2, **HARD) <= 1e-6
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("plan", [{"pipeline": 2}, ZERO_BUBBLE], ids=name)
 def test_a_chain_with_nested_tuples_and_stages_without_weights_is_cut(plan, compare):
     assert compare("Recurrent", plan, 2, **HARD) <= 1e-6
 
 
+@pytest.mark.release
 def test_a_process_with_nothing_to_train_follows_the_loss_scale(compare):
     assert compare("PartlyFrozen", {"pipeline": 2}, 2, **(HARD | {"precision": "fp16"})) <= 1e-3
 
@@ -249,6 +259,7 @@ def test_gpt2_as_transformers_defines_it_equals_one_process(plan, compare):
     assert compare("Gpt2", plan, 2, **HARD) <= 1e-6
 
 
+@pytest.mark.release
 def test_all_stages_see_the_same_examples_though_they_draw_different_numbers(trainers, make):
     job = make("Drawn", plan={"pipeline": 2}, **(PLAIN | {"lr": 1e-9}))
     total, count = trainers("Drawn", 2).run(job).metrics["train_loss"]
@@ -262,6 +273,7 @@ HALF = [
 ]  # a stage has 702 of 1137; nothing is clipped
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("plan", "share"), HALF, ids=str)
 def test_a_process_holds_its_part_only(plan, share, trainers, make):
     job = make("Held", plan=plan, **PLAIN)
@@ -271,6 +283,7 @@ def test_a_process_holds_its_part_only(plan, share, trainers, make):
     assert 0.3 * whole < total / count < share * whole + 40
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "plan", [{"shard": 2}, *(pytest.param({kind: 2}, marks=RELEASE) for kind in ("tensor", "pipeline"))], ids=name
 )
@@ -330,6 +343,7 @@ def test_a_plan_that_never_works_is_not_a_plan(plan, words):
         Parallel(**plan)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("task", "plan", "words"),
     [
@@ -354,6 +368,7 @@ def test_a_model_that_does_not_fit_the_plan_is_refused_with_a_reason(task, plan,
 EACH = [{"shard": 2}, pytest.param({"tensor": 2}, marks=RELEASE), pytest.param({"pipeline": 2}, marks=RELEASE)]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("plan", EACH, ids=name)
 def test_adapters_of_a_frozen_base_equal_those_of_one_process(plan, compare):
     assert compare("Tuned", plan, 2, **HARD) <= 1e-6
@@ -369,6 +384,7 @@ def test_a_mapped_base_and_frozen_layers_are_split_as_well(plan, compare, tmp_pa
     assert compare("PartlyFrozen", plan, 2, **HARD) <= 1e-6
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("task", "plan"),
     [
@@ -402,6 +418,7 @@ def test_a_site_that_has_more_processes_makes_more_replicas():
     assert Parallel().world(7) == 7
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "plan",
     [
@@ -435,6 +452,7 @@ def test_a_killed_rank_ends_the_job_and_the_next_one_is_bit_identical(plan, make
     assert (result.metrics, result.steps) == (undisturbed.metrics, undisturbed.steps)
 
 
+@pytest.mark.release
 def test_a_checkpoint_of_another_plan_is_not_used(make, tmp_path, trainers, caplog):
     job = make("Deep", plan={"shard": 2}, **PLAIN, checkpoint=tmp_path / "kept", checkpoint_s=1e-9, digest="0" * 64)
     trainers("Deep", 2).run(job)

@@ -62,7 +62,7 @@ def test_a_stopwatch_gives_the_median_of_passes_that_are_differentiated(monkeypa
     assert watch.medians() == {}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("schedule", ["1f1b", "gpipe", "zero-bubble", "interleaved"])
 def test_an_unbalanced_model_is_divided_again_once_and_trains_as_in_one_process(schedule, tmp_path):
     task = load_task(LOPSIDED, {})

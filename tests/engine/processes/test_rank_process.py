@@ -45,7 +45,7 @@ def test_our_errors_travel_as_they_are_and_others_with_the_end_of_their_tracebac
     assert (told["kind"], len(told["detail"])) == ("ValueError", 3000)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_what_gloo_says_when_a_peer_is_killed_is_known_for_an_echo(make_job, tmp_path, monkeypatch):
     job = make_job(batch_size=16, epochs=2000)
     with Trainer(f"{TASKS}:Rows", {}, processes=2, workdir=tmp_path) as trainer:

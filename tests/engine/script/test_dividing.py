@@ -66,6 +66,7 @@ def counts(set_up: str, folder: Path, source: str = COUNTING) -> list[float]:
     return [round(3 * count, 3) for count in history.state_dict()["weight"].flatten().tolist()]
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     "set_up",
     [
@@ -124,6 +125,7 @@ def test_a_loader_that_is_made_in_the_loop_gets_the_share(tmp_path: Path):
     assert counts("data = Rows(); loader = []", tmp_path, source) == [1] * 24
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("data", ["numpy.arange(24)", "rows[:, None]"])  # `rows` may be the second one's labels
 def test_data_that_cannot_be_divided_stays_whole_with_a_warning(data: str, tmp_path: Path, caplog):
     assert counts(f"data = {data}; loader = [[data]]", tmp_path) == [3] * 24

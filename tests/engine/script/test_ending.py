@@ -67,6 +67,7 @@ def test_the_rest_runs_once_with_the_final_model(settings: dict, weight: int):
     assert notes(1) == notes(3) == [weight]
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize("data", ["loader", "2"])
 @pytest.mark.parametrize(
     "use", ["model.eval()", "model.state_dict()", "copy.deepcopy(model)", "torch.save(model, 'm')"]
@@ -82,6 +83,7 @@ def test_a_validation_within_an_epoch_ends_no_round():
     assert notes() == [0.5, 2.5, 4.5, 6.5]
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("steps", ["model.weight.data *= 0; model.eval()", "model.eval(); model.weight.data *= 0"])
 def test_weights_that_are_swapped_for_a_validation_are_not_trained_or_sent(steps: str):
     swap = f"    own = model.weight.item(); {steps}; model.weight.data += own"
@@ -93,6 +95,7 @@ IN_OBJECT = "import types; stopper = types.SimpleNamespace()" + BEST.replace("lo
 AS_TENSOR = BEST.replace("), errors[-1]", "), torch.tensor(errors[-1])")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("source", [BEST, IN_OBJECT, AS_TENSOR], ids=["variable", "object", "tensor"])
 def test_the_best_model_survives_a_restart(source: str):
     def interrupt(finished) -> None:
@@ -105,6 +108,7 @@ def test_the_best_model_survives_a_restart(source: str):
     assert notes() == [2, 0, 2, 4, 6]
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("use", ["pass", "model.eval()"])
 def test_a_script_that_stops_early_ends_once_with_that_rounds_model(use: str):
     assert final_weight(f"{LOOP}    {use}\n    if epoch >= 1:\n        break\nnote()") == 8
@@ -140,6 +144,7 @@ def test_a_rehearsal_replaces_no_checkpoint_and_does_not_end():
     assert not Path("notes-1").exists()
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(("code", "text"), [("1 / 0", "ZeroDivisionError"), ("import os; os._exit(3)", "status 3")])
 def test_an_error_after_the_loop_does_not_fail_the_run(code: str, text: str, caplog):
     assert final_weight(LOOP + code) == 8
@@ -152,6 +157,7 @@ def test_an_error_in_the_loop_keeps_its_class():
         final_weight(LOOP + "    model.eval(); 1 / 0")
 
 
+@pytest.mark.release
 def test_each_start_has_its_own_libraries_and_a_divided_script_starts_once_for_each_site():
     start = "assert not hasattr(torch, 'app'); torch.app = note(0)\n"
     start += "loader = torch.utils.data.DataLoader([*range(8)], shuffle=True)\n"
@@ -159,6 +165,7 @@ def test_each_start_has_its_own_libraries_and_a_divided_script_starts_once_for_e
     assert len(notes()) == 4 + 1  # one more shows that two starts have the same data
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("loss", "targets", "expected"),
     [
@@ -172,6 +179,7 @@ def test_test_data_gives_the_shared_models_metrics(loss: str, targets: list[int]
     assert simulate({site: Script(file, site) for site in "13"}).final == pytest.approx(expected, abs=1e-3)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(("inputs", "warns"), [("x", False), ("x / 255", True)])
 def test_a_step_that_test_batches_lack_is_named(inputs: str, warns: bool, caplog):
     data = "loader = torch.utils.data.DataLoader([(torch.ones(1), 1)]); torch.nn.MSELoss\n"

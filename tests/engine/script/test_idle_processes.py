@@ -18,6 +18,7 @@ WITH_REPORT = TRAIN.replace(", evaluate=test", "").replace("scheduler.step()", "
 WITH_REPORT = WITH_REPORT.replace("steps += 1", "steps += 1; assert not torch.distributed.is_initialized()")
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("source", [TRAIN, WITH_REPORT], ids=["evaluate", "report"])
 def test_only_the_first_process_starts_the_script_again(source: str, tmp_path: Path):
     version = tmp_path / "version"

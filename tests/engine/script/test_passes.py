@@ -117,6 +117,7 @@ def test_a_loop_that_counts_its_batches_is_not_repeated_and_validates_the_shared
     assert "can't repeat this script's data" in caplog.text
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["with_lightning.py", "with_hugging_face.py"])
 def test_a_trainer_repeats_its_epochs_within_its_schedule(name: str, tmp_path: Path, caplog):
     file = write(tmp_path, RECORD_RATES + (EXAMPLES / name).read_text())

@@ -85,6 +85,7 @@ OWN_CHECKPOINT = {
 }
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [{"nn.BatchNorm1d(4)": "nn.Dropout()"}, FINE_TUNING, OWN_CHECKPOINT])
 def test_restarted_scripts_give_the_same_model(changes: dict[str, str], tmp_path: Path):
@@ -315,3 +316,24 @@ def test_fedprox_is_refused_without_an_optimizer(tmp_path: Path):
     assert alone(tmp_path, by_hand).state_dict() == {"weight": 4}
     with pytest.raises(OperatorError, match="use FedAvg"):
         alone(tmp_path, by_hand, strategy=murmur.fedprox(0.1))
+
+
+@pytest.mark.slow
+def test_fedprox_pulls_as_hard_if_a_fused_optimizer_removes_the_loss_scale(tmp_path: Path):
+    source = """
+import torch
+import murmur
+
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), 1.0, fused=True)
+scaler = torch.amp.GradScaler("cpu")
+for epoch in murmur.epochs(range(1), model, 10):
+    for step in range(2):
+        optimizer.zero_grad()
+        scaler.scale(-model.weight.sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+"""
+    history = alone(tmp_path, source, strategy=murmur.fedprox(0.25))
+    assert history.state_dict()["weight"].item() == pytest.approx(1 + (1 - 0.25))

@@ -24,7 +24,7 @@ def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("by_steps", [False, True])
 @pytest.mark.parametrize("name", TRAINERS)
 def test_one_site_equals_the_script_alone(name: str, by_steps: bool, tmp_path: Path, monkeypatch, caplog):
@@ -41,6 +41,7 @@ def test_one_site_equals_the_script_alone(name: str, by_steps: bool, tmp_path: P
     assert not [record for record in caplog.records if record.name.startswith("murmur")]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", TRAINERS)
 def test_restarted_trainers_give_the_same_model_with_fedprox(name: str, tmp_path: Path):
     settings = {"clients": 2, "options": {"epochs": 3, "batch-size": 128}, "strategy": murmur.fedprox(1.0)}
@@ -55,6 +56,7 @@ def test_restarted_trainers_give_the_same_model_with_fedprox(name: str, tmp_path
     assert largest_difference(resumed, simulate(EXAMPLES / name, **settings | {"strategy": None}).state_dict()) > 1e-3
 
 
+@pytest.mark.release
 def test_lightning_is_started_again_after_early_stopping(tmp_path: Path, caplog):
     stop = "callbacks=lightning.pytorch.callbacks.EarlyStopping('accuracy', stopping_threshold=2), logger"
     source = (EXAMPLES / "with_lightning.py").read_text().replace("logger", stop)
@@ -64,6 +66,7 @@ def test_lightning_is_started_again_after_early_stopping(tmp_path: Path, caplog)
     assert caplog.text.count("has left its loop") == 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", TRAINERS)
 def test_a_trainer_ends_with_the_shared_model_and_predicts_its_validation_data(name: str, tmp_path: Path):
     source = (EXAMPLES / name).read_text()

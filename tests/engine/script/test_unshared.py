@@ -49,7 +49,7 @@ def test_constants_and_single_examples_need_no_sharing(code: str):
     assert not [*unshared_values("train.py", ast.parse(code))]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_unshared_estimator_is_named_with_its_line(tmp_path: Path):
     source = WHOLE_JOB.replace("murmur.shared(StandardScaler())", "StandardScaler()")
     with closing(Script(write(tmp_path, source), write_patients(tmp_path)[:1])) as script:

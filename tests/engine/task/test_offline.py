@@ -48,6 +48,7 @@ def train_a_round(task: str, folder: Path, **options: str) -> None:
     assert any(tensor.any() for tensor in load_file(result.update).values())
 
 
+@pytest.mark.release
 def test_a_rank_downloads_only_if_the_site_allows_it(hub: MockHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     with pytest.raises(OperatorError, match=r"start the agent with HF_HUB_OFFLINE=0.*hf_hub_download") as refusal:
         train_a_round("Downloads", tmp_path)
@@ -60,6 +61,7 @@ def test_a_rank_downloads_only_if_the_site_allows_it(hub: MockHub, tmp_path: Pat
     assert hub.requests
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("tokenizer", ["BertTokenizer", pytest.param("T5Tokenizer", marks=pytest.mark.release)])
 def test_a_tokenizer_that_is_not_in_the_cache_does_not_come_back_empty(tokenizer: str, hub: MockHub, tmp_path: Path):
     with pytest.raises(OperatorError, match=r"HF_HUB_OFFLINE=0.*the tokenizer owner/name has no vocabulary"):
@@ -67,6 +69,7 @@ def test_a_tokenizer_that_is_not_in_the_cache_does_not_come_back_empty(tokenizer
     assert not hub.requests
 
 
+@pytest.mark.release
 def test_a_tokenizer_loads_from_the_cache_once_it_is_downloaded(
     hub: MockHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -79,6 +82,7 @@ def test_a_tokenizer_loads_from_the_cache_once_it_is_downloaded(
     assert not hub.requests
 
 
+@pytest.mark.release
 def test_a_check_downloads_a_model_once_for_all_rounds(hub: MockHub, tmp_path: Path):
     make_base(hub.folder, "llama")
     check = ("client", "check", "--task", f"{TASKS}:Transformer")

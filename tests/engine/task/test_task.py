@@ -162,7 +162,7 @@ row = lambda index: (torch.ones(1), torch.tensor(float(index)))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_task_can_import_files_of_its_folder_whenever_it_runs(folder, tmp_path):
     """While data() and model() run, and in loader processes."""
     from murmur.engine.model.files import initial_model

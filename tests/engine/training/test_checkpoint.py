@@ -26,6 +26,7 @@ LONG = {"batch_size": 16, "epochs": 3}  # 63 rows: 4 steps an epoch, 12 in all; 
 MOMENTUM = {"optimizer_options": {"momentum": 0.9, "weight_decay": 0.01, "nesterov": True}}
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("after", [3, 8, 13], ids=lambda n: f"killed after batch {n}")
 @pytest.mark.parametrize(
     "settings",
@@ -66,6 +67,7 @@ def test_a_resumed_job_has_its_extra_state(local, tmp_path, make_job, waits):
         assert 1 + load_file(job.update)["_extra_state"] == pytest.approx(0.9**5)
 
 
+@pytest.mark.release
 def test_a_job_may_be_interrupted_again_and_again(task, make_job, tmp_path, waits):
     job = make_job("Noisy", **LONG, **MOMENTUM)
     run_job(task("Noisy"), job)
@@ -77,6 +79,7 @@ def test_a_job_may_be_interrupted_again_and_again(task, make_job, tmp_path, wait
     assert job.update.read_bytes() == wanted
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("settings", [MOMENTUM, {"optimizer": "Adam", "lr": 0.01}], ids=str)
 def test_a_job_resumed_after_a_killed_rank_is_bit_identical(settings, processes, make_job, tmp_path, monkeypatch):
@@ -128,6 +131,7 @@ def test_a_damaged_file_is_deleted_and_the_one_before_it_taken(kept, task, caplo
     assert not found[1].exists()
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("change", "why"),
     [

@@ -116,3 +116,8 @@ def test_the_offsets_cancel_although_the_masks_limit_a_gradient(tmp_path: Path):
     seen = sums_of([EVERYONE] * 3, constant, tmp_path, clip_value=2.0)
     assert seen[1, 0] == 0.5
     assert seen[::2, 0] == pytest.approx([-1] * 3)
+
+
+def test_a_site_that_has_missed_a_round_does_not_use_its_outdated_gradient(tmp_path: Path):
+    seen = sums_of([EVERYONE, range(3), EVERYONE], constant, tmp_path)
+    assert seen[1::2, 0] == pytest.approx([1, 0.9, (3 * 0.81 + 4) / 4])

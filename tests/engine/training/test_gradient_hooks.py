@@ -98,6 +98,7 @@ def in_processes(task, job, tmp_path, name="Rows", options=None, processes=1):
         return trainer.run(job)
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("settings", "processes"),
     [({}, 1), ({"micro_batch": 5}, 1), ({"precision": "fp16"}, 1), ({"micro_batch": 5}, 2), ({"precision": "fp16"}, 2)],
@@ -188,6 +189,7 @@ def test_an_evaluation_ignores_control_variates(task, scaffold_job, make_job):
     assert measured == run_job(task(), make_job(kind="evaluate")).metrics
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("algorithm", "processes"), [("scaffold", 2), ("distilled", 1), ("auto", 1)])
 def test_a_training_is_bit_identical_after_a_kill(algorithm, processes, scaffold_job, make_job, tmp_path, monkeypatch):
     mark = tmp_path / "mark"
@@ -246,6 +248,7 @@ def test_effective_steps_with_momentum_are_the_papers():
     assert effective_steps(tau, Train(optimizer_options={"momentum": rho})) == pytest.approx(expected, rel=1e-12)
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("settings", "where"),
     [({}, "alone"), ({"optimizer_options": {"momentum": 0.9}}, "alone"), ({"micro_batch": 4}, "in_ranks")],
@@ -272,6 +275,7 @@ def test_fednova_counts_only_the_steps_that_happened(alone):
 # Time limit of a site
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize("where", ["alone", "in_ranks"])
 @pytest.mark.parametrize("algorithm", ["plain", "fednova"])
 def test_a_site_without_time_sends_the_first_step(algorithm, where, request, task, make_job):
@@ -332,6 +336,7 @@ def distilled_by_hand(task, job, temperature):
     return {n: t - before[n] for n, t in module.state_dict().items()}
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("temperature", "settings", "where"),
     [(1.0, {}, "alone"), (2.5, {"micro_batch": 5}, "alone"), (2.5, {"micro_batch": 5}, "in_ranks")],

@@ -87,6 +87,7 @@ def test_the_clipped_and_the_pulled_updates_differ_from_plain_ones(alone):
         assert apart(plain, alone(**HARD, **settings)[0]) > 1e-3
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("examples", [17, 33, 1])
 def test_a_rank_without_examples_changes_nothing(examples, alone, in_ranks):
     # batches of 16: the last one has a single example, for rank 0
@@ -162,6 +163,7 @@ def test_batchnorm_over_space_survives_a_last_batch_of_one(in_ranks):
     assert 0 < size(update) < 10
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("examples", [17, 19, 33])
 def test_batchnorm_over_examples_never_meets_one_alone(examples, in_ranks, alone):
     # Batches of 16: 17 and 33 leave one example, 19 leaves three, of which a second rank would get one.

@@ -94,6 +94,7 @@ def test_the_loss_of_a_step_that_overflowed_is_not_reported(tmp_path: Path) -> N
     assert math.isfinite(total) and count == 4
 
 
+@pytest.mark.release
 def test_a_loss_scale_never_ends_at_zero(tmp_path: Path) -> None:
     task = Unscaled(size=1e6)  # no scale fits: each step halves it
     job, own = job_of(task, tmp_path), None
@@ -104,6 +105,7 @@ def test_a_loss_scale_never_ends_at_zero(tmp_path: Path) -> None:
     assert float(map_tensors(own, read_layout(own))["scaler/scale"]) == 2.0**-24
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize("strategy", ["fedavg", "scaffold", "fednova"])
 @pytest.mark.parametrize("backend", ["sequential", "processes"])
 def test_simulated_rounds_of_one_step_learn_in_fp16(

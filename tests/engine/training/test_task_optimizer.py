@@ -81,6 +81,7 @@ def warm_cosine(optimizer: optim.Optimizer) -> Any:
 STEP_LR = partial(lr_scheduler.StepLR, step_size=2, gamma=0.5)
 
 
+@pytest.mark.matrix(at_most=6)
 @pytest.mark.parametrize(
     ("scheduler", "form", "every"),
     [
@@ -146,6 +147,7 @@ def test_a_site_that_restarts_in_every_round_continues_the_script(tmp_path: Path
     torch.testing.assert_close(weights, script(adam, 4, STEP_LR))
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("plan", [Parallel(), Parallel(shard=2), Parallel(pipeline=2)])
 def test_two_processes_use_the_groups_and_the_schedule_of_one(plan: Parallel, alone: Any, in_ranks: Any) -> None:
     expected, _ = alone("OwnOptimizer", batch_size=16, rounds=2)

@@ -36,6 +36,7 @@ def offered(*typed: str) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.usefixtures("coordinator")
 @pytest.mark.parametrize(
     ("typed", "names"),

@@ -33,12 +33,14 @@ def served(tmp_path_factory):
         yield Served(folder / "data", url, log.read_text())
 
 
+@pytest.mark.release
 def test_serve_prints_the_fingerprint_of_the_certificate_that_browsers_see(served):
     address = httpx.URL(served.url)
     certificate = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate((address.host, address.port)))
     assert hashlib.sha256(certificate).hexdigest() in served.output
 
 
+@pytest.mark.release
 def test_the_printed_authority_verifies_the_sign_in_page_whose_command_gives_a_link(served):
     assert "import" not in served.output  # the CA is not limited to the coordinator's names
     trust = ssl.create_default_context(cafile=served.data / "tls" / "ca.pem")

@@ -91,6 +91,7 @@ def test_ended_children_keep_no_file_open(modules: Path, tmp_path: Path) -> None
         assert first.stdin is not None and first.stdin.closed
 
 
+@pytest.mark.release
 def test_progress_restarts_the_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "sleeper.py").write_text("import time; time.sleep(1.5)")
     monkeypatch.syspath_prepend(tmp_path)  # pyright: ignore[reportUnknownMemberType]: untyped in pytest

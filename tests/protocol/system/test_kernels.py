@@ -19,6 +19,7 @@ print(float(((x.exp() - x.double().exp()) / x.double().exp()).abs().max()))
 """
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("module", ["murmur.engine.compute", "murmur.aggregation.optimizers"])
 def test_what_computes_by_torch_knows_the_processor_before_its_first_step(module: str) -> None:
     code = ERROR.format(module=module, halfway=HALFWAY)

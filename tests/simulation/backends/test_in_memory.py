@@ -112,6 +112,7 @@ def trained(kind: type[tasks.Line], strategy: dict[str, Any], train: dict[str, A
     return simulate(tasks.lines(kind), recipe, backend="sequential")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "train", "strategy"),
     [
@@ -152,6 +153,7 @@ def test_turns_in_memory_have_the_bits_of_jobs_with_files(
     assert [(r.measured, r.train_loss) for r in turns.rounds] == [(r.measured, r.train_loss) for r in jobs.rounds]
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     "values", [{"train": {"precision": "bf16"}}, {"strategy": {"name": "fednova"}}, {"train": {"qat": True}}]
 )

@@ -54,6 +54,7 @@ class Float64(tasks.Normed):
         return torch.utils.data.TensorDataset(inputs.double(), target.double())
 
 
+@pytest.mark.release
 def test_workers_give_the_model_of_one_process_and_integers_exactly() -> None:
     """Sums of 7 clients in float64 in another order: differences are far below 1e-12."""
     alone, workers = trained("sequential", Float64), trained("processes", Float64)
@@ -62,15 +63,18 @@ def test_workers_give_the_model_of_one_process_and_integers_exactly() -> None:
     assert workers.state_dict()["1.num_batches_tracked"] == alone.state_dict()["1.num_batches_tracked"]
 
 
+@pytest.mark.release
 def test_clients_that_can_be_trained_together_are_in_each_worker() -> None:
     same(trained("vectorized"), trained("processes"), 1e-6)
 
 
+@pytest.mark.release
 def test_the_result_does_not_depend_on_the_number_of_workers() -> None:
     one, two, three = (trained("processes", tasks.Normed, workers) for workers in (1, 2, 3))
     assert one.model.read_bytes() == two.model.read_bytes() == three.model.read_bytes()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "values",
     [
@@ -163,6 +167,7 @@ class Remembers(tasks.Line):
                 parameter += self.trained
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "values", [{}, {"secure": {"on": True}, "strategy": {"max_weight": 8}}], ids=["plain", "masks"]
 )

@@ -30,6 +30,7 @@ def convolved() -> nn.Module:
     return nn.Sequential(nn.Conv2d(1, 4, 3, padding=1), nn.ReLU(), nn.Flatten(), nn.Linear(48, 4))
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("backend", ["vectorized", "processes"])
 @pytest.mark.parametrize(
     ("make", "shape"), [(mlp, (12,)), pytest.param(convolved, (1, 3, 4), marks=pytest.mark.release)], ids=["mlp", "cnn"]

@@ -61,6 +61,7 @@ def counts_in_a_slot(_: Any) -> nn.Module:
     return net
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("shortcut", ["in memory", "turns"])
 def test_a_shortcut_whose_updates_differ_is_not_taken_and_the_log_says_why(
     shortcut: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -75,6 +76,7 @@ def test_a_shortcut_whose_updates_differ_is_not_taken_and_the_log_says_why(
     torch.testing.assert_close(with_trial, reference, rtol=0, atol=0)
 
 
+@pytest.mark.release
 def test_a_fault_in_the_second_round_of_training_together_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backend, "map_tensors", lambda *_: {})  # the model keeps the first version
     assert_equals_script(Case())
@@ -83,12 +85,14 @@ def test_a_fault_in_the_second_round_of_training_together_is_noticed(monkeypatch
         simulate(zoo.sites(Case()), rounds=1, backend="vectorized")
 
 
+@pytest.mark.release
 def test_training_that_amplifies_rounding_errors_still_passes_its_trial() -> None:
     case = Case(zoo.layers(zoo.linear, lambda: nn.LayerNorm(4), zoo.linear, nn.Tanh))
     train = {"optimizer": "Adam", "lr": 0.5, "epochs": 12, "batch_size": 2}
     assert simulate(zoo.sites(case), rounds=1, train=train).backend == "vectorized"
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("name", ["mlp", "max-norm constraint", "random numbers from numpy"])
 def test_an_ordinary_task_is_trained_in_memory(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     rounds: list[int] = []
@@ -100,6 +104,7 @@ def test_an_ordinary_task_is_trained_in_memory(name: str, monkeypatch: pytest.Mo
     assert rounds == [1, 1, 2, 2]  # only those of the trial
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("rows", "train", "steps"),
     [
@@ -126,6 +131,7 @@ def test_the_trial_of_a_long_round_is_short_and_reaches_an_epochs_end(
     assert taken == steps
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("rows", "differs"), [(40, False), (41, True)])
 def test_a_shortcut_that_differs_only_in_an_epochs_last_batch_is_not_taken(
     rows: int, differs: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -151,6 +157,7 @@ def test_a_few_jobs_need_no_trial(monkeypatch: pytest.MonkeyPatch) -> None:
     assert_equals_script(Case(), backend="sequential")
 
 
+@pytest.mark.release
 def test_clients_whose_models_would_not_fit_into_memory_take_turns_with_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     modules: list[nn.Module] = []
@@ -178,11 +185,13 @@ class Late(nn.Module):
         return x + self.shift
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("shortcut", SHORTCUTS)
 def test_state_that_the_trial_does_not_show_stays_with_its_site(shortcut: str) -> None:
     assert_equals_script(Case(zoo.layers(Late)), rounds=3, **SHORTCUTS[shortcut])
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("shortcut", SHORTCUTS)
 def test_data_may_set_the_options_of_a_criterion_in_the_body_of_the_class(shortcut: str) -> None:
     def data(task: Any, split: str) -> Any:
@@ -192,6 +201,7 @@ def test_data_may_set_the_options_of_a_criterion_in_the_body_of_the_class(shortc
     assert_equals_script(Case(criterion=nn.CrossEntropyLoss(), members={"data": data}), **SHORTCUTS[shortcut])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["state in the task", "criterion with a plain tensor", "penalty on the task's model"])
 def test_one_task_for_all_clients_gives_the_model_of_equal_tasks(name: str) -> None:
     one_for_all = [zoo.sites(ZOO[name])[1]] * 3
@@ -199,6 +209,7 @@ def test_one_task_for_all_clients_gives_the_model_of_equal_tasks(name: str) -> N
     torch.testing.assert_close(trained(one_for_all), trained(equal_tasks), rtol=0, atol=0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["state in the task", "criterion with a plain tensor"])
 def test_a_second_simulation_with_the_same_tasks_starts_like_the_first(name: str) -> None:
     tasks = zoo.sites(ZOO[name])
@@ -208,6 +219,7 @@ def test_a_second_simulation_with_the_same_tasks_starts_like_the_first(name: str
 BALANCING = Balancing()
 
 
+@pytest.mark.release
 def test_each_site_has_its_own_state_of_a_global_criterion() -> None:
     case = Case(criterion=None, members={"criterion": lambda task, output, target: BALANCING(output, target)})
     expected = zoo.fedavg(ZOO["criterion with a plain tensor"])[0]
@@ -231,6 +243,7 @@ def test_lists_to_which_a_task_only_appends_keep_their_records() -> None:
     assert all(task.tested >= 2 * size for task, size in zip(tasks, zoo.SIZES, strict=True))
 
 
+@pytest.mark.release
 def test_a_criterion_follows_a_schedule_that_collate_advances() -> None:
     def collate(task: Any, items: list[Any]) -> Any:
         task.smoothing += 0.2
@@ -259,6 +272,7 @@ class Augmented(torch.utils.data.Dataset[Any]):
         return self.x[row] + torch.randn(4, generator=self.generator), self.y[row]
 
 
+@pytest.mark.release
 def test_test_data_does_not_advance_a_generator_that_training_uses() -> None:
     def federation(test_rows: int) -> list[Any]:
         def data(task: Any, split: str) -> Any:
@@ -272,6 +286,7 @@ def test_test_data_does_not_advance_a_generator_that_training_uses() -> None:
     torch.testing.assert_close(trained(federation(2)), trained(federation(5)), rtol=0, atol=0)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("shortcut", SHORTCUTS)
 def test_random_data_is_drawn_once_and_does_not_depend_on_the_test_data(shortcut: str) -> None:
     def federation(test_rows: int) -> list[Any]:
@@ -297,6 +312,7 @@ def test_a_mistake_at_the_last_of_a_few_sites_is_refused_as_its_agent_would(monk
         trained(zoo.sites(case), backend="sequential")
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("trains", [True, False])
 def test_a_parameter_outside_of_the_model_is_named_unless_it_is_a_constant(
     trains: bool, caplog: pytest.LogCaptureFixture
@@ -306,18 +322,21 @@ def test_a_parameter_outside_of_the_model_is_named_unless_it_is_a_constant(
     assert caplog.text.count("parameter of shape [2] that is not in the model") == trains
 
 
+@pytest.mark.release
 def test_a_skipped_check_is_noted(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "murmur")
     trained(zoo.sites(ZOO["collate that only takes real batches"]), rounds=1)
     assert "a trial with a few examples failed: AssertionError" in caplog.text
 
 
+@pytest.mark.release
 def test_clients_from_arrays_keep_their_state_in_worker_processes() -> None:
     x = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
     clients = from_arrays(x, (x[:, 0] > 0).long(), lambda: nn.Linear(4, 2), iid(60, 6), criterion=Balancing())
     torch.testing.assert_close(trained(clients, 4, backend="processes", workers=2), trained(clients, 4))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["gradient as output", "collate that only takes real batches"])
 def test_metrics_are_found_for_a_task_that_needs_gradients_or_batches(name: str) -> None:
     members = ZOO[name].members | {"metrics": lambda task, output, target: {"ones": (target.sum(), len(target))}}
@@ -343,6 +362,7 @@ def counts_in_a_global(output: Tensor, target: Tensor) -> Tensor:
     return F.cross_entropy(output, target, label_smoothing=calls / 10)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("criterion", [counts_in_a_dict, counts_in_a_global])
 def test_each_site_has_its_own_global_counter_and_a_global_record_stays(criterion: Any) -> None:
     HISTORY["rows"].clear()
@@ -351,6 +371,7 @@ def test_each_site_has_its_own_global_counter_and_a_global_record_stays(criterio
     assert HISTORY["rows"]
 
 
+@pytest.mark.release
 def test_an_iterator_gets_a_warning_and_a_number_gives_the_scripts_model(caplog: pytest.LogCaptureFixture) -> None:
     assert_equals_script(ZOO["counter in an attribute"])
     assert "iterator" not in caplog.text

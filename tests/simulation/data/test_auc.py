@@ -21,6 +21,7 @@ def test_the_auc_is_the_share_of_pairs_in_the_right_order_with_ties_as_half():
     assert np.isnan(auc(logits, torch.zeros(4))["auc"])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_central_test", [False, True])
 def test_numbers_with_dummies_are_compared_by_auc(has_central_test: bool):
     age = np.linspace(-2, 2, 200)

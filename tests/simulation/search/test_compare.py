@@ -64,6 +64,7 @@ def comparison() -> AlgorithmComparison:
     return quick(["fedavg", Unchanged(), "scaffold"])
 
 
+@pytest.mark.release
 def test_a_seed_decides_partition_cohorts_and_first_model_for_all_algorithms(comparison: AlgorithmComparison) -> None:
     def draws(history: Any) -> tuple[Any, ...]:
         """The cohorts, their numbers of examples, and the test of the first model."""
@@ -78,6 +79,7 @@ def test_a_seed_decides_partition_cohorts_and_first_model_for_all_algorithms(com
     assert "data varies with the seed" in repr(comparison)
 
 
+@pytest.mark.release
 def test_the_figures_are_those_of_a_plain_loop(comparison: AlgorithmComparison) -> None:
     inputs, targets = torch.tensor(blobs.test[0]).float(), torch.tensor(blobs.test[1])
     losses: list[float] = []
@@ -98,6 +100,7 @@ def test_the_figures_are_those_of_a_plain_loop(comparison: AlgorithmComparison) 
     assert [point.bytes for point in comparison.runs[0].curve] == [n * round_bytes for n in range(4)]
 
 
+@pytest.mark.release
 def test_a_fixed_partition_and_an_algorithms_own_cohorts_are_pointed_out() -> None:
     comparison = quick(["fedavg", "power_of_choice:candidates=4,chosen=1"], options={"seed": 7}, test=None)
     assert [list(summary.curve) for summary in comparison.algorithms.values()] == [[0, 1, 2, 3]] * 2
@@ -112,6 +115,7 @@ def test_a_federation_that_changes_by_itself_is_refused() -> None:
         quick(["fedavg"], unseeded)
 
 
+@pytest.mark.release
 def test_failures_are_shown_and_the_others_run(tmp_path: Path) -> None:
     comparison = quick({"=broken": Broken(), "diverging": blobs.Diverging(), "fedavg": "fedavg"}, seeds=1)
     assert [run.algorithm for run in comparison.failures] == ["=broken", "diverging"]
@@ -121,6 +125,7 @@ def test_failures_are_shown_and_the_others_run(tmp_path: Path) -> None:
     assert (first_row["algorithm"], first_row["finished"], first_row["final"]) == ("'=broken", "0", "")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("last_commit", [2, 5], ids=["first run", "second run"])
 def test_an_interrupted_comparison_continues_within_its_run(
     last_commit: int, comparison: AlgorithmComparison, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -147,6 +152,7 @@ def test_an_interrupted_comparison_continues_within_its_run(
     assert continued.by("loss").algorithms["scaffold"] == comparison.by("loss").algorithms["scaffold"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("test", [blobs.test, None], ids=["central test", "cohorts"])
 def test_the_dashboard_has_the_same_table(test: Any, tmp_path: Path) -> None:
     comparison = quick(["fedavg", "scaffold"], store=tmp_path, test=test, metric="loss")
@@ -162,6 +168,7 @@ def test_the_dashboard_has_the_same_table(test: Any, tmp_path: Path) -> None:
         assert shown == pytest.approx({**exported, "metric": query["metric"]})
 
 
+@pytest.mark.release
 def test_a_folder_refuses_other_settings_and_data(tmp_path: Path) -> None:
     def shifted(seed: int) -> Federation:
         return blobs.federation(seed=seed, shift=1.0)
@@ -199,6 +206,7 @@ def test_mistakes_are_refused_before_the_first_run(changes: dict[str, Any], mess
     assert not (tmp_path / "results").exists()
 
 
+@pytest.mark.release
 def test_the_command_prints_the_table_and_fails_if_a_run_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     test = ("--test-task", f"{blobs.__file__}:test", "--target", "0.1", "--seeds", "1")
@@ -226,6 +234,7 @@ class ReadsArguments(Algorithm):
         return Ask(train={"lr": ARGUMENTS.lr})
 
 
+@pytest.mark.release
 def test_an_algorithm_is_run_again_if_the_arguments_that_it_reads_have_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -238,6 +247,7 @@ def test_an_algorithm_is_run_again_if_the_arguments_that_it_reads_have_changed(
     assert len({run.description for run in stored_runs(tmp_path / "murmur-data")}) == 2  # the dashboard's groups
 
 
+@pytest.mark.release
 def test_a_run_whose_round_fails_in_a_world_has_no_result() -> None:
     recipe = parse_recipe({"name": "t", "task": "t", "secure": {"on": False}, "cohort": {"min": 4, "attempts": 1}})
     comparison = quick(["fedavg"], recipe=recipe, cohort=4, world={"dropout": 0.9})
@@ -245,6 +255,7 @@ def test_a_run_whose_round_fails_in_a_world_has_no_result() -> None:
     assert comparison.algorithms["fedavg"].value is None
 
 
+@pytest.mark.release
 def test_a_central_test_warns_that_it_does_not_measure_personal_models(caplog: pytest.LogCaptureFixture) -> None:
     warning = "ditto gives each client a model of its own, but the central test measures only the shared one"
     assert quick(["fedavg", "ditto"], seeds=1).section.warnings.count(f"{warning}.") == 1
@@ -271,18 +282,21 @@ def test_a_guessed_direction_is_shown_and_never_decides_a_target() -> None:
     assert stated.to_json()["runs"][0]["best"] == min(point.value for point in stated.runs[0].curve)
 
 
+@pytest.mark.release
 def test_classes_in_a_column_are_tested_like_those_in_a_vector() -> None:
     inputs, classes = blobs.test
     in_column = quick(["fedavg"], seeds=1, test=(inputs, classes[:, None].astype(np.int32)))
     assert in_column.runs[0].curve == quick(["fedavg"], seeds=1).runs[0].curve
 
 
+@pytest.mark.release
 def test_the_table_says_what_each_algorithm_was() -> None:
     comparison = quick(["fedavg", fedadam(0.1), "fedadam:train.lr=0.05"], seeds=1, rounds=1)
     assert list(comparison.algorithms)[:2] == ["fedavg", "fedavg:server=Adam"]
     assert "fedadam:train.lr=0.05 has lr = 0.01" in repr(comparison)
 
 
+@pytest.mark.release
 def test_epochs_of_one_algorithm_are_not_ignored_for_shared_steps() -> None:
     with pytest.raises(OperatorError, match=r"also give this algorithm train\.steps=0"):
         quick(["fedavg:train.epochs=1"], train={"steps": 30})
@@ -290,6 +304,7 @@ def test_epochs_of_one_algorithm_are_not_ignored_for_shared_steps() -> None:
     assert not parse_recipe(history["recipe"]).train.steps
 
 
+@pytest.mark.release
 def test_a_central_test_takes_classes_as_floats_like_the_clients(comparison: AlgorithmComparison) -> None:
     inputs, classes = blobs.test
     as_floats = quick(["fedavg"], test=(inputs, classes.astype(float)))

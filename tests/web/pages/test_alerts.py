@@ -39,6 +39,7 @@ def texts(federation: Federation) -> list[str]:
     return [a.text for a in current(federation)]
 
 
+@pytest.mark.release
 def test_there_is_no_alert_while_all_is_well(viewer: TestClient, quiet: Federation) -> None:
     assert texts(quiet) == []
     assert "Needs attention" not in viewer.get("/").text

@@ -68,6 +68,7 @@ def test_an_analysis_is_no_model_on_the_overview(federation: Federation, console
     assert not [event for event in activity(console, "").log if event.kind == "model" and event.run == "heart-fit"]
 
 
+@pytest.mark.release
 def test_later_trainings_do_not_push_out_the_last_answer_of_a_study(
     federation: Federation, console: Service, study: StudyView
 ):
@@ -107,6 +108,7 @@ def test_a_run_that_waits_for_the_approval_of_a_site_names_it(federation: Federa
     assert "The run asking waits for va" in waiting_texts(console)
 
 
+@pytest.mark.release
 def test_an_analysis_counts_with_its_usual_rounds_and_shows_no_limit(
     federation: Federation, console: Service, viewer: TestClient
 ):

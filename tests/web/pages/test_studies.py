@@ -84,6 +84,7 @@ def test_a_run_shows_its_answer_and_has_downloads(viewer: TestClient, study: Stu
     assert viewer.get("/runs/heart-1/result/other.csv").status_code == 404
 
 
+@pytest.mark.release
 def test_tables_curves_and_site_effects_are_shown(tmp_path: Path):
     sites = Sites(tmp_path, cohort.DICTIONARY, cohort.tables())
     macros: Any = environment().get_template("study_parts.html").module

@@ -144,6 +144,7 @@ def test_another_study_is_replaced_only_after_a_warning(
     assert "chol" in console.study("trial").values["columns"]
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize(
     ("fields", "planner", "arguments"),
     [

@@ -56,6 +56,7 @@ def test_the_last_ones_that_others_wait_for_are_named(console: Service, federati
     assert wait("half") is None, "half of the cohort still works"
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("reason", "change"),
     [

@@ -59,7 +59,7 @@ def test_texts_are_in_the_viewers_language_and_values_are_escaped() -> None:
     assert labels.RUN["paused"] == ("Paused", "warn")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("language", OTHERS)
 def test_a_catalogue_has_exactly_the_texts_of_the_pages(language: str) -> None:
     found = {m.id if isinstance(m.id, str) else tuple(m.id): m for m in catalogue(language) if m.id}
@@ -117,7 +117,7 @@ def calls(tree: nodes.Template) -> list[nodes.Call]:
     return [c for c in tree.find_all(nodes.Call) if isinstance(c.node, nodes.Name) and c.node.name in ("_", "many")]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("language", OTHERS)
 def test_no_page_has_english_left(browse: Callable[[str], TestClient], language: str) -> None:
     """Except for names, formats and the settings of a recipe, which are the same in every language."""

@@ -45,6 +45,7 @@ def walk(world: World, **query: object) -> list[str]:
     return [ids(p) for p in found]
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize(
     ("query", "pages"),
     [
@@ -80,6 +81,7 @@ def test_a_list_of_all_runs_is_read_in_pieces(listed: World, monkeypatch: pytest
     assert "".join(r.id[3:] for r in listed.store.runs.all()) == "6543210"
 
 
+@pytest.mark.matrix(at_most=4)
 @pytest.mark.parametrize("wrong", ["x", "é", cursor(1.0, "x")[:-3], "W10", "WzEsMl0"])
 def test_a_wrong_cursor_is_refused(listed: World, wrong: str):
     with pytest.raises(BadRequest, match="cursor"):

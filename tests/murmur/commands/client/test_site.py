@@ -132,7 +132,7 @@ def test_a_receipt_in_a_file_is_reported_as_json(client: Path, tmp_path: Path):
     assert told == {"file": str(to), "bytes": to.stat().st_size}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_stop_is_reported_in_the_status_until_it_is_resumed(client: Path):
     assert "murmur client resume" in murmur("client", "stop", "--dir", client).out
     told = {f["subject"]: f for f in json.loads(murmur("client", "status", "--dir", client, "--json").out)["findings"]}

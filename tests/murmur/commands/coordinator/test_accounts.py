@@ -26,6 +26,7 @@ def data(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.release
 def test_users_are_added_listed_and_removed(data: Path):
     added = murmur("coordinator", "user", "rhea", "--role", "researcher", "--link", "--data", data)
     assert added.code == 0 and "http://127.0.0.1:9/login?link=" in added.out
@@ -76,6 +77,7 @@ def test_local_commands_need_no_account(data: Path):
     store.close()
 
 
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.parametrize("label", ["\x1b[2K\x1b[8m", "C:\\[/data]", "a\\[red]b", ":lock:"])
 def test_no_name_of_a_token_hides_its_row(data: Path, label: str):
     """Control characters are shown as escapes, and the name is complete."""

@@ -76,6 +76,7 @@ def original(tmp_path: Path) -> Settings:
     return settings
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("source", ["variables", "file of a variable", "murmur.toml", "MURMUR_CONFIG"])
 def test_a_restored_coordinator_starts_with_the_storage_of_the_restore(
     original: Settings, started: list[Settings], tmp_path: Path, source: str
@@ -121,6 +122,7 @@ def test_a_command_asks_for_a_password_that_was_given_as_a_flag():
     assert run(MURMUR_DATABASE_PASSWORD="s3cret").stdout == "postgresql://ada@db/murmur s3cret\n"
 
 
+@pytest.mark.release
 def test_a_backup_from_before_the_ids_is_restored_to_its_upgraded_store(started: list[Settings]):
     old = old_federation(Settings(data=Path("old"), blobs="volume"), b"a")
     variables = {"MURMUR_BLOBS": "volume"}
@@ -145,6 +147,7 @@ def test_a_backup_is_not_restored_to_another_federations_store_with_the_same_fir
     assert "belongs to another database" in refused.err and not Path("volume/storage-id").exists()
 
 
+@pytest.mark.release
 def test_an_incomplete_backup_is_restored_with_its_printed_command(original: Settings, started: list[Settings]):
     shutil.rmtree("original/blobs/sha256")
     variables = {"MURMUR_DATABASE": original.database_url}
@@ -156,6 +159,7 @@ def test_an_incomplete_backup_is_restored_with_its_printed_command(original: Set
     assert started[0].database == "sqlite:///new.db" and runs_of(started[0]) == ["a"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("lost", "report"), [("--database", "has no record of: 1. They are deleted after 30"), ("--blobs", "lacks: 1.")]
 )
@@ -171,6 +175,7 @@ def test_after_losing_one_half_the_refusal_has_a_way_forward(original: Settings,
         assert "belongs to another database" in murmur("coordinator", "serve", "--data", original.data).err
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("command", ["user", "token", "login", "sign-in", "migrate"])
 def test_no_command_creates_a_database_for_a_used_store(original: Settings, command: str):
     variables = {"MURMUR_DATABASE": "sqlite:///typo.db"}

@@ -90,7 +90,7 @@ def test_an_export_says_what_it_needs(arguments: tuple[str, ...], said: str, mod
     assert done.code == 2 and said in done.err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_onnx_file_computes_what_the_model_does_for_batches_of_any_size(model: Path, tmp_path: Path):
     import onnxruntime
 
@@ -111,7 +111,7 @@ def test_an_onnx_file_computes_what_the_model_does_for_batches_of_any_size(model
     assert sorted(p.name for p in tmp_path.iterdir()) == ["model.onnx", "model.safetensors"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_model_that_cannot_be_onnx_says_so_and_leaves_nothing(tmp_path: Path):
     (tmp_path / "task.py").write_text(
         "import torch\n"

@@ -44,11 +44,13 @@ def start(*options: str):
     return murmur("run", "start", "recipe.toml", "--offer", "task.py:Line", *options)
 
 
+@pytest.mark.release
 def test_nothing_is_said_about_the_usual_files_of_a_project(offers):
     write({"task.py": TASK + "    def __init__(self, data): pass\n", "rows.csv": ""})
     assert start("-o", "data=rows.csv").err == "" and [*offers[0].files] == ["task.py"]
 
 
+@pytest.mark.release
 def test_a_file_of_settings_is_named_until_it_is_included(offers):
     write({"task.py": READS_SETTINGS, "config.json": '{"wide": true}\r\n', "patients.csv": "", "images/a.png": ""})
     warning, others = start().err.splitlines()
@@ -60,6 +62,7 @@ def test_a_file_of_settings_is_named_until_it_is_included(offers):
     assert offers[1].files == {"config.json": '{"wide": true}\n', "task.py": READS_SETTINGS}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("task", "missing", "included"),
     [
@@ -96,6 +99,7 @@ def test_what_cannot_be_included_is_refused(offers, path, problem):
     assert problem in " ".join(start("--include", path).err.split()) and not offers
 
 
+@pytest.mark.release
 def test_an_included_file_that_is_opened_by_a_relative_path_needs_its_folder(offers, monkeypatch):
     write({"code/task.py": TASK + 'open("config.json").close()', "code/config.json": ""})
     refused = murmur("run", "start", "recipe.toml", "--offer", "code/task.py:Line", "--include", "code/config.json")
@@ -109,6 +113,7 @@ def test_a_folder_of_settings_is_included_without_what_may_be_data(offers):
     assert [*offers[0].files] == ["conf/a.yaml", "task.py"]
 
 
+@pytest.mark.release
 def test_an_export_recognizes_code_with_included_files(offers):
     write({"task.py": READS_SETTINGS, "config.json": "1"})
     start("--include", "config.json")

@@ -42,6 +42,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("arguments", "clients"),
     [
@@ -59,6 +60,7 @@ def test_only_the_flag_replaces_a_functions_number_of_clients(arguments: str, cl
     assert Path("imports").read_text() == "x"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["compare mine.py:with_default fedavg --seeds 1", "sweep mine.py:with_default"])
 def test_experiments_keep_it_too(command: str) -> None:
     rate = "train.lr=[0.1]" if command.startswith("sweep") else "train.lr=0.1"

@@ -49,6 +49,7 @@ def ended_after(rounds: int, by: signal.Signals, data: Path, *arguments: str) ->
         return child.wait(60)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "world", [(), pytest.param(("--world", "hospitals", "--set", "world.buffered.size=2"), marks=pytest.mark.release)]
 )

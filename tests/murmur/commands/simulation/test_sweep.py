@@ -13,7 +13,7 @@ import pytest
 from ....protocol.system.pids import is_running
 from ....waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 PLANTED = Path(__file__).parents[2] / "planted.py"
 # With -P, the current folder is not on the import path, as with the command `murmur`.
 SWEEP = (sys.executable, "-P", "-m", "murmur", "sweep", "--set", "train.lr=[0.5]", "--rounds", "1", "--plain", "--json")

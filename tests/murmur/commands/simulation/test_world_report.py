@@ -26,6 +26,7 @@ def simulate(*arguments: str) -> str:
     return done.output
 
 
+@pytest.mark.release
 def test_a_simulated_world_is_reported_and_drawn(tmp_path: Path) -> None:
     """5 examples at 1, 2 or 5 per second, and nothing else takes time: c, at 1, ends each round after 5 s."""
     trace = tmp_path / "trace.csv"
@@ -42,6 +43,7 @@ def test_a_simulated_world_is_reported_and_drawn(tmp_path: Path) -> None:
     assert len([t for t in titles if t and ", round " in t]) == 12
 
 
+@pytest.mark.release
 def test_a_world_s_settings_are_changed_on_the_command_line() -> None:
     said = simulate(
         "--world", "hospitals", "--plain", "--set", "world.buffered.size=2", "--set", "train.epochs=2", "--json"
@@ -53,6 +55,7 @@ def test_a_world_s_settings_are_changed_on_the_command_line() -> None:
     assert [a["heard"] for a in told["world"]["attempts"]] == [2, 2, 2]
 
 
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

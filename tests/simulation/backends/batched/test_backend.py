@@ -41,13 +41,13 @@ EVERY, SOME = ("logistic", "mlp", "cnn", "vmap"), ("sgd", "nesterov", "adamw")
 GRID = [(model, training) for model in MODELS for training in TRAININGS if model in EVERY or training in SOME]
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.parametrize(("model", "training"), GRID)
 def test_clients_together_end_where_each_would_end_alone(model: str, training: str) -> None:
     assert_equal(*both(federation(model), recipe(TRAININGS[training])))
 
 
-@pytest.mark.matrix
+@pytest.mark.release
 @pytest.mark.parametrize(("model", "training"), list(product(EVERY, ["sgd", "nesterov", "clipped", "adam"])))
 def test_the_proximal_pull_is_the_same(model: str, training: str) -> None:
     settled = recipe(TRAININGS[training])
@@ -58,6 +58,7 @@ def test_the_proximal_pull_is_the_same(model: str, training: str) -> None:
     assert max(moved) > 1e-3  # otherwise the test would detect nothing
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("model", ["logistic", "mlp", "cnn"])
 @pytest.mark.parametrize("training", ["sgd", "adam"])
 def test_float32_differs_by_its_rounding_only(model: str, training: str) -> None:
@@ -65,20 +66,24 @@ def test_float32_differs_by_its_rounding_only(model: str, training: str) -> None
     assert_equal(*both(federation(model, dtype=torch.float32), settled), near=1e-6 if training == "sgd" else 1e-4)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("strategy", [fedavg(weighting="uniform"), fedavgm(0.5)], ids=["uniform", "server momentum"])
 def test_the_server_moves_alike(strategy: Any) -> None:
     assert_equal(*both(federation("mlp"), recipe(), strategy=strategy))
 
 
+@pytest.mark.release
 def test_a_model_may_be_one_layer_by_itself() -> None:
     clients = [Classes(partial(nn.Linear, 12, 4), k, rows, (12,), torch.float64) for k, rows in enumerate(SIZES)]
     assert_equal(*both(clients, recipe()))
 
 
+@pytest.mark.release
 def test_a_cap_on_the_weights_holds() -> None:
     assert_equal(*both(federation("mlp"), recipe(strategy={"max_weight": 6})))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("model", ["logistic", "mlp", "cnn", "dropout"])
 @pytest.mark.parametrize("size", [1, 2])
 def test_groups_of_any_size_give_the_same(model: str, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,6 +91,7 @@ def test_groups_of_any_size_give_the_same(model: str, size: int, monkeypatch: py
     assert_equal(*both(federation(model), recipe()))
 
 
+@pytest.mark.release
 def test_equal_clients_with_full_batches_need_no_padding() -> None:
     for model in ("logistic", "mlp", "cnn", "dropout"):
         assert_equal(*both(federation(model, (8, 8, 8, 8, 8)), recipe()))
@@ -108,6 +114,7 @@ def test_clients_examples_are_multiplied_where_they_lie() -> None:
     ]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("model", ["pooled", "mlp"])
 def test_several_threads_give_what_one_gives(model: str) -> None:
     before, found = torch.get_num_threads(), list[History]()
@@ -136,6 +143,7 @@ def forms(monkeypatch: pytest.MonkeyPatch, model: str, sizes: tuple[int, ...], *
     return found
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("make", "shape", "threads"),
     [
@@ -164,6 +172,7 @@ def test_one_thread_takes_steps_of_little_work(make: Any, shape: tuple[int, ...]
     assert set(seen) - {2} == ({1} if threads == 1 else set())
 
 
+@pytest.mark.release
 def test_layers_take_the_low_rank_form_while_a_client_has_few_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     few, many = (12,) * 5, (16,) * 5
     first, second = ("0", "FirstLayer"), ("2.0", "LowRank")  # 12 to 30, 30 to 40; never for 40 to 4
@@ -179,6 +188,7 @@ def test_layers_take_the_low_rank_form_while_a_client_has_few_rows(monkeypatch: 
     assert forms(monkeypatch, "tokens", (3,) * 5) == {("outer", "LowRank")}  # 9 rows of 4 numbers
 
 
+@pytest.mark.release
 def test_the_same_seed_gives_bit_identical_models() -> None:
     one, two = (simulate(federation("dropout"), recipe(), backend="vectorized") for _ in range(2))
     assert one.model.read_bytes() == two.model.read_bytes()
@@ -195,6 +205,7 @@ class Counted(Classes):
         return int((target + 1).sum())
 
 
+@pytest.mark.release
 def test_a_tasks_own_count_is_what_the_loss_is_divided_by() -> None:
     clients = [Counted(mlp, k, rows, (12,), torch.float64) for k, rows in enumerate(SIZES)]
     assert_equal(*both(clients, recipe()))
@@ -209,6 +220,7 @@ class Part(Classes):
         return Subset(TensorDataset(self._x, self._y), [*range(len(self._x))][::-1][:6])
 
 
+@pytest.mark.release
 def test_subsets_and_clients_without_tests_will_do() -> None:
     clients = [Part(mlp, k, rows, (12,), torch.float64) for k, rows in enumerate(SIZES)]
     assert_equal(*both(clients, recipe(metrics=())))
@@ -313,6 +325,7 @@ REFUSED: dict[str, tuple[Any, dict[str, Any], str]] = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", REFUSED)
 def test_what_cannot_be_trained_together_is_refused_or_done_one_after_the_other(
     case: str, caplog: pytest.LogCaptureFixture
@@ -332,10 +345,12 @@ def test_what_cannot_be_trained_together_is_refused_or_done_one_after_the_other(
         assert history.model.read_bytes() == alone.model.read_bytes()
 
 
+@pytest.mark.release
 def test_auto_trains_together_where_it_can() -> None:
     assert simulate(federation("mlp"), recipe()).backend == "vectorized"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("bound", "value"), [("KEPT_BYTES", 0), ("FEW", 10**9)])
 def test_auto_trains_one_after_the_other_where_that_is_faster(
     bound: str, value: int, monkeypatch: pytest.MonkeyPatch
@@ -353,6 +368,7 @@ def test_an_unknown_backend_is_refused() -> None:
         simulate(federation("mlp"), recipe(), backend="fast")  # pyright: ignore[reportArgumentType]: the point
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backend", ["auto", "vectorized"])
 def test_mistakes_are_reported_as_in_sequential_training(backend: Any) -> None:
     with pytest.raises(OperatorError, match=r"NaN or infinity \('0.weight'\): lower train.lr"):

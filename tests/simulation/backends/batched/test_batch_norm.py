@@ -37,6 +37,7 @@ def test_gradients_do_not_depend_on_the_layout(sizes: tuple[int, ...], image: tu
         torch.testing.assert_close(found, expected)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("without_machine_code")
 def test_a_client_whose_last_batch_is_one_image_trains_as_it_would_alone() -> None:
     def model() -> nn.Module:

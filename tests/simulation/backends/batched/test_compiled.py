@@ -71,7 +71,7 @@ def first_layer(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(compiled, "TOGETHER", 2)
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.usefixtures("first_layer")
 @pytest.mark.parametrize("training", ["sgd", "momentum", "decay"])
 @pytest.mark.parametrize("model", MODELS)
@@ -80,6 +80,7 @@ def test_machine_code_ends_where_each_client_would_end_alone(model: str, trainin
     assert trained == [5, 2, 2, 5]  # the trial follows the first round
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("first_layer")
 @pytest.mark.parametrize("training", ["sgd", "momentum", "decay"])
 def test_the_proximal_pull_is_the_same(training: str, trained: list[int]) -> None:
@@ -87,6 +88,7 @@ def test_the_proximal_pull_is_the_same(training: str, trained: list[int]) -> Non
     assert trained
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("first_layer")
 def test_float32_differs_by_its_rounding_only(trained: list[int]) -> None:
     assert_equal(*both(clients("three", torch.float32), recipe()), near=1e-6)
@@ -107,12 +109,14 @@ def test_clients_with_few_examples_have_coefficients_where_that_takes_less() -> 
     assert chosen(60, outputs=10) == [False]
 
 
+@pytest.mark.release
 def test_clients_of_both_kinds_are_summed(trained: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compiled, "prefers_low_rank", lambda training, *_: training.size < 8)
     assert_equal(*both(clients("three"), recipe()))
     assert trained
 
 
+@pytest.mark.release
 def test_who_does_less_is_counted_by_what_was_done(trained: list[int]) -> None:
     assert_equal(*both(clients("two"), recipe({"epochs": 3}), world={"stragglers": 0.6, "partial": "keep"}))
     assert len(trained) > 2  # clients of the same kind are trained together
@@ -125,12 +129,14 @@ class Part(Classes):
         return Subset(TensorDataset(self._x, self._y), [*range(len(self._x))][::-1][:6])
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("first_layer")
 def test_subsets_are_read_where_they_lie(trained: list[int]) -> None:
     assert_equal(*both(clients("two", kind=Part), recipe()))
     assert trained
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("threads", [2, 3])
 def test_threads_are_given_back(threads: int, trained: list[int]) -> None:
     before, between = torch.get_num_threads(), list[int]()
@@ -200,7 +206,7 @@ IMAGES: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...]]] = {
 }
 
 
-@pytest.mark.matrix
+@pytest.mark.release
 @pytest.mark.parametrize("training", ["sgd", "momentum", "decay"])
 @pytest.mark.parametrize("model", IMAGES)
 def test_convolutions_end_where_each_client_would_end_alone(model: str, training: str, trained: list[int]) -> None:
@@ -210,6 +216,7 @@ def test_convolutions_end_where_each_client_would_end_alone(model: str, training
     assert trained
 
 
+@pytest.mark.release
 def test_a_short_run_does_not_wait_for_the_code_for_convolutions(trained: list[int]) -> None:
     tasks = [Classes(convolutional, k, rows, (2, 9, 11), torch.float64) for k, rows in enumerate(SIZES)]
     assert simulate(tasks, recipe()).backend == "vectorized"
@@ -282,6 +289,7 @@ OTHERS: dict[str, tuple[Callable[[], nn.Module], type[Classes]]] = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", OTHERS)
 def test_other_models_losses_and_data_are_torchs(case: str, trained: list[int]) -> None:
     model, kind = OTHERS[case]
@@ -290,6 +298,7 @@ def test_other_models_losses_and_data_are_torchs(case: str, trained: list[int]) 
     assert not trained
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("training", ["nesterov", "dampening", "clipped", "adam"])
 def test_other_trainings_are_torchs(training: str, trained: list[int]) -> None:
     simulate(clients("two"), recipe(TRAININGS[training]), backend="vectorized")

@@ -37,6 +37,7 @@ def weights(history: History) -> np.ndarray[Any, Any]:
     return next(iter(load_file(history.model).values())).ravel()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", [Line, Normed], ids=["floats", "integers too"])
 @pytest.mark.parametrize("combine", ["median", "trimmed_mean"])
 def test_a_grouped_round_has_the_bits_of_a_coordinators(
@@ -111,6 +112,7 @@ def losses(strategy: Any, *, masked: bool) -> tuple[float, float]:
     return found[0], found[1]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("strategy", [median(), trimmed_mean(0.2)], ids=["median", "trimmed mean"])
 def test_a_liar_ruins_the_mean_and_moves_a_robust_rule_little(strategy: Any) -> None:
     clean, ruined = losses(fedavg(), masked=False)
@@ -121,6 +123,7 @@ def test_a_liar_ruins_the_mean_and_moves_a_robust_rule_little(strategy: Any) -> 
         assert lied < 3 * clean < ruined / 3
 
 
+@pytest.mark.release
 def test_any_server_optimizer_follows_a_rule() -> None:
     with_adam = median(fedadam(0.05))
     assert (with_adam.combine, with_adam.server) == ("median", "Adam")
@@ -128,6 +131,7 @@ def test_any_server_optimizer_follows_a_rule() -> None:
     assert history.final["loss"] < history.versions[0]["loss"]
 
 
+@pytest.mark.release
 def test_groups_stay_over_the_rounds_and_a_smaller_cohort_is_spread_over_them(monkeypatch: pytest.MonkeyPatch) -> None:
     sums: list[tuple[str, ...]] = []
     summed = rounds.Simulation._masked_mean  # pyright: ignore[reportPrivateUsage]

@@ -17,12 +17,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.gpu]
 TRAINED = [(m, t) for m in MODELS for t in TRAININGS if m == "mlp" or t in ("sgd", "nesterov")]
 
 
-@pytest.mark.matrix
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(("model", "training"), TRAINED)
 def test_clients_in_a_group_end_where_each_would_end_alone(model: str, training: str) -> None:
     assert_equal(*both(federation(model), recipe(TRAININGS[training], rounds=3)), near=1e-10)
 
 
+@pytest.mark.release
 def test_a_cohort_that_exceeds_the_memory_limit_trains_in_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nine clients, at most five together."""
     monkeypatch.setitem(STACKED_BYTES, "cuda", 5 * 8 * (12 * 4 + 4))
@@ -30,11 +31,13 @@ def test_a_cohort_that_exceeds_the_memory_limit_trains_in_groups(monkeypatch: py
     assert_equal(*both(clients, recipe(rounds=3), cohort=0))
 
 
+@pytest.mark.release
 def test_a_client_may_have_less_than_a_batch() -> None:
     """One client per round, with 12, 5, 8, 1, 11 and 7 examples in batches of 4."""
     assert_equal(*both(federation("mlp"), recipe(rounds=10), cohort=1))
 
 
+@pytest.mark.release
 def test_the_gpu_that_the_caller_has_selected_stays_selected() -> None:
     if torch.cuda.device_count() < 2:
         pytest.skip("needs two GPUs")
@@ -74,6 +77,7 @@ class Counted(Classes):
         return float((target > 0).sum())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "model"),
     [(Squared, mlp), (Looked, mlp), (Classes, Looking), (Counted, mlp)],

@@ -34,12 +34,14 @@ def compiler(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return compiler
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(("backend", "compiles"), [("auto", False), ("vectorized", True)])
 def test_a_short_run_compiles_only_on_request(compiler: Mock, backend, compiles: bool):
     assert simulate(clients(), RECIPE, backend=backend).backend == "vectorized"
     assert compiler.called == compiles
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("min_steps", "compiles"), [(PLANNED_STEPS, True), (PLANNED_STEPS + 1, False)])
 def test_a_run_keeps_its_choice_if_it_is_resumed_for_its_last_round(
     compiler: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, min_steps: int, compiles: bool

@@ -29,6 +29,7 @@ def pool_and_differentiate(layer, images, examples):
     return maxima, input_gradient
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_maxima_and_gradients_are_those_of_torch(dtype: torch.dtype) -> None:
     windows = torch.tensor(list(product([-inf, -1, 2, inf, nan], repeat=4)), dtype=dtype, requires_grad=True)

@@ -33,6 +33,7 @@ SHAPES = {  # input (B, I, H, W); output channels, size of the kernel, padding; 
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", SHAPES)
 @pytest.mark.parametrize("wanted", [True, False], ids=["rows too", "weights only"])
 def test_gradients_are_torchs(case: str, wanted: bool) -> None:
@@ -56,6 +57,7 @@ def twice() -> nn.Module:
     return nn.Sequential(*first, *second, nn.Flatten(), nn.Linear(10, 4))
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("without_machine_code")
 def test_clients_end_where_each_would_end_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     made, taken = pooled.pooled, list[bool]()

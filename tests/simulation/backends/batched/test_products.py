@@ -33,6 +33,7 @@ def inside_border(rows: int, columns: int, dtype: Any, border: float) -> tuple[A
     return matrix, whole
 
 
+@pytest.mark.matrix(at_most=1)
 def test_add_products_reads_and_writes_only_its_views(dtype: Any) -> None:
     call = njit(add_products.py_func)
     for terms, count, width in product((2, 7), range(2, 14), WIDTHS):

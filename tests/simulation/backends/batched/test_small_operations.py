@@ -39,6 +39,7 @@ def test_small_operations_are_detected_by_their_products(
     assert has_small_operations(*given()) == found
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("width", "threads"), [(8, 1), (60_000, 2)])
 def test_small_operations_are_done_on_one_thread(width: int, threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Decided with the first client of the first round, for all clients."""

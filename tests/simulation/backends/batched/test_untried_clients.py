@@ -38,11 +38,13 @@ class SplitsLater(Algorithm):
         return Ask(train={"micro_batch": 2} if server.round > 1 else {})
 
 
+@pytest.mark.release
 def test_batch_norm_is_not_given_whole_batches_if_a_later_round_splits_them() -> None:
     tasks = clients(model=lambda: nn.Sequential(nn.Linear(12, 4), nn.BatchNorm1d(4)))
     assert_falls_back(tasks, "train.micro_batch", algorithm=SplitsLater())
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("index", [10, 10**9])
 def test_an_index_outside_of_the_data_is_an_error(index: int) -> None:
     class Outside(Classes):
@@ -55,6 +57,7 @@ def test_an_index_outside_of_the_data_is_an_error(index: int) -> None:
         simulate(tasks, recipe())
 
 
+@pytest.mark.release
 def test_a_class_that_is_changed_to_an_invalid_one_is_an_error() -> None:
     tasks = clients()
     with pytest.raises(IndexError, match="out of bounds"):
@@ -72,6 +75,7 @@ class Regression(Classes):
     metrics = None  # pyright: ignore[reportAssignmentType]: it has none
 
 
+@pytest.mark.release
 def test_whole_numbers_at_one_client_do_not_round_the_targets_of_others() -> None:
     tasks = clients(Regression)
     tasks[0]._y = tasks[0]._y.long()
@@ -86,6 +90,7 @@ class Weighted(Classes):
         return (nn.functional.cross_entropy(output, target, reduction="none") * weight).sum()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("rare_row", range(5))  # at least one is not in the first batch of four
 def test_a_loss_that_differs_only_for_a_rare_class_is_noticed(rare_row: int) -> None:
     tasks = clients(Weighted)
@@ -94,6 +99,7 @@ def test_a_loss_that_differs_only_for_a_rare_class_is_noticed(rare_row: int) -> 
     assert_falls_back(tasks, "the loss of client-3 is not the cohort's")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("way", ["torch", "compiled"])
 def test_inputs_may_drift_between_rounds(way: str, request: pytest.FixtureRequest) -> None:
     if way == "torch":
