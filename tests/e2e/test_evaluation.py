@@ -17,7 +17,7 @@ from murmur.protocol.recipe import load_recipe
 from ..command import murmur
 from .sites import begun
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 TASK = """
 import torch

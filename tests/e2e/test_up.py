@@ -50,6 +50,7 @@ def begun(folder: Path, *arguments: str) -> Iterator[list[str]]:
     wait_until(lambda: not processes_of(folder), 5, "no process is left")
 
 
+@pytest.mark.release
 def test_a_task_runs_on_this_machine_and_the_next_up_continues(tmp_path: Path):
     folder, task = tmp_path / "up", tmp_path / "task.py"
     task.write_text(TASK)

@@ -36,7 +36,7 @@ from ..command import murmur
 from ..tasks.tiny_text import CLASSES, make_base, site_options
 from .sites import Sites, begun
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 TASK = """
 import torch
@@ -283,7 +283,6 @@ def test_each_way_trains_like_the_simulation_or_says_why_not(inputs: dict[str, I
         assert (trained.recipe["train"]["optimizer"], trained.recipe["train"]["lr"]) == STEPS[kind][:2]
 
 
-@pytest.mark.release
 def test_a_script_has_its_own_settings_and_is_measured_by_a_clone(inputs: dict[str, Input]):
     script = inputs["script"]
     trained = script.code_alone()
@@ -299,7 +298,6 @@ def test_a_script_has_its_own_settings_and_is_measured_by_a_clone(inputs: dict[s
     assert script.newest().latest["loss"] == pytest.approx(trained.loss)
 
 
-@pytest.mark.release
 def test_searches_vary_a_scripts_arguments(inputs: dict[str, Input]):
     script = (inputs["script"].code, "--sites", "1", "--json")
     with observed_steps() as steps:

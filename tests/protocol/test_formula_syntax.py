@@ -21,7 +21,7 @@ def summands(node: Node) -> list[str]:
     return [node.value]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @given(st.lists(NAMES, min_size=3, max_size=6, unique=True), st.booleans())
 @example(AWKWARD, False)
 @example(AWKWARD, True)

@@ -17,7 +17,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.simulation import simulate
 from murmur.tuning import tune
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 DECAYING = """
 class Decaying(FedAvg):
@@ -37,7 +37,6 @@ def assert_same_as_flower(app: TinyApp, **changes: object) -> None:
 # What clients get
 
 
-@pytest.mark.release
 def test_clients_get_the_settings_of_each_round_and_no_others(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     assert_same_as_flower(TinyApp(tmp_path))  # its clients have a default for each setting
     assert_same_as_flower(TinyApp(tmp_path, "Decaying()", code=DECAYING, start=WITH_RATE))
@@ -51,7 +50,6 @@ def test_a_legacy_server_has_settings_by_round_and_may_take_its_model_from_a_cli
     assert_same_as_flower(TinyApp(tmp_path, strategy, legacy=True))
 
 
-@pytest.mark.release
 def test_settings_that_a_recipe_cannot_hold_come_from_the_sites_own_server_app(tmp_path: Path):
     start = WITH_RATE.replace('"lr"', '"key": b"\\xff", "lr"')
     app = TinyApp(tmp_path, "Decaying()", code=DECAYING, start=start)
@@ -59,7 +57,6 @@ def test_settings_that_a_recipe_cannot_hold_come_from_the_sites_own_server_app(t
     assert_same_as_flower(app)
 
 
-@pytest.mark.release
 def test_an_evaluation_has_its_own_settings_and_records_have_the_servers_names(tmp_path: Path):
     start = 'strategy.start(grid, arrays, rounds, evaluate_config=ConfigRecord({"shift": 7}))'
     app = TinyApp(tmp_path, "FedAvg(arrayrecord_key='model')", start=start, run_config={"arrays-key": "model"})
@@ -72,7 +69,6 @@ def test_two_rates_of_an_app_stay_apart(tmp_path: Path):
     assert_same_as_flower(TinyApp(tmp_path, start=WITH_RATE, run_config=run_config))
 
 
-@pytest.mark.release
 def test_the_recipes_rate_and_rounds_win_and_the_apps_schedule_follows(tmp_path, capsys: pytest.CaptureFixture[str]):
     ours = TinyApp(tmp_path, "Decaying()", code=DECAYING, start=WITH_RATE).in_murmur(3, train__lr=0.1, rounds=4)
     assert "The recipe replaces: rounds = 3 with 4; train.lr = 0.4 with 0.1.\n" in capsys.readouterr().err
@@ -85,7 +81,6 @@ def test_a_rate_that_the_user_sets_to_murmurs_default_is_sent(tmp_path: Path):
     np.testing.assert_allclose(ours, TinyApp(tmp_path, start=WITH_RATE.replace("0.8", "0.01")).in_flower(3), atol=1e-6)
 
 
-@pytest.mark.release
 def test_the_recipes_strategy_replaces_the_apps(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     expected = TinyApp(tmp_path).in_flower(3)
     for strategy in ("FedMedian()", "FedProx(proximal_mu=0.5)"):
@@ -274,7 +269,6 @@ class Own(FedAvg):
 """
 
 
-@pytest.mark.release
 def test_a_subclass_that_only_saves_counts_as_its_parent_and_replaces_no_file(tmp_path: Path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     checkpoint = tmp_path / "tiny.py.npz"
@@ -320,7 +314,6 @@ def test_the_first_call_that_an_apps_global_cache_sees_is_a_clients_training(tmp
     assert len(simulate(f"flower:{app.folder}", clients=2).versions) == 4
 
 
-@pytest.mark.release
 def test_adam_with_a_tiny_tau_is_recognized_and_masked(tmp_path: Path):
     app = TinyApp(
         tmp_path, "Saving(tau=1e-9, **FIRST)", code=SAVING.replace("FedAvgM", "FedAdam"), legacy=True, size=200_000
@@ -328,12 +321,10 @@ def test_adam_with_a_tiny_tau_is_recognized_and_masked(tmp_path: Path):
     assert app.simulate(3, masked=True, rounds=0).recipe.strategy.flower == "fedadam"
 
 
-@pytest.mark.release
 def test_an_own_mean_with_equal_weights_is_recognized(tmp_path: Path):
     assert_same_as_flower(TinyApp(tmp_path, "Own()", code=EQUAL_WEIGHTS), masked=True)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -366,13 +357,11 @@ def test_own_code_that_may_compute_something_else_is_refused_until_the_recipe_re
     assert len(app.simulate(3, rounds=1, strategy__name="fedavg").rounds) == 1
 
 
-@pytest.mark.release
 def test_a_choice_of_clients_that_is_only_random_without_results_is_noticed(tmp_path: Path):
     with pytest.raises(OperatorError, match="Own chooses the clients"):
         TinyApp(tmp_path, "Own()", code=UNSEEN_FIRST).simulate()
 
 
-@pytest.mark.release
 def test_the_remedy_keeps_the_rule_if_only_the_settings_are_in_the_way(tmp_path: Path):
     app = TinyApp(tmp_path, "Own(proximal_mu=0.5)", code=PLATEAU.replace("FedAvg", "FedProx"))
     with pytest.raises(OperatorError, match=r'Set strategy.name = "fedprox" and strategy.mu = 0.5 to run it without'):

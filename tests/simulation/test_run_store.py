@@ -19,7 +19,7 @@ from murmur.protocol.errors import Conflict, NotFound, OperatorError, StorageDen
 from murmur.simulation import Round, simulate
 from murmur.simulation.run_store import RunStore
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 CASES: dict[str, tuple[type[tasks.Line], dict[str, Any], dict[str, Any]]] = {
     "the server's momentum": (tasks.Line, {}, {"strategy": fedavgm()}),
@@ -85,7 +85,6 @@ def test_a_simulation_is_a_run_with_its_rounds_versions_and_metrics(tmp_path: Pa
     assert found.rounds[0].assignments[0].state == "counted"
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("versions", "kept"), [("newest", [0, 4]), ("all", [0, 1, 2, 3, 4])])
 def test_the_first_and_the_newest_version_are_kept_or_all(tmp_path: Path, versions: Any, kept: list[int]) -> None:
     stored = RunStore(tmp_path, versions=versions)
@@ -121,7 +120,6 @@ def test_a_folder_whose_database_is_elsewhere_is_refused(tmp_path: Path, monkeyp
     assert not (tmp_path / "data" / "murmur.db").exists()
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("fault", ["database error", "denied", "not mounted"])
 def test_a_passing_fault_at_a_resume_keeps_the_clients_state(
     fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -146,7 +144,6 @@ def test_a_passing_fault_at_a_resume_keeps_the_clients_state(
     assert len(simulate(tasks.lines(Headed), store=tmp_path, resume=run).rounds) == 4
 
 
-@pytest.mark.release
 def test_a_simulation_deletes_nothing_from_a_replaced_store(tmp_path: Path) -> None:
     blobs = FolderBlobs(tmp_path / "blobs")
     simulate(tasks.lines(), recipe(), store=tmp_path, on_round=lambda _: blobs.set_id("another", replace=True))
@@ -159,7 +156,6 @@ def test_settings_that_cannot_work_leave_no_run_and_no_folder(tmp_path: Path) ->
     assert list((tmp_path / "simulations").iterdir()) == []
 
 
-@pytest.mark.release
 def test_a_run_is_gone_on_with_by_one_process_with_its_own_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,7 +174,6 @@ def test_a_run_is_gone_on_with_by_one_process_with_its_own_clients(
     assert len(simulate(tasks.lines(), store=tmp_path, resume=run, on_round=second).rounds) == 4
 
 
-@pytest.mark.release
 def test_a_run_that_an_admin_stops_ends_after_the_round(tmp_path: Path) -> None:
     stored = RunStore(tmp_path)
 
@@ -193,7 +188,6 @@ def test_a_run_that_an_admin_stops_ends_after_the_round(tmp_path: Path) -> None:
     stored.close()
 
 
-@pytest.mark.release
 def test_a_resumed_run_needs_the_strategy_that_was_passed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The class may have been edited since, so the earlier one must not run."""
     from flwr.serverapp.strategy import FedYogi

@@ -102,14 +102,14 @@ def assert_equals_script_or_is_refused(case: Case, **how: Any) -> None:
     return None
 
 
-@pytest.mark.matrix(at_most=10)
+@pytest.mark.matrix(at_most=3)
 @pytest.mark.also_on_gpu(in_set="release")
 @pytest.mark.parametrize("name", ZOO)
 def test_task_equals_a_plain_loop_or_is_refused(name: str) -> None:
     assert_equals_script_or_is_refused(ZOO[name], backend="sequential")
 
 
-@pytest.mark.matrix(at_most=6)
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.also_on_gpu(in_set="release")
 @pytest.mark.usefixtures("shortcuts")
 @pytest.mark.parametrize("way", WAYS)
@@ -128,7 +128,7 @@ def trainers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Trainer]
         yield [stack.enter_context(closing(trainer)) for trainer in started]
 
 
-@pytest.mark.matrix(at_most=4)
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("name", ZOO)
 def test_three_rounds_in_the_trainers_of_agents_equal_a_plain_loop_or_are_refused(
     name: str, trainers: list[Trainer], tmp_path: Path

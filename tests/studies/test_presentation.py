@@ -36,7 +36,7 @@ from murmur.web.paper.word import _font_size
 
 from .federation import Federation, Row
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 DICTIONARY = """
 name = "heart"
@@ -77,7 +77,6 @@ def notes_of(study: Federation, *columns: str, by: str = "") -> str:
     return " ".join(study.run(plan.statistics(study.study, columns=columns, by=by)).notes)
 
 
-@pytest.mark.release
 def test_different_questions_get_different_headings_and_captions(study: Federation):
     options: list[dict[str, Any]] = [{}, {"site_effects": True}, {"where": "lab > 6"}, {"errors": "robust"}]
     fits = [study.run(plan.regression(study.study, "ill ~ lab", **option)) for option in options]
@@ -99,7 +98,6 @@ def test_a_caption_names_an_event_other_than_yes(study: Federation):
     assert part(fit, "estimates").caption.startswith("Odds ratios for Heart disease (no):")
 
 
-@pytest.mark.release
 def test_each_auc_says_whether_it_is_pooled_or_within_sites(study: Federation):
     pooled = study.fit("ill ~ lab")
     within = study.run(plan.regression(study.study, "ill ~ lab", site_effects=True))
@@ -133,7 +131,6 @@ def test_padding_is_explained_in_the_methods_and_marked_in_each_caption(study: F
     assert all("padded)" in shown.caption for result in padded for shown in section(result).parts)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("question", ["", "Regression of Heart disease on Sex"])
 def test_the_warning_about_similar_results_stays_out_of_the_files(study: Federation, question: str):
     fits = [study.fit(formula) for formula in ("ill ~ lab", "ill ~ lab + sex")]

@@ -23,7 +23,7 @@ from murmur.tasks.volumes import Volumes
 
 from .scans import PLAN, images, picture, save, scan, tiny_base, volumes
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 FILES = 18  # of `images`
 
@@ -138,7 +138,6 @@ load_task("images", json.loads(sys.argv[1])).site
 """
 
 
-@pytest.mark.release
 def test_a_killed_start_is_continued(options, decoded, tmp_path):
     killed = subprocess.run([sys.executable, "-c", KILLED_START, json.dumps(options)], check=False)
     assert killed.returncode == -signal.SIGKILL

@@ -87,7 +87,7 @@ def test_a_prediction_leaves_no_case_out(tmp_path: Path):
         images(table).predict(None, Path(table), tmp_path / "out.csv")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_check_lists_all_bad_cases_in_a_private_file_until_they_are_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -259,7 +259,7 @@ def test_a_json_object_can_hold_the_rows(tmp_path: Path, wrap: Any):
     assert "a.json is not JSON in UTF-8" in lines(images(str(tmp_path / "a.json")), "red")[0]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_simulation_warns_once_and_computes_features_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):

@@ -25,7 +25,7 @@ from murmur.protocol.recipe import Recipe, parse_recipe
 
 from ..broken_tasks import NAME
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 TASKS = Path(__file__).parents[1] / "broken_tasks.py"
 WARD = f"{TASKS}:Ward"
@@ -175,7 +175,6 @@ def test_a_task_without_names_is_told_how_to_report_them(tmp_path: Path):
     assert "set dataset.columns in data()" in said and "set dataset.classes in data()" in said
 
 
-@pytest.mark.release
 def test_a_task_that_kills_its_process_leaves_the_lines_before_it(tmp_path: Path):
     report = Report()
     inspect(

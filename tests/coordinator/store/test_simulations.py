@@ -17,7 +17,7 @@ from murmur.protocol.recipe import parse_recipe
 
 from ..harness import Agent, Inline, World
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 ABOUT = {"clients": 3, "backend": "vectorized", "secure": "off", "command": "c0"}

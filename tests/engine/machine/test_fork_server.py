@@ -14,7 +14,7 @@ import pytest
 from murmur.clients.trainer import processes
 from murmur.engine.machine.fork_server import ForkServer
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +36,6 @@ def _run(code: str, link) -> None:
     exec(code, {"os": os, "sys": sys, "link": link})
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("code", "exit_code"), [("pass", 0), ("1 / 0", 1), ("os._exit(7)", 7), ("os.kill(os.getpid(), 15)", -15)]
 )
@@ -54,7 +53,6 @@ def test_a_process_has_torch_and_the_folder_and_output_of_its_requester(server, 
     assert (tmp_path / "log").read_text() == f"True {tmp_path}\n"
 
 
-@pytest.mark.release
 def test_another_process_forks_from_the_same_server(server: ForkServer):
     report_parent = "link.send(os.getppid())"
     script = (
@@ -66,7 +64,6 @@ def test_another_process_forks_from_the_same_server(server: ForkServer):
         assert process.link.recv() == int(other)
 
 
-@pytest.mark.release
 def test_a_server_that_has_died_is_replaced():
     with closing(processes._fork(run("link.send(os.getppid()); link.recv()"), log_file=None)) as first:
         dead_server = first.link.recv()

@@ -158,7 +158,7 @@ ON_GPUS = [
 ]
 
 
-@pytest.mark.matrix(at_most=5)
+@pytest.mark.matrix(at_most=2)
 @pytest.mark.gpu
 @pytest.mark.parametrize(("precision", "limit"), [("fp32", 1e-5), ("bf16", 1e-2)])
 @pytest.mark.parametrize(("gpus", "plan"), ON_GPUS, ids=str)

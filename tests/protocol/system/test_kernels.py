@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 # MKL reads this variable if it has not detected the processor yet. 9 is the intermediate value between its two writes
 # on a processor with AVX-512, where exp is then wrong by 1.5e-4.

@@ -22,7 +22,7 @@ from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, Round, simulate
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 WEIGHT = "0.weight"
 
@@ -65,7 +65,6 @@ def start() -> np.ndarray[Any, Any]:
     return weights(history)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("secure", [False, "real"])
 @pytest.mark.parametrize(
     ("strategy", "expected"),
@@ -100,7 +99,6 @@ def test_masked_rounds_equal_plain_ones_and_integers_exactly() -> None:
     assert plain["1.num_batches_tracked"].item() == 9  # three rounds of three steps
 
 
-@pytest.mark.release
 def test_masked_metrics_equal_plain_ones() -> None:
     plain, masked = (simulate(tasks.lines(), recipe(), secure=s) for s in (False, "real"))
     for a, b in zip(plain.versions, masked.versions, strict=True):
@@ -109,7 +107,6 @@ def test_masked_metrics_equal_plain_ones() -> None:
         assert b["accuracy"] == pytest.approx(a["accuracy"], abs=1e-6)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("secure", [False, "real"])
 def test_the_same_run_gives_a_bit_identical_model(secure: Any) -> None:
     small = recipe(train={"batch_size": 4})
@@ -147,7 +144,6 @@ def test_each_round_asks_the_cohort_that_a_coordinator_would_ask() -> None:
     assert len({r.cohort for r in history.rounds}) > 1
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("ring_bits", "near"), [(16, 5e-3), (24, 2e-5), (32, 1e-6)])
 def test_masked_rounds_of_every_ring_end_near_the_plain_model(ring_bits: int, near: float) -> None:
     """Deltas below 1 from 6 to 8 rows: a unit of the coarsest ring is 8 / (2^12 - 1) over about 27 rows per round."""
@@ -158,7 +154,6 @@ def test_masked_rounds_of_every_ring_end_near_the_plain_model(ring_bits: int, ne
     assert one.model.read_bytes() == two.model.read_bytes()
 
 
-@pytest.mark.release
 def test_a_bound_on_the_weights_that_is_too_low_costs_an_attempt_and_nothing_else(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -172,7 +167,6 @@ def test_a_bound_on_the_weights_that_is_too_low_costs_an_attempt_and_nothing_els
     assert [r.levelname for r in caplog.records if r.message == "a second attempt"] == ["INFO", "INFO"]
 
 
-@pytest.mark.release
 def test_clipped_values_are_counted_in_masked_rounds(caplog: pytest.LogCaptureFixture) -> None:
     tight = recipe(secure={"on": True, "clip_value": 1e-3}, cohort={"min": 3}, rounds=1)
     assert simulate(tasks.lines(), tight, secure=None).rounds[0].clipped > 0.5
@@ -187,21 +181,18 @@ def test_what_the_call_says_of_training_takes_the_place_of_that_alone() -> None:
         simulate(tasks.lines(), train={"epoch": 2})
 
 
-@pytest.mark.release
 def test_secure_none_follows_the_recipe_and_false_overrules_it() -> None:
     tight = recipe(secure={"on": True, "clip_value": 1e-3}, cohort={"min": 3}, rounds=1)
     assert simulate(tasks.lines(), tight, secure=False).rounds[0].clipped == 0
     assert simulate(tasks.lines(), tight, secure=None).recipe.secure.on
 
 
-@pytest.mark.release
 def test_versions_are_kept_in_a_named_folder_and_nothing_else(tmp_path: Path) -> None:
     history = simulate(tasks.lines(), recipe(), strategy=fedavgm(), secure="real", folder=tmp_path / "run")
     assert sorted(p.name for p in (tmp_path / "run").iterdir()) == [f"version-{n}.safetensors" for n in range(4)]
     assert history.model == tmp_path / "run" / "version-3.safetensors"
 
 
-@pytest.mark.release
 def test_without_a_folder_only_the_final_model_is_left_and_goes_with_the_history(tmp_path: Path) -> None:
     history = simulate(tasks.lines(), recipe(), strategy=fedavgm())
     home = history.model.parent
@@ -213,7 +204,6 @@ def test_without_a_folder_only_the_final_model_is_left_and_goes_with_the_history
     assert not home.exists()
 
 
-@pytest.mark.release
 def test_a_simulation_that_fails_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("murmur.simulation.workdir.memory_disk", lambda: str(tmp_path))
     with pytest.raises(OperatorError, match="NaN or infinity"):
@@ -263,7 +253,6 @@ def test_local_differential_privacy_is_accounted_for_at_each_client():
     assert "epsilon" not in simulate(tasks.lines(clients=3), recipe(rounds=1)).to_json()
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("ring_bits", [16, 32])
 def test_ideal_sums_give_the_same_model_as_masked_ones_bit_by_bit(ring_bits: int) -> None:
     """Masks cancel exactly. With 16 bits, values are rounded at random, with the same key in both cases."""
@@ -274,7 +263,6 @@ def test_ideal_sums_give_the_same_model_as_masked_ones_bit_by_bit(ring_bits: int
     assert [r.clipped for r in real.rounds] == [r.clipped for r in ideal.rounds]
 
 
-@pytest.mark.release
 def test_ideal_sums_in_groups_are_the_masked_ones_as_well() -> None:
     settled = recipe(secure={"on": True, "groups": 3}, strategy={"combine": "median"}, cohort={"min": 9})
     real, ideal = (simulate(tasks.lines(clients=9), settled, secure=s) for s in ("real", "ideal"))

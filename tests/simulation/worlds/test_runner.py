@@ -18,7 +18,7 @@ from murmur.simulation import History, simulate
 from murmur.simulation.backends.sequential import Sequential
 from murmur.web.run.timeline import timeline
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 Array = np.ndarray[Any, Any]
 WEIGHT = "0.weight"
@@ -55,7 +55,6 @@ def traced(folder: Path, *rows: str) -> dict[str, Any]:
     return {"trace": str(folder / "trace.csv")}
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("backend", "secure"), [("sequential", False), ("vectorized", False), ("sequential", "real"), ("auto", "ideal")]
 )
@@ -93,7 +92,6 @@ def test_buffered_asynchronous_rounds_equal_the_loop_written_by_hand(
     assert [p.name for p in history.model.parent.iterdir()] == ["version-3.safetensors"]
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("backend", "secure"),
     [
@@ -137,7 +135,6 @@ def test_late_updates_equal_the_loop_written_by_hand(start: Array, tmp_path: Pat
     assert {len(round.cohort) for round in simulate(tasks.lines(), sooner, world=world).rounds} == {3}
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("max_late", "warnings"), [(2, 1), (3, 0)])
 def test_updates_that_are_too_old_give_one_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, max_late: int, warnings: int
@@ -168,7 +165,6 @@ def test_fedprox_keeps_what_stragglers_did_and_fedavg_drops_it(start: Array, bac
     assert weights(dropped) == pytest.approx(start + expected, abs=2e-6)
 
 
-@pytest.mark.release
 def test_clients_that_leave_after_masking_are_taken_out_of_the_sum(tmp_path: Path) -> None:
     """site-3 goes offline during every round's training: four exchanged shares, three are needed, three deliver."""
     world = traced(tmp_path, "site-0,10,always", "site-1,10,always", "site-2,10,always", "site-3,1,0:00-0:01")
@@ -204,7 +200,6 @@ def test_too_few_that_are_left_after_masking_fail_the_round_and_nothing_is_train
     assert history.to_json()["ended"] == history.ended
 
 
-@pytest.mark.release
 def test_over_selected_masked_rounds_close_with_the_fastest() -> None:
     told = recipe(cohort={"size": 6, "min": 3, "over_select": 1.25})
     world = {"examples_per_s": {"median": 10, "spread": 1}}
@@ -234,7 +229,6 @@ def test_half_a_training_spends_half_of_a_site_s_privacy() -> None:
     assert {c: e.count for c, (e,) in history.spent.items()} == {c: 2 * epochs for c, epochs in did.items()}
 
 
-@pytest.mark.release
 def test_the_same_seed_gives_the_same_world_and_another_seed_a_different_one() -> None:
     def told(seed: int) -> dict[str, Any]:
         world = {"like": "phones", "dropout": 0.3, "buffered": {"size": 3}}
@@ -253,7 +247,6 @@ def test_a_world_does_not_know_how_much_a_task_does_that_works_by_itself() -> No
         simulate({"site-0": Alone(0, 5)}, recipe(), world="hospitals")
 
 
-@pytest.mark.release
 def test_a_stored_run_resumes_in_its_world_after_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = {"like": "phones", "dropout": 0.3}
     told = recipe(cohort={"size": 4, "min": 2})
@@ -269,8 +262,7 @@ def test_a_stored_run_resumes_in_its_world_after_a_kill(tmp_path: Path, monkeypa
     assert again.world.to_json() == whole.world.to_json()
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("kind", [pytest.param(tasks.Line, marks=pytest.mark.release), Headed])
+@pytest.mark.parametrize("kind", [tasks.Line, Headed])
 def test_a_stored_asynchronous_run_resumes_with_the_versions_that_clients_train_from(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[tasks.Line]
 ) -> None:

@@ -15,7 +15,7 @@ from murmur.web.pages import compare as comparing
 
 from ..federation import Federation
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 BOTH = "/runs/compare?id=heart-disease&id=heart-pilot"
 

@@ -20,7 +20,7 @@ from murmur.simulation.backends.batched import backend, compiled
 from murmur.simulation.backends.batched.compiled import Compiled
 from murmur.simulation.backends.batched.group_trainer import GroupTrainer
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SIZES = 13, 5, 8, 2, 11, 9  # with batches of 4, three clients have a single last example
 MOMENTUM = {"optimizer_options": {"momentum": 0.9, "weight_decay": 0.1}}
@@ -59,7 +59,6 @@ BATCHES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("batches", BATCHES)
 @pytest.mark.parametrize("model", [dense, normed])
@@ -72,7 +71,6 @@ class Part(Classes):
         return Subset(TensorDataset(self._x, self._y), [*range(len(self._x))][::-1][:10])
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("way")
 def test_steps_read_a_part_of_a_subset() -> None:
     assert_equal(*both(clients(dense, kind=Part), recipe(BATCHES["less than an epoch"])))
@@ -94,7 +92,6 @@ class Residual(nn.Module):
         return self.outer(self.bare_norm(x.flatten(1)))
 
 
-@pytest.mark.release
 def test_batch_norm_works_in_any_model() -> None:
     assert_equal(*both(clients(Residual), recipe({"optimizer": "Adam", "optimizer_options": {"eps": 0.1}})), near=1e-9)
 
@@ -104,7 +101,6 @@ def test_a_client_with_one_example_is_told_that_batch_norm_needs_two() -> None:
         simulate(clients(normed, (8, 8, 1)), recipe(), cohort=0)
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("name", ["scaffold", "fednova"])
 @pytest.mark.parametrize(("model", "train"), [(dense, {}), (normed, MOMENTUM)], ids=["plain", "BatchNorm, momentum"])
@@ -119,7 +115,6 @@ SEPARATE: dict[str, tuple[dict[str, Any], float]] = {
 }
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("case", SEPARATE)
 def test_separate_updates_are_those_of_sequential_training(case: str) -> None:
@@ -137,7 +132,6 @@ ON_A_GPU: dict[str, tuple[Any, dict[str, Any], dict[str, Any]]] = {
 }
 
 
-@pytest.mark.release
 @pytest.mark.gpu
 @pytest.mark.parametrize("case", ON_A_GPU)
 def test_a_gpu_trains_clients_together_as_it_would_one_after_the_other(case: str) -> None:
@@ -150,7 +144,6 @@ def test_each_client_is_clipped_for_differential_privacy() -> None:
     assert_equal(*both(clients(dense), recipe(strategy={"weighting": "uniform"}), dp=dp), near=1e-6)
 
 
-@pytest.mark.release
 def test_each_client_has_its_own_metrics() -> None:
     together, alone = both(clients(normed), recipe(), by_client=True)
     assert len(together.by_client) == len(SIZES)
@@ -158,20 +151,17 @@ def test_each_client_has_its_own_metrics() -> None:
         assert together.by_client[client] == pytest.approx(metrics)
 
 
-@pytest.mark.release
 def test_few_clients_with_separate_updates_run_as_at_real_sites() -> None:
     assert simulate(clients(dense, (4,) * 8), recipe(), secure="ideal").backend == "sequential"
     assert simulate(clients(dense, (4,) * 9), recipe(), secure="ideal").backend == "vectorized"
     assert simulate(clients(dense, (4,) * 8), recipe(), by_client=True).backend == "vectorized"
 
 
-@pytest.mark.release
 def test_real_masks_give_the_model_of_ideal_ones() -> None:
     real, ideal = (simulate(clients(dense), recipe(), secure=mode, backend="vectorized") for mode in ("real", "ideal"))
     assert real.model.read_bytes() == ideal.model.read_bytes()
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("secure", ["off", "ideal"])
 def test_scaffold_keeps_its_state_if_sequential_training_takes_over_within_a_round(
     secure: Any, monkeypatch: pytest.MonkeyPatch
@@ -193,7 +183,6 @@ def test_scaffold_keeps_its_state_if_sequential_training_takes_over_within_a_rou
     assert_equal(mixed, alone, near=1e-11 if secure == "off" else 1e-5)
 
 
-@pytest.mark.release
 def test_a_resumed_run_of_scaffold_ends_in_the_same_model(tmp_path: Path) -> None:
     how: dict[str, Any] = {"strategy": {"name": "scaffold"}, "backend": "vectorized"}
     whole = simulate(clients(normed), recipe(rounds=4), **how)
