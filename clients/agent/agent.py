@@ -48,6 +48,7 @@ from ..flower_defaults import app_runs
 from ..identity import load_identity
 from ..launcher.launcher import Launcher
 from ..machines.roster import Roster
+from ..machines.secret import secret_of_agent
 from ..offers.trainer import OfferTrainer
 from ..offers.workplace import remove_workplaces
 from ..settings import Settings, TaskEntry, load_settings, with_tasks
@@ -133,9 +134,10 @@ class Agent:
         self._site.use_policy(settings.policy)
         self._catching_up = CatchingUp(self._site, self._link)
 
-        self._machines = (
-            Roster(settings.machines, settings.machines_port, settings.workdir) if settings.machines else None
-        )
+        self._machines: Roster | None = None
+        if settings.machines:
+            secret = secret_of_agent(settings.directory)
+            self._machines = Roster(settings.machines, settings.machines_port, settings.workdir, secret=secret)
         make_trainer = make_trainer or self._make_trainer
         self._trainers: Mapping[str, ManagedTrainer] = {
             name: make_trainer(name, entry) for name, entry in settings.tasks.items()

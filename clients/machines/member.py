@@ -22,7 +22,8 @@ from murmur.protocol.errors import OperatorError
 
 from ..settings import MACHINES_PORT
 from .local_ranks import LocalRanks, places
-from .wire import GREETING_S, End, Hello, Message, Refusal, Start, Welcome, Wire
+from .secret import FILE, is_same_proof, new_nonce, proof
+from .wire import GREETING_S, Challenge, End, Hello, Message, Proof, Refusal, Start, Welcome, Wire
 
 log = logging.getLogger(__name__)
 
@@ -30,9 +31,15 @@ RETRY_S = 2.0  # between two attempts to connect
 WATCH_S = 0.5  # between two checks of the ranks
 
 
-def serve(agent: str) -> NoReturn:
-    """Work for the agent at HOST or HOST:PORT, and wait whenever it is away. Raise OperatorError if it refuses."""
+def serve(agent: str, secret: bytes = b"") -> NoReturn:
+    """Work for the agent at HOST or HOST:PORT, and wait whenever it is away.
+
+    Raises:
+        OperatorError: The agent refuses this machine, or lacks the `secret`.
+    """
     host, port = _parse_address(agent)
+    if not secret:
+        log.warning("this machine runs what anyone at the agent's address says", extra={"remedy": "use --secret"})
     prefix = f"murmur-ranks-{os.getuid()}-{host}-{port}-"
     for leftover in Path(gettempdir()).glob(f"{prefix}*"):  # copies of a model, after a power loss
         shutil.rmtree(leftover, ignore_errors=True)
@@ -45,7 +52,7 @@ def serve(agent: str) -> NoReturn:
                 socket.create_connection((host, port), GREETING_S) as connection,
                 TemporaryDirectory(prefix=prefix) as scratch,
             ):
-                was_welcome = _follow(Wire(connection), Path(scratch))
+                was_welcome = _follow(Wire(connection), Path(scratch), secret)
         except OSError as error:
             cause = f"{error.strerror or error}: check that it runs, and that its client.toml has `machines`"
         else:
@@ -65,13 +72,16 @@ def _parse_address(agent: str) -> tuple[str, int]:
     raise OperatorError(f"--agent {agent} is not the HOST or HOST:PORT of the agent's machine")
 
 
-def _follow(wire: Wire, scratch: Path) -> bool:
+def _follow(wire: Wire, scratch: Path, secret: bytes) -> bool:
     """Do what the agent says until the connection ends, then end all ranks. Return whether an agent answered."""
     inbox = _read_in_background(wire)
     groups: dict[str, LocalRanks] = {}
     was_welcome = False
-    wire.send(Hello(version=__version__, gpus=gpu_count()))
+    nonce = new_nonce() if secret else ""
+    wire.send(Hello(version=__version__, gpus=gpu_count(), nonce=nonce))
     try:
+        if secret and not _exchange_proofs(wire, inbox.get(), secret, nonce):
+            return False
         while True:
             try:
                 message = inbox.get(timeout=WATCH_S)
@@ -99,6 +109,23 @@ def _follow(wire: Wire, scratch: Path) -> bool:
         wire.hang_up()
         for ranks in groups.values():
             ranks.end()
+
+
+def _exchange_proofs(wire: Wire, first_message: Message | None, secret: bytes, nonce: str) -> bool:
+    """Check the agent's proof, and send this machine's. Return False if the connection has ended."""
+    match first_message:
+        case None:
+            return False
+        case Refusal(why=why):
+            raise OperatorError(why)
+        case Challenge() if is_same_proof(first_message.proof, proof(secret, "agent", nonce, first_message.nonce)):
+            wire.send(Proof(proof=proof(secret, "machine", nonce, first_message.nonce)))
+            return True
+        case _:
+            raise OperatorError(
+                f"the agent at {wire.peer_address} doesn't have this machine's secret: check the address, and copy "
+                f"{FILE} from the agent's folder again"
+            )
 
 
 def _report_losses(groups: dict[str, LocalRanks], wire: Wire) -> None:

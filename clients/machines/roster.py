@@ -1,4 +1,7 @@
-"""The agent's list of its site's further machines. It admits only those that `client.toml` names."""
+"""The agent's list of its site's further machines. It admits only those that `client.toml` names.
+
+If the agent has a secret, they must also prove that they have it.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,13 +21,17 @@ from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.files import whole_file
 
 from ..settings import MACHINES_PORT, Settings
-from .wire import End, Hello, Refusal, Welcome, Wire
+from .secret import CREATE_COMMAND, is_same_proof, new_nonce, proof
+from .secret import FILE as SECRET_FILE
+from .wire import Challenge, End, Hello, Message, Proof, Refusal, Welcome, Wire
 
 log = logging.getLogger(__name__)
 
 WAIT_S = 900.0  # how long a job waits for a machine; servers with GPUs need minutes to boot
 POLL_S = 0.25
 CONNECTED_FILE = "connected-machines"  # in the agent's working folder, for `murmur client status`
+NO_SECRET = "this site's machines know each other only by their addresses"
+SECRET_REMEDY = f"run {CREATE_COMMAND} in the agent's folder, restart it, and give each machine a copy with --secret"
 
 
 @dataclass(eq=False, slots=True)
@@ -41,16 +48,21 @@ class Member:
 class Roster:
     """Accepts the machines' connections in the background. All trainers of an agent share it."""
 
-    def __init__(self, names: Sequence[str], port: int, workdir: Path, wait_s: float = WAIT_S) -> None:
+    def __init__(
+        self, names: Sequence[str], port: int, workdir: Path, wait_s: float = WAIT_S, *, secret: bytes = b""
+    ) -> None:
         """Listen on all addresses. Raise OperatorError if the port is not free."""
         self._names = tuple(names)
         self._wait_s = wait_s
+        self._secret = secret
         self._members: dict[str, Member] = {}
         self._closed = threading.Event()
         self._listener = _listen(port)
         self.port: int = self._listener.getsockname()[1]
 
-        self._command = join_command(self.port)
+        self._command = join_command(self.port, has_secret=bool(secret))
+        if not secret:
+            log.warning(NO_SECRET, extra={"remedy": SECRET_REMEDY})
         self._file = workdir / CONNECTED_FILE
         self._file_lock = threading.Lock()
         self._publish()
@@ -112,7 +124,7 @@ class Roster:
             wire = Wire(connection)
             messages = wire.messages()
             hello = next(messages, None)
-            member = self._admit(wire, hello) if isinstance(hello, Hello) else None
+            member = self._admit(wire, hello, messages) if isinstance(hello, Hello) else None
             if member is None:
                 return
 
@@ -124,7 +136,7 @@ class Roster:
                 self._publish()
                 log.warning("a machine is gone", extra={"machine": member.name})
 
-    def _admit(self, wire: Wire, hello: Hello) -> Member | None:
+    def _admit(self, wire: Wire, hello: Hello, messages: Iterator[Message]) -> Member | None:
         """Welcome a machine, or turn it away and return None."""
         address = wire.peer_address
         addresses = {name: _addresses_of(name) for name in self._names}
@@ -137,6 +149,8 @@ class Roster:
             return _refuse(wire, f"add {address} to `machines` in the agent's client.toml, and restart the agent")
         if hello.version != __version__:
             return _refuse(wire, f"the agent has Murmur {__version__}: install the same on {name}")
+        if remedy := self._check_secret(wire, hello, messages):
+            return _refuse(wire, remedy)
 
         if self._is_connected(name):  # after a quick reboot, the old connection still looks alive
             earlier = self._members[name].wire
@@ -149,11 +163,28 @@ class Roster:
         log.info("a machine has joined", extra={"machine": name, "gpus": hello.gpus})
         return member
 
+    def _check_secret(self, wire: Wire, hello: Hello, messages: Iterator[Message]) -> str:
+        """Exchange the proofs of the secret, and return what to do if the machine has another; otherwise ""."""
+        if not self._secret:
+            return (
+                f"put the same secret into {SECRET_FILE} in the agent's folder, and restart it" if hello.nonce else ""
+            )
 
-def join_command(port: int) -> str:
+        remedy = f"copy {SECRET_FILE} from the agent's folder to the machine, and run `{self._command}` there"
+        if not hello.nonce:
+            return remedy
+        nonce = new_nonce()
+        wire.send(Challenge(nonce=nonce, proof=proof(self._secret, "agent", hello.nonce, nonce)))
+        answer = next(messages, None)
+        expected = proof(self._secret, "machine", hello.nonce, nonce)
+        return "" if isinstance(answer, Proof) and is_same_proof(answer.proof, expected) else remedy
+
+
+def join_command(port: int, *, has_secret: bool) -> str:
     """Return the command with which a further machine joins the agent on this one."""
     host = socket.gethostname()
-    return command_line("murmur", "client", "ranks", agent=host if port == MACHINES_PORT else f"{host}:{port}")
+    agent = host if port == MACHINES_PORT else f"{host}:{port}"
+    return command_line("murmur", "client", "ranks", agent=agent, secret=SECRET_FILE if has_secret else None)
 
 
 def missing_machines(settings: Settings) -> list[str]:

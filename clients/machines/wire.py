@@ -17,11 +17,25 @@ GREETING_S = 15.0  # from connecting to the first message
 
 
 class Hello(BaseModel):
-    """A machine's first message."""
+    """A machine's first message. Only one with a secret sends a `nonce`."""
 
     kind: Literal["hello"] = "hello"
     version: str
     gpus: int = Field(ge=0, le=1024)
+    nonce: str = ""
+
+
+class Challenge(BaseModel):
+    """The agent's proof that it has the secret, and its request for the machine's."""
+
+    kind: Literal["challenge"] = "challenge"
+    nonce: str
+    proof: str
+
+
+class Proof(BaseModel):
+    kind: Literal["proof"] = "proof"
+    proof: str
 
 
 class Welcome(BaseModel):
@@ -55,7 +69,7 @@ class End(BaseModel):
     group: str
 
 
-Message = Hello | Welcome | Refusal | Start | End
+Message = Hello | Challenge | Proof | Welcome | Refusal | Start | End
 _MESSAGE = TypeAdapter[Message](Message)
 
 

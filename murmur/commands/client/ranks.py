@@ -22,6 +22,7 @@ def ranks(
     wait_s: Annotated[float, typer.Option(min=1, help="seconds to wait for the agent")] = 600,
     stdio: Annotated[bool, typer.Option("--stdio", help="serve the agent whose launcher started this")] = False,
     agent: Annotated[str, typer.Option(metavar="HOST", help="the agent's machine, with :PORT if it has another")] = "",
+    secret: Annotated[Path | None, typer.Option(help="with --agent: a copy of the agent's machines.secret")] = None,
 ) -> None:
     """Train on a further machine of a site, with --agent. Or start it on all with torchrun --no-python or srun.
 
@@ -33,10 +34,11 @@ def ranks(
 
     if agent:
         from murmur.clients.machines import member
+        from murmur.clients.machines.secret import read_secret
 
         logs.start_service_log(logging.INFO)
         with exit_on_error():
-            member.serve(agent)
+            member.serve(agent, read_secret(secret) if secret else b"")
 
     if stdio:
         from murmur.clients.launcher.serving import main

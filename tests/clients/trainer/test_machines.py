@@ -3,6 +3,7 @@
 import socket
 import subprocess
 import sys
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
@@ -10,8 +11,9 @@ import psutil
 import pytest
 
 from murmur import __version__
+from murmur.clients.machines import member
 from murmur.clients.machines.roster import Roster
-from murmur.clients.machines.wire import Hello, Refusal, Welcome, Wire
+from murmur.clients.machines.wire import Hello, Proof, Refusal, Welcome, Wire
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.engine.task.job import Cancelled
 from murmur.protocol.errors import OperatorError
@@ -22,6 +24,7 @@ from ...waiting import wait_until
 from .jobs import ROWS, apart, make_job
 
 HERE = "127.0.0.1"
+SECRET = b"s" * 32
 
 
 @contextmanager
@@ -51,11 +54,11 @@ def test_only_a_named_machine_with_the_same_release_joins(named, version, remedy
 def test_a_machines_new_connection_replaces_its_old_one_and_a_port_scan_does_not(tmp_path):
     with closing(Roster(["localhost"], 0, tmp_path)) as roster, greeting(roster) as first:
         assert next(first) == Welcome()
-        (member,) = roster.wait_for_all(lambda: False)
+        (machine,) = roster.wait_for_all(lambda: False)
         with socket.create_connection((HERE, roster.port)) as scan:
             scan.sendall(b"GET / HTTP/1.0\n")
             assert scan.recv(100) == b""
-        assert member.is_connected
+        assert machine.is_connected
 
         with greeting(roster) as second:
             assert next(second) == Welcome()
@@ -126,3 +129,59 @@ def test_a_stale_copy_of_the_data_is_refused_until_it_is_copied_again(tmp_path, 
         finally:
             machine.kill()
             machine.wait()
+
+
+def join_in_background(port: int, secret: bytes, scratch) -> Future[bool]:
+    def follow() -> bool:
+        with socket.create_connection((HERE, port)) as connection:
+            return member._follow(Wire(connection), scratch, secret)
+
+    return ThreadPoolExecutor(1).submit(follow)
+
+
+def test_a_machine_with_the_agents_secret_joins(tmp_path):
+    with closing(Roster([HERE], 0, tmp_path, wait_s=30, secret=SECRET)) as roster:
+        was_welcome = join_in_background(roster.port, SECRET, tmp_path)
+        assert [machine.name for machine in roster.wait_for_all(lambda: False)] == [HERE]
+    assert was_welcome.result(30)
+
+
+@pytest.mark.parametrize(
+    ("of_agent", "of_machine", "remedy"),
+    [
+        (
+            SECRET,
+            b"",
+            "copy machines.secret from the agent's folder to the machine, and run .* --secret machines.secret",
+        ),
+        (SECRET, b"t" * 32, "doesn't have this machine's secret"),
+        (b"", SECRET, "put the same secret into machines.secret"),
+    ],
+)
+def test_neither_side_accepts_another_secret(of_agent, of_machine, remedy, tmp_path, caplog):
+    with closing(Roster([HERE], 0, tmp_path, wait_s=0, secret=of_agent)) as roster:
+        with pytest.raises(OperatorError, match=remedy):
+            join_in_background(roster.port, of_machine, tmp_path).result(30)
+        with pytest.raises(OperatorError, match="has not joined"):
+            roster.wait_for_all(lambda: False)
+    assert ("only by their addresses" in caplog.text) == (not of_agent)
+
+
+def test_a_machine_cannot_send_the_agents_proof_back(tmp_path):
+    with (
+        closing(Roster([HERE], 0, tmp_path, secret=SECRET)) as roster,
+        socket.create_connection((HERE, roster.port)) as connection,
+    ):
+        wire = Wire(connection)
+        wire.send(Hello(version=__version__, gpus=0, nonce="n"))
+        messages = wire.messages()
+        wire.send(Proof(proof=next(messages).proof))
+        assert [type(message) for message in messages] == [Refusal]
+
+
+def test_a_machine_with_a_secret_starts_nothing_for_an_agent_that_skips_the_proof(tmp_path):
+    with socket.create_server((HERE, 0)) as listener:
+        outcome = join_in_background(listener.getsockname()[1], SECRET, tmp_path)
+        with listener.accept()[0] as connection, pytest.raises(OperatorError, match="doesn't have this machine's"):
+            Wire(connection).send(Welcome())
+            outcome.result(30)

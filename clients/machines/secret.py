@@ -1,0 +1,43 @@
+"""The secret with which an agent and its further machines prove to each other that they belong to the site."""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from pathlib import Path
+from typing import Literal
+
+from murmur.protocol.errors import OperatorError
+
+FILE = "machines.secret"  # in the agent's folder
+MIN_CHARACTERS = 32  # whoever sees a proof can try to guess the secret
+CREATE_COMMAND = f"(umask 077; openssl rand -hex 32 > {FILE})"
+
+
+def read_secret(path: Path) -> bytes:
+    """Return the secret in a file. Raises OperatorError if it is missing or short."""
+    try:
+        secret = path.read_bytes().strip()
+    except OSError as error:
+        raise OperatorError(f"cannot read the machines' secret in {path}: {error.strerror}") from None
+    if len(secret) < MIN_CHARACTERS:
+        raise OperatorError(f"the secret in {path} is too short: create one with {CREATE_COMMAND}")
+    return secret
+
+
+def secret_of_agent(directory: Path) -> bytes:
+    """Return the secret in an agent's folder; empty if it has none."""
+    return read_secret(directory / FILE) if (directory / FILE).exists() else b""
+
+
+def new_nonce() -> str:
+    return secrets.token_hex(16)
+
+
+def proof(secret: bytes, prover: Literal["agent", "machine"], machine_nonce: str, agent_nonce: str) -> str:
+    """Return what shows that one side of this connection has the secret. The other side can't send it back."""
+    return hmac.new(secret, f"murmur machines {prover} {machine_nonce} {agent_nonce}".encode(), "sha256").hexdigest()
+
+
+def is_same_proof(received: str, expected: str) -> bool:
+    return hmac.compare_digest(received.encode(), expected.encode())
