@@ -24,7 +24,7 @@ from murmur.simulation.search.search import Pruned, RunningTrial
 log = logging.getLogger(__name__)
 
 MAX_NEW_MODELS = 5  # for one trial; a resumed search may have to pass those of its earlier trials
-_NEEDS_OTHER_SITES = (Why.EARLIER_CLIENTS_NEEDED, Why.NO_SUM_ACCEPTED)
+_NEEDS_OTHER_MODEL = (Why.EARLIER_CLIENTS_NEEDED, Why.NO_SUM_ACCEPTED, Why.OTHER_WEIGHTS, Why.ROWS_CHANGED)
 
 
 class CoordinatorTrials:
@@ -33,7 +33,8 @@ class CoordinatorTrials:
     If a search is interrupted, its run continues, and is found again when the search resumes.
 
     All trials start from the same model. If a site goes away, the others can't train from that model any more, because
-    the difference between the sums would reveal its update. Further trials then get a model from another seed.
+    the difference between the sums would reveal its update. Further trials then get a model from another seed. So do
+    trials that weigh the sites differently, or that follow a small change of a site's data.
     """
 
     def __init__(
@@ -95,7 +96,7 @@ class CoordinatorTrials:
             # A "model" event announces a new version.
             if event.kind == "model" or is_commit:
                 self._report_progress(attempt, self._client.run(run))
-            elif event.why.code in _NEEDS_OTHER_SITES and self._replaces_model_of(attempt, run):
+            elif event.why.code in _NEEDS_OTHER_MODEL and self._replaces_model_of(attempt, run):
                 if not self._client.run(run, rounds=0).run.over:
                     self._client.stop_run(run)
                 return self._start(attempt)
@@ -105,21 +106,27 @@ class CoordinatorTrials:
         """Choose a new first model and return True, if a run still waits for its first round and has spent nothing."""
         detail = self._client.run(run, rounds=1)
         has_spent = detail.run.privacy and detail.run.privacy.spent
-        if detail.run.round or has_spent or not detail.current:
+        if detail.run.round or has_spent:
             return False
-        return self._choose_new_model(attempt, detail.current.why)
+        why = detail.current.why if detail.current and not detail.run.over else detail.run.why
+        return self._choose_new_model(attempt, why)
 
     def _choose_new_model(self, attempt: RunningTrial, why: Reason) -> bool:
         """Move on to the next seed and return True, if that is a remedy for this reason."""
-        if why.code not in _NEEDS_OTHER_SITES or not self._has_random_model(attempt):
+        if why.code not in _NEEDS_OTHER_MODEL or not self._has_random_model(attempt):
             return False
 
         self._seed_offset += 1
+        if why.code is Why.OTHER_WEIGHTS:
+            danger = f"with another {why.values['setting']} could reveal a site's update"
+        elif why.code is Why.ROWS_CHANGED:
+            danger = f"could reveal the few rows that have changed at {why.values['clients']}"
+        else:
+            danger = f"with other sites could reveal the update of {why.values['clients']}"
         log.warning(
-            "trial %d and later ones start from new random weights, because a sum from the earlier ones with other "
-            "sites could reveal the update of %s",
+            "trial %d and later ones start from new random weights, because a sum from the earlier ones %s",
             attempt.n,
-            why.values["clients"],
+            danger,
         )
         return True
 

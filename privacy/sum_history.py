@@ -1,8 +1,14 @@
 """The sums that a site has helped to unmask, and which further ones it refuses.
 
-Masks hide a site's update within a sum. But two sums over nearly the same sites can be subtracted, which reveals the
-sites that are in only one of them (a differencing attack). So a site remembers who was in each sum, and refuses to help
-unmask one that would allow this. The coordinator applies the same rules to its records, to foresee these refusals.
+Masks hide a site's part of a sum. But two sums that are nearly the same can be subtracted, which reveals what is in
+only one of them (a differencing attack). So a site remembers each sum, and applies one rule: between two sums of the
+same statistic, or from the same model, each of these is unchanged or differs by a whole group.
+
+    Sites     by at least `min_clients`, as `subtraction` decides
+    Weights   not at all, because a setting may change the weight of just one site: see `site_weights`
+    Rows      by at least `min_people` of this site's rows: see `own_parts`
+
+The coordinator applies the same checks to its records, to foresee refusals. It knows nothing about the rows.
 
     Kind of run   The earlier sums that count              Rule in `subtraction`
     training      first rounds from the same model         exact
@@ -10,7 +16,11 @@ unmask one that would allow this. The coordinator applies the same rules to its 
     evaluation    those of the same task                   strict
     analysis      those of the same study                  strict
 
-A site's signed answer about its totals makes an exception only for evaluations, whose sums contain no update.
+The sites of a later round are compared by the coordinator. Only it knows whether a restore has lost that round, after
+which the others must be able to continue from its model. Weights and rows are compared in all rounds.
+
+Evaluations and analyses have fixed weights, and compare their rows in their own algorithms. A site's signed answer
+about its totals makes an exception only for evaluations, whose sums contain no update.
 """
 
 from __future__ import annotations
@@ -23,18 +33,20 @@ from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment, LateUpdate
 from murmur.protocol.reasons import Why
+from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.studies import MIN_SITES
+from murmur.protocol.studies import MIN_PEOPLE, MIN_SITES
 from murmur.protocol.totals_answers import Answers, known_to_coordinator
 
+from .own_parts import OwnParts, entries_of_part
 from .subtraction import revealed
 
-SUMMED_BEFORE = "summed_before"  # the reason of these refusals
+SUMMED_BEFORE = "summed_before"  # the reason of a refusal because of other sites
 MAX_NAMED_CLIENTS = 200  # a larger first round is not remembered by its clients' names; dropouts blur such sums anyway
 
 
-def entries_of_sum(assignment: Assignment, clients: Iterable[str]) -> dict[str, Any]:
-    """Return what a site remembers of a sum over these clients, as JSON for `SumHistory.add`."""
+def entries_of_sum(assignment: Assignment, clients: Iterable[str], rows: RowSketch | None = None) -> dict[str, Any]:
+    """Return what a site remembers of a sum over these clients, with its own `rows`, as JSON for `SumHistory.add`."""
     names = sorted(clients)
     cohort_digest = _cohort_digest(update_names(names, assignment.late))
     entries: dict[str, Any] = {
@@ -49,7 +61,7 @@ def entries_of_sum(assignment: Assignment, clients: Iterable[str]) -> dict[str, 
     names = contributors(assignment, names)
     if key and names:
         entries["statistics"] = {key: [names]}
-    return entries
+    return entries | entries_of_part(assignment, rows)
 
 
 def contributors(assignment: Assignment, clients: Collection[str]) -> list[str]:
@@ -65,18 +77,23 @@ class SumHistory:
         summed: The digest of each sum's clients, by `_round_key`.
         computed: The same by `Assignment.computation_sha256`.
         statistics: The names of the clients in each sum, by `_statistic_key` or `_first_model_key`.
+        own_parts: The site's weights and rows.
     """
 
-    def __init__(self, min_clients: int = MIN_SITES, totals_agreed: Iterable[str] = ()) -> None:
-        self.require(min_clients, totals_agreed)
+    def __init__(
+        self, min_clients: int = MIN_SITES, totals_agreed: Iterable[str] = (), min_people: int = MIN_PEOPLE
+    ) -> None:
+        self.require(min_clients, totals_agreed, min_people)
         self.summed: dict[str, str] = {}
         self.computed: dict[str, str] = {}
         self.statistics: dict[str, list[list[str]]] = {}
+        self.own_parts = OwnParts()
 
-    def require(self, min_clients: int, totals_agreed: Iterable[str]) -> None:
+    def require(self, min_clients: int, totals_agreed: Iterable[str], min_people: int = MIN_PEOPLE) -> None:
         """Apply these settings of the site's policy."""
         self._min_clients = max(min_clients, MIN_SITES)
         self._totals_agreed = {*totals_agreed}
+        self._min_people = min_people
 
     def add(self, entries: Mapping[str, Any]) -> None:
         """Add the entries of one sum or of many. Adding an entry twice has no effect."""
@@ -85,9 +102,15 @@ class SumHistory:
         for key, cohorts in dict(entries.get("statistics", {})).items():
             known_cohorts = self.statistics.setdefault(key, [])
             known_cohorts += [names for names in cohorts if names not in known_cohorts]
+        self.own_parts.add(entries)
+
+    def as_entries(self) -> dict[str, Any]:
+        """Return everything as JSON for `add`."""
+        cohorts = {"summed": self.summed, "computed": self.computed, "statistics": self.statistics}
+        return cohorts | self.own_parts.as_entries()
 
     def check(self, assignment: Assignment, clients: Iterable[str], answers: Answers | None = None) -> None:
-        """Raise PrivacyRefusal if the site helped to unmask a sum of the same update with other clients.
+        """Raise PrivacyRefusal if the site helped to unmask a sum of the same update with other clients or weights.
 
         Training is reproducible, so a second attempt at a round, or a second run with the same recipe and model, has
         the same updates. The difference between a cohort's sum and the sum without one client would be that client's
@@ -104,6 +127,13 @@ class SumHistory:
         self._check_same_update(assignment, _cohort_digest(update_names(names, assignment.late)))
         self._check_statistic(assignment, names, answers or {})
         self._check_same_first_model(assignment, names)
+        self.own_parts.check_weights(assignment, rows=None)
+
+    def check_rows(self, assignment: Assignment, rows: RowSketch) -> None:
+        """Raise PrivacyRefusal for what only this site's data shows: a few changed rows, or another weight."""
+        self.own_parts.check_weights(assignment, rows)
+        if assignment.dp.mode != "local":  # otherwise the noise hides each row
+            self.own_parts.check_rows(assignment, rows, self._min_people)
 
     def has_summed(self, assignment: Assignment) -> bool:
         """Return whether the site has helped to unmask any sum with this update."""

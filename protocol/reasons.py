@@ -34,9 +34,21 @@ class Why(Enum):
         "the round needs {clients}, because a sum without them could be subtracted from one of run {run}. To "
         "continue without waiting, {what}"
     )
+    SITES_DEMAND_WAITING = (
+        "the round needs {clients}, because a site demands that runs wait rather than reveal an estimate of its "
+        "update. If that takes too long, {what}"
+    )
     NO_SUM_ACCEPTED = (
         "waiting can't help: subtracting a sum of run {run} could reveal {clients}, and this round "
         "can't have the same sites as that sum. Instead, {what}"
+    )
+    OTHER_WEIGHTS = (
+        "run {run} had another {setting}, so the difference between the sums could reveal one site's part. Keep that "
+        "setting, or {what}"
+    )
+    ROWS_CHANGED = (
+        "fewer than {n} rows have changed at {clients} since run {run}, so the difference between the sums would show "
+        "them. Ask the staff there to undo the change or to change more rows. Or {what}"
     )
     NAMED_CLIENTS_GONE = (
         "waiting can't help: the run needs {needed} of the sites that it names, and these are revoked or unknown: "
@@ -48,6 +60,10 @@ class Why(Enum):
     NEW_FIRST_MODEL = (
         "this run starts from new random weights, with the seed {seed}, because a sum from the first model of run "
         "{run} with other sites could reveal the update of {clients}"
+    )
+    NEW_MODEL_FOR_WEIGHTS = (
+        "this run starts from new random weights, with the seed {seed}, because a sum from the first model of run "
+        "{run} with another {setting} could reveal a site's update"
     )
     NEW_SEED = (
         "this run has the seed {seed}, because with late updates it can't repeat the sums of an earlier run that had "
@@ -62,10 +78,15 @@ class Why(Enum):
     TOO_FEW_NAMED = "cohort.clients leaves {n} sites, {needed} are needed: name more, or lower cohort.min"
     # what helps if clients refuse a sum
     USE_NEW_MODEL = "start a run with another seed and a new first model, created by one of the sites"
-    USE_OTHER_MODEL = "start from another model: the newest version of {run}, or new random weights from another seed"
+    USE_OTHER_MODEL = (
+        "start from another model: the newest version of {run}, or new random weights, which murmur run start draws "
+        "unless the recipe or the script fixes the seed"
+    )
     STOP_OTHER_RUN = "stop the run {run}, which will also train from this model"
     USE_NEW_SEED = "start the run with another seed"
     CONTINUE_FROM = "start a run from its version {version} with another seed"
+    USE_EARLIER_RESULT = "use the result of that run"
+    END_WAITING = "ask {clients} to resume with require_waiting turned off, or start from new random weights"
     SKIP_MEASURING = "do without these metrics; a run that is stopped keeps its versions"
     NOISE_UNKNOWN = (
         "the privacy spent is unknown until {clients} report after the restore. If you suspend them, the run "
@@ -223,12 +244,16 @@ class Why(Enum):
     SCALE_OUTGROWN = "the model changed more than 16 bits can hold, so the round is repeated with more bits"
     MASKS_OUTDATED = "the round starts again with stronger masks after an upgrade"
     SUMMED_BEFORE = "{what} was already summed with {n} sites; a sum with others could reveal it"
+    WEIGHTS_DIFFER = "run {run} had another {setting}, so the difference between the sums could reveal one site"
+    FEW_ROWS_DIFFER = "fewer than {n} rows have changed since run {run}, so the difference between the sums shows them"
     UPDATE_OF_ROUND = "this site's update of round {n}"
     UPDATE_TO_MODEL = "this site's update to this model"
     SAME_COMPUTATION = "what this site computes on this model with these settings"
     RUN_DENIED = "run {run} was denied at this site"
     SITE_STOPPED = "this site was stopped by its users and joins no round until they resume it"
     KEY_UNTRUSTED = "{client} takes part with the key {key}, which this site does not trust"
+    TOO_MANY_NEW_KEYS = "this site has not confirmed {n} of the round's keys; so many invented sites could unmask it"
+    OTHER_PARTNERS = "this site's list of partners has another code: compare the names, and then each new key"
     NO_NEW_KEY = "no new key of {client} waits for a confirmation"
     OTHER_NEW_KEY = "the new key of {client} has another fingerprint: don't confirm it, and tell the admin"
     KEY_PINNED = "the policy lists another key for {client}: change it there"
@@ -356,6 +381,8 @@ WITHOUT_VALUES = {
 }
 # Wordings of earlier releases, which databases and older agents still have.
 EARLIER = {
+    "start from another model: the newest version of {run}, or new random weights from "
+    "another seed": Why.USE_OTHER_MODEL,
     "stop the run, and start one from its version {version} with another seed": Why.CONTINUE_FROM,
     "no run {run!r} has asked for this site's consent": Why.NO_CONSENT_ASKED,
     "{n} groups left while {state}, {needed} needed": Why.GROUPS_LEFT,

@@ -32,8 +32,11 @@ REASONS: dict[str, str] = {
     "policy_threshold": "its policy requires more sites to unmask together",
     "policy_degree": "its policy requires more sites to share masks with",
     "policy_colluders": "with so few shares, colluding sites could deceive it",
+    "policy_waiting": "its policy demands that runs wait for it",
     "joined_before": "it has already taken part in this attempt",
     "summed_before": "its update was already summed with other sites",
+    "other_weights": "an earlier sum has weighted the sites differently",
+    "changed_rows": "its data differs from that of an earlier sum by only a few rows",
     "untrusted": "it does not trust the key of a site",
     "changed_key": "a site has another key than before",
     # keys and adverts

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from .errors import OperatorError
+from .recipes.privacy import Dp
 
 ONNX_KEY = "murmur.shared"  # in the metadata of an export
 MAX_BYTES = 6 << 20  # of their JSON, which may double in a header
@@ -55,6 +56,35 @@ def parse_values(text: str) -> dict[str, SharedValue]:
 def without_sums(text: str) -> str:
     """Return those of the values that sums can't give."""
     return format_values({name: value for name, value in parse_values(text).items() if not value.has_sums})
+
+
+def value_names(text: str, *, is_pooled: bool) -> list[str]:
+    """Return the names of the values from the sites' sums, or of those from a sample."""
+    return [name for name, value in parse_values(text).items() if value.is_pooled == is_pooled]
+
+
+def require_public_sample(text: str, dp: Dp) -> None:
+    """Raise OperatorError if a run with differential privacy has values from a sample that may be private."""
+    if dp.mode != "off" and not dp.public_sample:
+        refuse_sample(text)
+
+
+def refuse_sample(text: str) -> None:
+    """Raise the error of `require_public_sample` if any value is from a sample."""
+    if names := value_names(text, is_pooled=False):
+        raise OperatorError(
+            f"murmur.shared would take {', '.join(names)} from a sample, without noise, and epsilon doesn't cover "
+            "that. If the sample is public, set dp.public_sample = true. Otherwise write the values into the code",
+            key="dp.public_sample",
+        )
+
+
+def warnings_about_budget(text: str, dp: Dp) -> list[str]:
+    """Return a warning if a run with differential privacy starts from values that exact sums have given."""
+    names = value_names(text, is_pooled=True)
+    if not names or dp.mode == "off":
+        return []
+    return [f"epsilon doesn't cover the shared values of an earlier run, which had no noise: {', '.join(names)}"]
 
 
 def describe_values(text: str, sample: str, why_no_sums: str = "") -> tuple[list[str], list[str]]:

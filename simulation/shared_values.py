@@ -13,7 +13,7 @@ from murmur.engine.shared.summands import Sharer, Summand, read_headers, read_re
 from murmur.engine.shared.tasks import sharer_of
 from murmur.engine.task.task import Task
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.shared_values import NOT_IN_BUDGET, describe_values, without_sums
+from murmur.protocol.shared_values import NOT_IN_BUDGET, describe_values, refuse_sample, without_sums
 from murmur.protocol.studies import MIN_PEOPLE
 
 log = logging.getLogger(__name__)
@@ -26,12 +26,14 @@ class SharedValues:
     Attributes:
         given: Those of the first model, if the user has named one that has any.
         is_private: Whether the run has differential privacy, so that the first client's data serves as the sample.
+        is_sample_public: Whether the user has allowed that.
         tasks: The tasks that have taken part. A script among them waits at its loop.
         notes: What the user should know about the values.
     """
 
     given: str = ""
     is_private: bool = False
+    is_sample_public: bool = False
     tasks: dict[str, Task] = field(default_factory=dict[str, Task])
     notes: list[str] = field(default_factory=list[str])
     _values: str | None = None
@@ -50,6 +52,8 @@ class SharedValues:
         first = self._sharer(clients[0], create)
         first.use_values(None)  # an earlier simulation may have had the same task
         values = first.shared_values()
+        if self.is_private and not self.is_sample_public:
+            refuse_sample(values)
         if len(clients) > 1 and not self.is_private and without_sums(values) != values:
             values = pool({client: self._sharer(client, create) for client in clients}, without_sums(values))
 

@@ -16,7 +16,7 @@ from murmur.protocol.availability import ROUTE
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.joining import route
-from murmur.protocol.messages import COMPARE, CREATE, Progress
+from murmur.protocol.messages import COMPARE, CREATE, WAITING, Progress
 from murmur.protocol.omitted import Omitted
 
 from ..identity import Identity
@@ -78,7 +78,8 @@ class AgentState:
         is_new_workdir = not (settings.workdir / "own").exists()
         self.settings = settings
         self.identity = identity
-        self.journal = PeerJournal(settings.workdir, settings.policy.min_clients, settings.policy.totals_agreed)
+        policy = settings.policy
+        self.journal = PeerJournal(settings.workdir, policy.min_clients, policy.totals_agreed, policy.min_people)
         self.models = ModelCache(settings.workdir / "models")
         self.local_state = LocalState(settings.workdir / "own", spare_bytes=SPARE_BYTES)
         self.local_state.delete_expired()
@@ -110,7 +111,7 @@ class AgentState:
         unchanged = {name: getattr(self.settings.policy, name) for name in AT_START}
         policy = policy.model_copy(update=unchanged)
         self.settings = self.settings.model_copy(update={"policy": policy})
-        self.journal.require(policy.min_clients, policy.totals_agreed)
+        self.journal.require(policy.min_clients, policy.totals_agreed, policy.min_people)
         self._announce_policy()
 
     def reload_totals_answer(self) -> None:
@@ -134,7 +135,11 @@ class AgentState:
         policy = self.settings.policy
         if self.link:
             self.link.totals_agreed = policy.totals_agreed
-            allowed = {COMPARE: self.settings.compare_metrics, CREATE: policy.create_models}
+            allowed = {
+                COMPARE: self.settings.compare_metrics,
+                CREATE: policy.create_models,
+                WAITING: policy.require_waiting,
+            }
             self.link.allows = tuple(feature for feature, is_allowed in allowed.items() if is_allowed)
 
     def before_sending(self, request: httpx.Request) -> None:

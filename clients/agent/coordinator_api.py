@@ -84,13 +84,14 @@ class Link(Transfers):
 
         return self.persist(attempt, tries=5)
 
-    def run_request(self, run: str) -> RunRequest:
-        """Return who started a run, why, and with which sites.
+    def run_request(self, run: str, *, all_keys: bool = False) -> RunRequest:
+        """Return who started a run, why, and with which sites. Without `all_keys`, only the named have keys.
 
         Raises:
             NotFound: The run can't select this client, or the coordinator is of an earlier release.
         """
-        return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/request", RunRequest, tries=1)
+        query = "?all_keys=true" if all_keys else ""
+        return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/request{query}", RunRequest, tries=1)
 
     def open_round(self, run: str) -> OpenRound:
         """Return the attempt that a run is at.

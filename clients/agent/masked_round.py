@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from murmur.engine.task.job import Result
 from murmur.engine.task.updates import write_masked
 from murmur.privacy import bodies
 from murmur.privacy.client import ClientSession
+from murmur.privacy.own_parts import compares_weights_and_rows
 from murmur.privacy.terms import context_of
 from murmur.protocol.errors import PeerError
 from murmur.protocol.messages import AnswerKind, Assignment, SecureTerms, Step, StepKind
+from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.tensors import Layout
 from murmur.protocol.totals_answers import Answers
 
@@ -41,6 +43,7 @@ class MaskedPart:
         policy: SitePolicy,
         memory: PeerJournal,
         read_answers: Callable[[], Answers] = dict,
+        read_partners: Callable[[], Mapping[str, bytes]] = dict,
     ) -> None:
         """Start a session that is bound to this assignment and its terms.
 
@@ -53,6 +56,7 @@ class MaskedPart:
             policy: The site's limits, which the session enforces.
             memory: The journal of earlier rounds.
             read_answers: Returns the sites' verified answers about their totals, once their keys are known.
+            read_partners: Returns the keys of all sites that the run may select, or none if they are unknown.
         """
         self._assignment = assignment
         self._layout = layout
@@ -61,6 +65,8 @@ class MaskedPart:
         self._policy = policy
         self._journal = memory
         self._read_answers = read_answers
+        self._read_partners = read_partners
+        self._masking = policy.masking
         self._context = context_of(assignment, layout, terms)
         self._session = ClientSession(
             self._context,
@@ -70,6 +76,7 @@ class MaskedPart:
             known={},  # `PeerJournal.check_peers` decides, because it also knows the fingerprints in the policy
             joined=_JoinedAttempts(memory),
         )
+        self._rows: RowSketch | None = None
         self.can_mask = False
         self.survivors: Sequence[str] = ()
 
@@ -87,8 +94,7 @@ class MaskedPart:
         match step.kind:
             case StepKind.ROSTER:  # the other clients' keys
                 shares = self._session.share(step.body)
-                self._journal.check_peers(self._session.peers, self._policy)
-                self._journal.remember_peers(self._session.peers)
+                self._admit(self._session.peers)
                 return AnswerKind.SHARES, shares
             case StepKind.INBOX:  # the shares that the other clients encrypted for this one
                 self._session.open(step.body)
@@ -102,14 +108,22 @@ class MaskedPart:
                 self._journal.check_sum(self._assignment, self.survivors, self._read_answers())
                 if late := self._assignment.late:
                     on_time = set(self.survivors).difference(late)
-                    self._policy.masking.check_on_time(len(on_time), self._terms.min_clients)
+                    self._masking.check_on_time(len(on_time), self._terms.min_clients)
                 return AnswerKind.AGREE, self._session.agree(step.body)
             case StepKind.REVEAL:  # the request for the shares that unmask the sum
                 unmasking_shares = self._session.reveal(step.body)
-                self._journal.remember_sum(self._assignment, self.survivors, self._read_answers())
+                self._journal.remember_sum(self._assignment, self.survivors, self._read_answers(), self._rows)
                 return AnswerKind.REVEAL, unmasking_shares
             case _:
                 raise PeerError(f"{step.kind} asks for nothing")
+
+    def _admit(self, peers: Mapping[str, bytes]) -> None:
+        """Check the round's keys. Those of the site's first masked run are pinned, and later ones are not."""
+        keys = self._journal.keys
+        if self._policy.accept_new and not keys.known():
+            keys.remember(self._read_partners())
+        keys.check(peers, self._policy)
+        self._masking = keys.admit(peers, self._policy, self._terms)
 
     def write(self, path: Path, result: Result) -> None:
         """Write the trainer's result as the masked upload. The file alone reveals nothing.
@@ -117,6 +131,10 @@ class MaskedPart:
         Raises:
             BadUpdate: The update is not finite, or has another layout than the model.
         """
+        if compares_weights_and_rows(self._assignment):
+            self._rows = _rows_of(result)
+        if self._rows:
+            self._journal.check_rows(self._assignment, self._rows)
         write_masked(path, self._session, self._assignment, self._layout, result, self._rounding)
 
 
@@ -127,6 +145,13 @@ def rounding_key(identity: Identity, assignment: Assignment) -> bytes:
     """
     purpose = f"rounding {assignment.model} {assignment.seed} {assignment.round}"
     return bytes.fromhex(identity.secret_for(purpose))
+
+
+def _rows_of(result: Result) -> RowSketch | None:
+    """Return the rows behind a result, or at least their number; None if it has none."""
+    if result.rows:
+        return RowSketch.model_validate_json(result.rows)
+    return RowSketch(rows=result.examples) if result.examples else None
 
 
 class _JoinedAttempts:

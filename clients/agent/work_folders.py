@@ -246,7 +246,7 @@ def training_digest(assignment: Assignment, settings: Settings) -> str:
 
     If two different trainings had the same digest, they would add the same noise, and their difference would have none.
     """
-    unseen_by_task = {"id", "fence", "attempt", "secure", "max_weight", "patience_s", "late"}
+    unseen_by_task = {"id", "fence", "attempt", "secure", "max_weight", "patience_s", "late", "waits"}
     inputs = assignment.model_dump(mode="json", exclude=unseen_by_task)
     return _digest({"assignment": inputs, **_installed_task(assignment, settings)})
 

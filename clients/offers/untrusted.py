@@ -19,6 +19,7 @@ from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import MurmurError, NoTrainingData
 from murmur.protocol.offers import Offer
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.row_sketch import RowSketch
 
 from ..launcher.launcher import TrainerNotStarted
 from ..trainer.trainer import OutOfMemory, TrainerFailed
@@ -80,7 +81,9 @@ def checked_result(result: Result, offer: Offer) -> Result:
     if result.scores and not isinstance(json.loads(result.scores), dict):
         raise ValueError("its scores are not an object")
     figures = _Figures.model_validate(result).model_dump()
-    return Result(update=None, scores=result.scores, contents=str(result.contents), code=offer.code, **figures)
+    rows = RowSketch.model_validate_json(result.rows).model_dump_json() if result.rows else ""
+    contents = str(result.contents)
+    return Result(update=None, scores=result.scores, contents=contents, rows=rows, code=offer.code, **figures)
 
 
 def own_error(error: Exception, offer: Offer) -> MurmurError:

@@ -141,7 +141,7 @@ class Boards:
 
     def request(self, assignment: Assignment) -> list[tuple[str, str]]:
         """Return what a run asks of this site, as pairs of labels and answers."""
-        return request_in_words(assignment, self.site.settings.directory, self.site.record)
+        return request_in_words(assignment, self.site.settings, self.site.record)
 
     def first(self) -> Board:
         """Return the content of the first page: the site's state, its runs, and what it has sent."""

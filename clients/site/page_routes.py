@@ -47,6 +47,7 @@ from .code_page import review_of, status_of
 from .comparison_job import STEPS, ComparisonJob, comparable_runs
 from .page_content import Boards
 from .page_links import is_link
+from .partners import Partners, own_key
 from .policy_form import policy_digest, save_policy, shown_fields
 from .receipt import make_receipt
 
@@ -230,6 +231,7 @@ class _Site:
             site=self._site,
             offers=self._offers(),
             new_keys=self._site.journal.keys.unconfirmed(self._site.settings.policy),
+            partners=Partners.of(self._site.settings),
             checks=self._site.studies.summaries(),
             pay_off=site_bars(newest_comparison) if newest_comparison else None,
             pay_off_problem=problem,
@@ -480,10 +482,14 @@ class _Site:
         return RedirectResponse("/", 303)
 
     def confirm_key(self, request: Request) -> Response:
-        """Trust another site's new key, if it is still the one that the page showed."""
+        """Trust another site's new key, or all of them, if they are still those that the page showed."""
         form = from_thread.run(_read_form, request)
-        name = str(form.get("name", ""))[:64]
-        self._site.journal.keys.confirm(name, str(form.get("fingerprint", "")), self._site.settings.policy)
+        keys = self._site.journal.keys
+        if "code" in form:
+            keys.confirm_all(str(form["code"]), own_key(self._site.settings))
+        else:
+            name = str(form.get("name", ""))[:64]
+            keys.confirm(name, str(form.get("fingerprint", "")), self._site.settings.policy)
         return RedirectResponse("/", 303)
 
     def answer_about_totals(self, request: Request) -> Response:

@@ -84,6 +84,8 @@ def _check_masking(assignment: Assignment, me: str, policy: SitePolicy, evaluati
     """Raise PrivacyRefusal if a round's masks are too weak, or if it has none although the policy requires them."""
     if assignment.secure is not None:
         _check_terms(assignment.secure, me, policy)
+        if policy.require_waiting and assignment.trains_model and not assignment.waits:
+            raise PrivacyRefusal("policy_waiting", "the coordinator doesn't promise to wait for this site: upgrade it")
         return
     if not policy.require_secure:
         return

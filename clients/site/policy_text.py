@@ -36,10 +36,21 @@ def describe_participation(policy: SitePolicy) -> Iterator[str]:
             "It also takes part in rounds without secure aggregation, where the coordinator sees this site's update."
         )
     yield _(
-        "A masked round has at least {n:,} sites, and no sum of fewer updates can be unmasked. Differences between "
-        "several sums can still reveal smaller groups.",
+        "A masked round has at least {n:,} sites, and no sum of fewer updates can be unmasked. Models and similar "
+        "sums can still reveal smaller groups, and patients.",
         n=policy.min_clients,
     )
+    if policy.require_waiting:
+        yield _("A masked training that has this site waits for it.")
+    else:
+        yield _("If it drops out of a training, the rounds before and after give an estimate of its update.")
+    if policy.accept_new:
+        yield _(
+            "It trusts the partners of its first masked run, and counts later ones as colluders. A malicious "
+            "coordinator could invent those first partners, so compare their code with them."
+        )
+    else:
+        yield _("In masked rounds, it accepts only keys that are listed here, or that it already knows.")
 
     if policy.ask:
         yield _("New runs wait for approval at this site.")
@@ -60,6 +71,7 @@ def _describe_masks(policy: SitePolicy) -> Iterator[str]:
 
 def _describe_studies(policy: SitePolicy) -> Iterator[str]:
     yield _("Each number in a study's result covers at least {n:,} people.", n=policy.min_people)
+    yield _("It refuses to repeat a masked sum if fewer than {n:,} of its rows have changed.", n=policy.min_people)
     if policy.require_padding:
         yield _("In every study, a few people are left out if two results would differ by too few.")
     if policy.totals_agreed:
@@ -79,21 +91,14 @@ def _describe_trust(policy: SitePolicy) -> Iterator[str]:
     """Yield sentences about how far the site trusts other clients and their keys."""
     if policy.colluders:
         yield _(
-            "Masks protect it even if the coordinator colludes with {n:,} of the other sites. Invented sites "
-            "count among these.",
+            "Masks protect it even if the coordinator colludes with {n:,} of the other sites. Unconfirmed "
+            "keys count in addition.",
             n=policy.colluders,
         )
     if policy.trusted:
         yield _("It checks the keys of these sites: {names}.", names=", ".join(sorted(policy.trusted)))
     if policy.code_reviewers:
         yield _("It runs offered code that one of these has accepted: {names}.", names=", ".join(policy.code_reviewers))
-    if policy.accept_new:
-        yield _(
-            "It trusts the key of a new site at first contact. A malicious coordinator could therefore invent "
-            "sites, and read this site's update."
-        )
-    else:
-        yield _("In masked rounds, it accepts only keys that are listed here, or that it already knows.")
 
 
 def _describe_differential_privacy(policy: SitePolicy) -> Iterator[str]:

@@ -26,6 +26,7 @@ from ..identity import Identity
 from ..offers.decisions import SiteOffers
 from ..settings import Settings
 from .message_kinds import KINDS
+from .partners import Partners
 from .privacy_ledger import SiteLedger
 from .record import Record, RecordedAssignment
 from .run_requests import stored_request
@@ -49,6 +50,7 @@ def make_receipt(settings: Settings, identity: Identity, record: Record, ledger:
     """
     since, until = _month_bounds(month)
     entries = record.assignments(since=since, until=until)
+    partners = Partners.of(settings)
     body: dict[str, Any] = {
         "format": FORMAT,
         "client": settings.name,
@@ -59,6 +61,7 @@ def make_receipt(settings: Settings, identity: Identity, record: Record, ledger:
         "kinds": {kind: description for kind, (_, description) in KINDS.items()},
         # "asked" has the assignments, "counted" the hourly totals of routine messages, and "spent" the privacy costs.
         "asked": [{**asdict(entry), "about": entry.about.model_dump(mode="json")} for entry in entries],
+        "partners": {"code": partners.code, "sites": [partner._asdict() for partner in partners.sites]},
         "requests": _requests_by_run(settings, entries),
         "consents": [asdict(consent) for consent in record.consents() if since <= consent.asked_at < until],
         **SiteOffers(record).history(since, until),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -16,6 +17,8 @@ from murmur.protocol.views.run_request import RunRequest
 from murmur.web.text import labels
 from murmur.web.text.language import _, many
 
+from ..settings import Settings
+from .partners import Partners
 from .record import Record, RecordedAssignment
 
 FOLDER = "requests"  # a file for each run, as the coordinator first described it, and one for each sent notification
@@ -27,14 +30,14 @@ def stored_request(directory: Path, run: str) -> RunRequest | None:
         return RunRequest.model_validate_json((directory / FOLDER / f"{run}.json").read_bytes())
 
 
-def request_in_words(assignment: Assignment, directory: Path, record: Record) -> list[tuple[str, str]]:
+def request_in_words(assignment: Assignment, settings: Settings, record: Record) -> list[tuple[str, str]]:
     """Describe what a run asks of this site, as pairs of translated labels and answers.
 
-    Who asks and why is only the coordinator's statement, as stored in the client's `directory`. What is computed and
+    Who asks and why is only the coordinator's statement, as stored in the client's folder. What is computed and
     what leaves the site follow from the assignment, which the agent enforces. `record` has the earlier runs from which
     the duration is estimated.
     """
-    request = stored_request(directory, assignment.run) or RunRequest()
+    request = stored_request(settings.directory, assignment.run) or RunRequest()
     unknown = _("not stated")
     purpose = request.description or unknown
     if request.tags:
@@ -45,9 +48,12 @@ def request_in_words(assignment: Assignment, directory: Path, record: Record) ->
         (_("Why"), purpose),
         (_("What"), describe_work(assignment)),
         (_("With"), _describe_sites(assignment, request) or unknown),
+        *(_describe_keys(request, settings) if assignment.secure else ()),
         (_("How long"), _describe_duration(assignment, request.rounds or assignment.rounds, record) or unknown),
         (_("What leaves this site"), _describe_disclosure(assignment)),
     ]
+    if assignment.secure and assignment.run_kind is RunKind.TRAINING:
+        rows.append((_("If this site drops out"), _describe_dropout(assignment, request)))
     if assignment.algorithm == "auto":
         cost = _(
             "In each epoch, this site repeats its data up to {n} times, and computes at most as much as training on "
@@ -81,6 +87,27 @@ def _describe_sites(assignment: Assignment, request: RunRequest) -> str:
     if unnamed > 0:
         text += " " + _("and {n} more", n=unnamed)
     return text
+
+
+def _describe_keys(request: RunRequest, settings: Settings) -> Iterator[tuple[str, str]]:
+    """Yield a row with the key of each partner, and one with the code for all of them."""
+    partners = Partners.of(settings, request.public_keys(settings.name))
+    for partner in partners.sites:
+        mark = f" ({partner.mark})" if partner.mark else ""
+        yield _("Key of {name}", name=partner.name), partner.fingerprint + mark
+    if partners.sites and len(partners.sites) == request.site_count:
+        yield _("Code of these keys"), _("{code}. It must be the same at each of these sites.", code=partners.code)
+
+
+def _describe_dropout(assignment: Assignment, request: RunRequest) -> str:
+    if assignment.waits:
+        return _("The run waits for it.")
+    if assignment.secure and 0 < request.site_count < assignment.secure.min_clients:
+        return _("The run waits for it, unless further sites join.")
+    return _(
+        "The run continues. The rounds before and after then give an estimate of this site's update. To prevent "
+        "that, turn on require_waiting in the policy."
+    )
 
 
 def _describe_duration(assignment: Assignment, rounds: int, record: Record) -> str:

@@ -155,10 +155,10 @@ class Steward:
 
     def _make_notice(self, notice_id: str, run: str) -> Notice:
         """Return the notification that a run waits for approval, with its request and how to decide."""
-        directory = self._settings.directory
         subject = f"Run {run} waits for the approval of {self._settings.name}"
         newest_assignment = self._record.assignments(run)[-1].about
-        answers = [f"{label}: {text}" for label, text in request_in_words(newest_assignment, directory, self._record)]
+        rows = request_in_words(newest_assignment, self._settings, self._record)
+        answers = [f"{label}: {text}" for label, text in rows]
         return self._notice(notice_id, subject, answers, {"topic": "approval", "run": run})
 
     def _make_code_notice(self, notice_id: str, offer: ReceivedOffer) -> Notice:

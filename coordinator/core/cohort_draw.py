@@ -15,7 +15,7 @@ from murmur.rounds.steps import select
 from ..store import Store
 from ..store.attempts import Attempt, Key
 from ..store.unmasked_sums import UnmaskedSum
-from .earlier_sums import EarlierSums, Refusal, remedy, trains_model
+from .earlier_sums import EarlierSums, Refusal, remedy, remedy_for_same_sites, trains_model
 
 REDRAWS = 20  # further samples that are tried if clients would refuse the first
 MAX_NAMED_CLIENTS = 5  # in a reason
@@ -111,18 +111,25 @@ class CohortDraw:
             return hoped_for
         if not trains_model(self._attempt):
             return Why.REPEATERS_OFFLINE(clients=listed(missing))
-        what = self._remedy(refusal.earlier, available)
+        what = self._remedy(refusal, available)
+        if refusal.is_demanded:
+            return Why.SITES_DEMAND_WAITING(clients=listed(missing), what=what)
         return Why.EARLIER_CLIENTS_NEEDED(clients=listed(missing), run=refusal.earlier.attempt.key.run, what=what)
 
     def _why_never(self, refusal: Refusal, sites: Sequence[str]) -> Reason:
+        run = refusal.earlier.attempt.key.run
+        if refusal.setting:
+            return Why.OTHER_WEIGHTS(run=run, setting=refusal.setting, what=self._remedy(refusal, sites))
         if not trains_model(self._attempt):  # the rules for statistics name their own remedies
             return Why.NO_STATISTIC_ACCEPTED(why=read(refusal.detail))
-        what = self._remedy(refusal.earlier, sites)
-        return Why.NO_SUM_ACCEPTED(run=refusal.earlier.attempt.key.run, clients=listed(refusal.revealed), what=what)
+        return Why.NO_SUM_ACCEPTED(run=run, clients=listed(refusal.revealed), what=self._remedy(refusal, sites))
 
-    def _remedy(self, earlier: UnmaskedSum, sites: Sequence[str]) -> Reason:
+    def _remedy(self, refusal: Refusal, sites: Sequence[str]) -> Reason:
         """Return how these sites get past an earlier sum. A version that it names is one that they can train from."""
-        what = remedy(self._attempt, earlier)
+        if refusal.is_demanded:
+            return Why.END_WAITING(clients=listed(refusal.revealed))
+        earlier = refusal.earlier
+        what = remedy_for_same_sites(self._attempt, earlier) if refusal.setting else remedy(self._attempt, earlier)
         if what.code is not Why.USE_OTHER_MODEL:
             return what
 
@@ -134,6 +141,8 @@ class CohortDraw:
                 break
             continuation = replace(self._attempt, key=NEW_RUN, base=newest.sha256)
             conflict = CohortDraw(self._store, continuation).conflict(sites)
+            if conflict and conflict.is_demanded:
+                return Why.END_WAITING(clients=listed(conflict.revealed))
             if conflict is None or conflict.earlier.attempt.key.run == run:
                 break
             run = conflict.earlier.attempt.key.run
@@ -153,7 +162,16 @@ class CohortDraw:
         return None
 
     def _alternatives(self, sites: Sequence[str]) -> Iterator[Cohort | Reason]:
-        """Yield the repetitions of earlier attempts, then other samples, then a cohort of sites without such sums."""
+        """Yield the repetitions of earlier attempts, then other samples, then a cohort of sites without such sums.
+
+        Sites that demand that runs wait for them are left out if they would join late. Other sites can't be drawn in
+        their place, so the last round's cohort is an alternative too.
+        """
+        awaited = self._earlier.awaited
+        if not awaited.latecomers.isdisjoint(sites):
+            sites = [name for name in sites if name not in awaited.latecomers]
+            yield self._draw(sites, self._earlier.of_this_round)
+
         sums_by_attempt: dict[Key, list[UnmaskedSum]] = {}
         for earlier in self._earlier.all:
             sums_by_attempt.setdefault(earlier.attempt.key, []).append(earlier)
@@ -168,6 +186,9 @@ class CohortDraw:
         if 0 < self._attempt.recipe.cohort.asked < len(sites):
             for redraw in range(1, REDRAWS + 1):
                 yield self._draw(sites, (), redraw=redraw)
+
+        if awaited.last_sums:
+            yield self._draw(sites, awaited.last_sums)
 
         bound = set[str]().union(*(earlier.members for earlier in self._earlier.all))
         yield self._draw([name for name in sites if name not in bound], ())

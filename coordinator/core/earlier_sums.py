@@ -19,7 +19,8 @@ The two refusals come from different checks:
   their linear combinations (`privacy/subtraction.py`). This protects g from users who download the runs' models, but
   not from a malicious coordinator.
 
-Statistics, such as counts, are checked in the same way, against the task's earlier sums of the same algorithm.
+Statistics, such as counts, are checked in the same way, against the task's earlier sums of the same algorithm. Sums
+that weigh the sites differently are refused like sum 2.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from collections.abc import Collection, Sequence
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
+from murmur.privacy.site_weights import SiteWeights
 from murmur.privacy.subtraction import revealed
 from murmur.privacy.sum_history import (
     MAX_NAMED_CLIENTS,
@@ -48,6 +50,7 @@ from murmur.protocol.totals_answers import known_to_coordinator
 from ..store import Store
 from ..store.attempts import Attempt
 from ..store.unmasked_sums import MAX_CACHED_ATTEMPTS, UnmaskedSum
+from .awaited_sites import AwaitedSites
 from .first_model import preliminary_assignment
 from .rounds import State
 
@@ -59,11 +62,15 @@ class Refusal(NamedTuple):
         earlier: The newest earlier sum that conflicts with it.
         detail: The message with which a site would refuse, or the coordinator's own for a statistic; otherwise empty.
         revealed: The sites that a linear combination of sums would reveal, if that is the cause: g for sum 4 above.
+        setting: The setting that weighs the sites differently, if that is the cause.
+        is_demanded: Whether the cause is that the `revealed` sites demand that runs wait for them.
     """
 
     earlier: UnmaskedSum
     detail: str = ""
     revealed: frozenset[str] = frozenset()
+    setting: str = ""
+    is_demanded: bool = False
 
 
 class EarlierSums:
@@ -77,6 +84,7 @@ class EarlierSums:
         all: The earlier sums, newest first, followed by the expected ones. It is empty without masks, and for a study's
             analysis, whose sites are fixed by the study's release.
         of_this_round: The sums of earlier attempts at the same round.
+        awaited: The sites that the run must wait for.
     """
 
     def __init__(self, store: Store, attempt: Attempt) -> None:
@@ -91,6 +99,7 @@ class EarlierSums:
             if attempt.kind == Kind.TRAIN and attempt.key.round == 1 and trains_model(attempt):
                 self.all += store.rounds.unmasked_sums.before_open_rounds(attempt)
         self.of_this_round = [earlier for earlier in self.all if _is_same_round(earlier.attempt, attempt)]
+        self.awaited = AwaitedSites(store, attempt)
 
     def refusal(self, *groups: Collection[str]) -> Refusal | None:
         """Return why the attempt's sums must not be unmasked; None if they may.
@@ -98,8 +107,12 @@ class EarlierSums:
         Args:
             groups: The clients of each sum. An attempt has one sum, unless its recipe sets `secure.groups`.
         """
+        if exposed := self.awaited.exposed_by(groups):
+            return Refusal(earlier=self.awaited.last_sums[0], revealed=frozenset(exposed), is_demanded=True)
         if not self.all:
             return None
+        if refusal := self.refusal_of_weights(set[str]().union(*groups)):
+            return refusal
         for members in groups:
             if refusal := self._refusal_by_site(members):
                 return refusal
@@ -109,6 +122,21 @@ class EarlierSums:
         if trains_model(self._attempt):
             return self._refusal_of_combined_versions(new_sums)
         return self._refusal_of_combined_statistics(new_sums)
+
+    def refusal_of_weights(self, clients: Collection[str], examples: int | None = None) -> Refusal | None:
+        """Return a refusal if an earlier sum has weighted one of these clients differently.
+
+        `examples` is the size to assume for each site, as in `SiteWeights.changed_setting`.
+        """
+        if self._attempt.kind != Kind.TRAIN or self._attempt.recipe.run_kind is RunKind.EVALUATION:
+            return None
+        for earlier in self.all:
+            is_other_round = earlier.attempt.key.run == self._attempt.key.run and earlier not in self.of_this_round
+            if earlier.attempt.kind != Kind.TRAIN or is_other_round or earlier.members.isdisjoint(clients):
+                continue
+            if setting := SiteWeights.of(self._assignment).changed_setting(_weights_of(earlier), examples):
+                return Refusal(earlier=earlier, setting=setting)
+        return None
 
     def _refusal_by_site(self, clients: Collection[str]) -> Refusal | None:
         """Predict whether one of these clients would refuse to unmask their sum, like sum 2 above; None if not."""
@@ -232,6 +260,15 @@ def remedy(attempt: Attempt, earlier: UnmaskedSum | None = None) -> Reason:
     return Why.USE_NEW_MODEL()
 
 
+def remedy_for_same_sites(attempt: Attempt, earlier: UnmaskedSum | None) -> Reason:
+    """Return what the user can do if other weights or rows forbid a sum. Another seed would not help."""
+    if not trains_model(attempt):
+        return Why.USE_EARLIER_RESULT()
+    if earlier and (earlier.attempt.base != attempt.base or _is_version_of_other_run(earlier, attempt)):
+        return remedy(attempt, earlier)
+    return Why.USE_NEW_MODEL()
+
+
 def _refusal_for(sites: Collection[str], sums: Sequence[UnmaskedSum]) -> Refusal:
     """Return a refusal that cites the newest sum with one of the revealed sites, or else the newest of all."""
     causes = (earlier for earlier in sums if not earlier.members.isdisjoint(sites))
@@ -251,6 +288,11 @@ def _is_same_round(first: Attempt, second: Attempt) -> bool:
 @lru_cache(maxsize=MAX_CACHED_ATTEMPTS)
 def _entries_of(earlier: UnmaskedSum) -> dict[str, Any]:
     return entries_of_sum(_any_assignment(earlier.attempt), earlier.members)
+
+
+@lru_cache(maxsize=MAX_CACHED_ATTEMPTS)
+def _weights_of(earlier: UnmaskedSum) -> SiteWeights:
+    return SiteWeights.of(_any_assignment(earlier.attempt))
 
 
 @lru_cache(maxsize=MAX_CACHED_ATTEMPTS)

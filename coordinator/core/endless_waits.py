@@ -35,7 +35,8 @@ def refuse_endless_run(store: Store, start: Start) -> None:
 def is_endless(why: Reason) -> bool:
     """Return whether a round that waits for this reason can never start. Stopping another run may still let it."""
     causes = {reason.code for reason in why.with_nested()}
-    return why.code in (Why.NO_SUM_ACCEPTED, Why.NO_STATISTIC_ACCEPTED) and Why.STOP_OTHER_RUN not in causes
+    is_refused = why.code in (Why.NO_SUM_ACCEPTED, Why.NO_STATISTIC_ACCEPTED, Why.OTHER_WEIGHTS)
+    return is_refused and Why.STOP_OTHER_RUN not in causes
 
 
 def first_attempt(start: Start) -> Attempt | None:

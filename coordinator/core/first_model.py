@@ -18,6 +18,7 @@ from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Assignment
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.shared_values import require_public_sample
 from murmur.protocol.tensors import FLOATS, Layout, read_layout
 
 from ..blobs import Blobs, Mark
@@ -71,6 +72,7 @@ def prepare(
     if recipe.rounds:
         _check_trainable(recipe, layout)
     check_run(recipe, without_extras(layout))  # the settings of differential privacy
+    require_public_sample(layout.shared, recipe.dp)
     if recipe.strategy.flower:
         check_flower(recipe, without_extras(layout))
 

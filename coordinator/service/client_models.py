@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from murmur.protocol.encoding import b64
 from murmur.protocol.errors import BadRequest, NotFound, OperatorError
 from murmur.protocol.reasons import Why
 from murmur.protocol.result_names import choose_run
@@ -12,7 +13,7 @@ from murmur.protocol.views.run_request import MAX_NAMED_SITES, RunRequest
 from .service import Service
 
 
-def run_request(service: Service, client: str, run_id: str) -> RunRequest:
+def run_request(service: Service, client: str, run_id: str, *, all_keys: bool = False) -> RunRequest:
     """Return what a site is shown about a run that asks for its participation, including the other sites.
 
     Raises:
@@ -26,13 +27,16 @@ def run_request(service: Service, client: str, run_id: str) -> RunRequest:
         }
         cohort = run.recipe.cohort.among(list(sites_with_task))  # those that the recipe allows
         if client in cohort and not run.simulation:
-            other_sites = [_site_label(sites_with_task[name]) for name in cohort if name != client]
+            others = [name for name in cohort if name != client]
+            named = others[:MAX_NAMED_SITES]
+            keys = service.public_keys(others if all_keys else named)
             run_fields = run.model_dump(include={"description", "tags", "rounds"})
             return RunRequest(
                 **run_fields,
                 requested_by=run.created_by,
-                sites=tuple(other_sites[:MAX_NAMED_SITES]),
-                site_count=len(other_sites),
+                sites=tuple(_site_label(sites_with_task[name]) for name in named),
+                site_count=len(others),
+                keys={name: b64(key) for name, key in keys.items()},
             )
     raise NotFound(Why.NO_RUN(run=run_id))
 

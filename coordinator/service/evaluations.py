@@ -24,7 +24,7 @@ from murmur.protocol.views.run_lists import RunQuery
 from ..blobs import Blobs
 from ..store import Store
 from .evaluation_sites import EvaluationSites
-from .model_registry import lineage
+from .model_registry import lineage, require_not_withheld
 
 
 def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
@@ -38,6 +38,8 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
         OperatorError: The task is unclear, a site lacks it or has other code for it, or too few sites would be pooled.
         Conflict: Every choice of sites would reveal a site's results or totals.
     """
+    for sha256 in filter(None, (request.model, request.against)):
+        require_not_withheld(store, sha256)
     origin = _find_version(store, request.model, request.name)  # None for a file that is not a version of any run
     info_by_site = {site.id: site.info for site in store.clients.all() if site.state == "active"}
     tasks_by_site = {site: info.get("tasks", ()) for site, info in info_by_site.items()}

@@ -1,8 +1,9 @@
-"""The aliases and the lineage of versions."""
+"""The aliases and the lineage of versions, and which of them users may have."""
 
 from __future__ import annotations
 
 from murmur.protocol.errors import NotFound
+from murmur.protocol.run_kinds import DeletedVersions
 from murmur.protocol.views import PrivacyView, RunView, VersionView
 from murmur.protocol.views.registry import LineageView
 
@@ -21,6 +22,23 @@ def with_aliases(store: Store, versions: list[VersionView]) -> list[VersionView]
         return version.model_copy(update={"aliases": names}) if names else version
 
     return [add_aliases(version) for version in versions]
+
+
+def require_not_withheld(store: Store, sha256: str) -> None:
+    """Raise NotFound if this file is only an intermediate version, which its run deletes when it ends."""
+    versions = store.runs.all_with_hash(sha256)
+    if versions and all(_is_intermediate(store, version.run, version.n) for version in versions):
+        raise NotFound("this version is only for the run's sites, because it has sums that the result withholds")
+
+
+def _is_intermediate(store: Store, run: str, n: int) -> bool:
+    if not n:  # it has no sums
+        return False
+    deleted_versions = store.runs.recipe(run).run_kind.rules.deleted_versions
+    if deleted_versions is not DeletedVersions.INTERMEDIATE:
+        return deleted_versions is DeletedVersions.ALL
+    view = store.runs.view(run)
+    return view.state != "finished" or n != view.version
 
 
 def lineage(store: Store, run: str, n: int) -> LineageView:

@@ -266,6 +266,8 @@ def _drop_from_rounds_with_new_keys(transaction: Transaction, name: str, availab
         for peer, public_key in transaction.execute(peers).all():
             if availability.unconfirmed[peer] == fingerprint(public_key):
                 drop_part(transaction, key, name, Why.KEY_TO_CONFIRM(client=peer))
+                # It has not timed out. If it seemed so, the next attempt would have the new sites instead of this one.
+                transaction.execute(update(client).where(client.c.id == name).values(seen_at=transaction.now))
                 break
 
 

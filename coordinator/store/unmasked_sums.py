@@ -84,6 +84,23 @@ class UnmaskedSums:
                 sums += self._of_attempt(connection, Key(row.run, row.round, row.n), State.COMMITTED)
         return [earlier for earlier in sums if earlier.attempt.key.round < earlier.attempt.recipe.total_rounds]
 
+    def leading_to(self, current: Attempt) -> list[UnmaskedSum]:
+        """Return the sums of a run's earlier trainings, and of those that made its first model, newest first."""
+        first = version.alias()
+        first_model = select(first.c.sha256).where(first.c.run == current.key.run, first.c.n == 0).scalar_subquery()
+        is_first_model = version.c.sha256 == (current.base if current.key.round == 1 else first_model)
+        origins = select(version.c.run, version.c.n).where(is_first_model, version.c.n > 0)
+
+        sums: list[UnmaskedSum] = []
+        with self._db.read() as connection:
+            last_rounds = [(current.key.run, current.key.round - 1), *connection.execute(origins)]
+            for run_id, last_round in last_rounds:
+                query = _ATTEMPTS.where(attempt.c.run == run_id, attempt.c.round <= last_round)
+                query = query.order_by(None).order_by(attempt.c.round.desc(), attempt.c.n.desc())
+                for row in connection.execute(query).all():
+                    sums += self._of_attempt(connection, Key(row.run, row.round, row.n), State(row.state))
+        return [earlier for earlier in sums if earlier.attempt.kind == Kind.TRAIN]
+
     def refusers(self, key: Key) -> set[str]:
         """Return the clients that have refused a sum of this round because of an earlier one."""
         query = select(*assignment.c["client", "reason", "reason_data"]).filter_by(run=key.run, round=key.round)

@@ -12,16 +12,18 @@ from typing import Any
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.choices import DEFAULTS, Choices
+from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.run_kinds import RunKind
 
 from ..compute.ranks import Ranks
+from ..data.row_sketches import sketch_dataset
 from ..inspect.profile import profile_of
 from ..inspect.written_settings import site_report
 from ..model.first_model import create_first_model
 from ..session import Session
 from ..shared.tasks import sharer_of
 from ..task.job import Job, JobProgress, Result
-from ..task.kind import is_script
+from ..task.kind import TaskKind, is_script, kind_of
 from ..task.task import load_task, sibling_files
 from ..task.task_code import discard_bytecode, is_one_file, task_code
 from ..training.loop import run_job
@@ -54,6 +56,7 @@ class TaskRunner:
         if is_script(self._task):
             self._task.show_output()
         self._session = Session(ranks, enforce=True)  # refuses data that violates the task's contract
+        self._sketch: RowSketch | None = None
 
     def run(self, job: Job, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Result:
         """Run a job, and return its result with the name of the code. Raises Cancelled if `stop` returns True."""
@@ -64,11 +67,24 @@ class TaskRunner:
             result = self._create(job)
         else:
             result = run_job(self._task, job, session=self._session, report=report, stop=stop)
+            if self._rank == 0 and _adds_training_data(job, result):
+                result = replace(result, rows=self._sketch_rows(result.examples).model_dump_json())
 
         # A module that the job imported first is of the files as they are now.
         if sibling_files(self._reference) - imported_before and task_code(self._reference) != self._code:
             raise OperatorError(_HAS_CHANGED).without_data()
         return replace(result, code=self._code, findings=tuple(self._session.findings.findings))
+
+    def _sketch_rows(self, examples: int) -> RowSketch:
+        """Return the sketch of the training data, which is computed once while the task stays loaded."""
+        if self._sketch is None or self._sketch.rows != examples:
+            if is_script(self._task):
+                self._sketch = self._task.sketch_rows()
+            elif kind_of(self._task) is TaskKind.WORKER:  # it reads its data itself
+                self._sketch = RowSketch(rows=examples)
+            else:
+                self._sketch = sketch_dataset(self._session.data("train"), examples)
+        return self._sketch
 
     def _create(self, job: Job) -> Result:
         """Write the first model of a run. The other ranks only start a script too, whose DDP would wait for them."""
@@ -94,3 +110,10 @@ class TaskRunner:
         except Exception as error:  # the first round reports it, if it matters
             log.info("the task's own settings are not known", extra={"why": type(error).__name__})
             return ""
+
+
+def _adds_training_data(job: Job, result: Result) -> bool:
+    """Return whether a job's result goes into a masked sum whose training examples the site's journal compares."""
+    is_masked = bool(job.clip_value)
+    is_compared = job.run_kind in (RunKind.TRAINING, RunKind.SCANS) and job.dp.mode != "local"
+    return is_masked and is_compared and job.kind == "train" and result.examples > 0

@@ -140,8 +140,8 @@ class ScriptProcess:
 
         if waits_at == "loop":
             return AtLoop(*fields)
-        subject, line, numbers, contents = fields
-        return Summand(subject, line, numbers.numpy(), contents)
+        subject, line, numbers, contents, rows = fields
+        return Summand(subject, line, numbers.numpy(), contents, lambda: rows)
 
 
 def start_script(command: Command, source: Source) -> ScriptProcess:

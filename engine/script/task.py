@@ -17,6 +17,7 @@ from murmur.protocol.metrics import Totals
 from murmur.protocol.recipes.own_settings import fit_loop
 from murmur.protocol.recipes.profile import OwnLoop
 from murmur.protocol.recipes.training import Train
+from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.task_references import FOLDER_OPTION
 
 from ..shared.name_table import Integers
@@ -139,6 +140,9 @@ class Script:
         """Return the predictions of these weights for the script's test data."""
         kind, predicted, actual = self._rounds.started().ask("predict", weights=sent_tensors(model))
         return Predictions(kind, predicted.numpy(), actual.numpy(), people=np.arange(len(actual)))
+
+    def sketch_rows(self) -> RowSketch:
+        return RowSketch(**self._rounds.started().ask("sketch_rows"))
 
     def export_onnx(self, model: nn.Module, to: Path, facts: dict[str, str]) -> dict[str, Any]:
         """Write the script's model with these weights as ONNX, and return the figures of `OnnxFile`."""

@@ -21,14 +21,14 @@ class Statistic(NamedTuple):
 
     Attributes:
         table: Its data, with one column for each of its numbers.
-        rows: The site's rows. Each may be many rows of the table, as the pixels of an image are.
+        data: The site's rows. Each may be many rows of the table, as the pixels of an image are.
         share: Of a quantile.
         ddof: Of a variance.
     """
 
     function: str
     table: Floats
-    rows: int
+    data: Floats
     share: float
     ddof: int
 
@@ -57,7 +57,7 @@ class Statistic(NamedTuple):
         share = options.get("q", 0.5) / (100 if function == "percentile" else 1)
         usual_ddof = hasattr(data, "iloc") or is_instance(data, "torch", "Tensor")
         ddof = next((options[name] for name in ("ddof", "correction", "unbiased") if name in options), usual_ddof)
-        return Statistic(function, table, len(array), share, int(ddof))
+        return Statistic(function, table, array, share, int(ddof))
 
     def pool(self, value: Any, sums: Sums) -> Any:
         """Return the statistic of all sites' rows, with the type and the shape of the site's own `value`."""
@@ -68,7 +68,7 @@ class Statistic(NamedTuple):
         return like(value, numbers)
 
     def _numbers(self, sums: Sums) -> Floats:
-        table = self.table if sums.is_group(self.rows) else self.table[:1]  # which is withheld too
+        table = self.table if sums.is_group(len(self.data)) else self.table[:1]  # which is withheld too
         if self.function in ("min", "max"):
             low, high = sums.extremes(table)
             return low if self.function == "min" else high

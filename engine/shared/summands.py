@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from hashlib import sha256
 from typing import NamedTuple, Protocol
 
@@ -24,12 +24,14 @@ class Summand(NamedTuple):
         subject: What the numbers are about, such as a value's name and its columns. Only a hash of it is added.
         line: The line of the user's code that waits for the sum; 0 for the result.
         contents: The numbers in words, for the site's record.
+        rows: Returns the `RowSketch` of the data behind them as JSON, or "". That may take seconds.
     """
 
     subject: str
     line: int
     numbers: Integers
     contents: str = "the shared values, as all sites have computed them"
+    rows: Callable[[], str] = str
 
     @staticmethod
     def of_result(values: str) -> Summand:

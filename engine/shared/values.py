@@ -6,7 +6,7 @@ import warnings
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import cache, partial
 from importlib.util import find_spec
 from types import FrameType
 from typing import Any, NamedTuple, cast
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.shared_values import SharedValue, format_values, parse_values
 
 from ..task.check_result import CheckResult, yellow
@@ -23,6 +24,7 @@ from .encoding import decode, encode, is_instance
 from .fits import Fits
 from .name_table import Integers
 from .plain_values import as_array, pool_counter, pool_names, pool_numbers
+from .row_sketches import sketch_counts, sketch_names, sketch_number, sketch_table
 from .summands import Summand
 from .sums import OwnSums, Sums, count_names
 
@@ -91,10 +93,12 @@ class Values:
             return self._share_estimator(name, frame.f_lineno, value)
 
         pool: Callable[[Sums], Any] | None = None
+        sketch: Callable[[], RowSketch] | None = None
         subject = ""
         own_names: set[Any] = set() if isinstance(value, Counter) else _texts_in(value)
         if statistic := call.statistic(value):
             pool = partial(statistic.pool, value)
+            sketch = partial(sketch_table, statistic.data)
             subject = _layout_of(value)
         elif mean_of is not None or sum_of is not None:
             rows = mean_of if sum_of is None else sum_of
@@ -104,16 +108,19 @@ class Values:
                     "write mean_of=df.count() or sum_of=df.count()"
                 ).without_data()
             pool = partial(pool_numbers, value, rows, is_mean=sum_of is None)
+            sketch = partial(sketch_number, value, rows)
             subject = _layout_of(value)
         elif isinstance(value, Counter):
             pool = partial(pool_counter, value)
+            sketch = partial(sketch_counts, value)
         elif (occurrences := call.occurrences()) is not None:
             pool = partial(pool_names, value, occurrences)
+            sketch = partial(sketch_names, count_names(occurrences))
             own_names = set(count_names(value))
 
         name = self._numbered(name)
         if name not in self._values:
-            sums = self._sums_for(name, frame.f_lineno, subject, has_sums=pool is not None)
+            sums = self._sums_for(name, frame.f_lineno, subject, sketch)
             pooled = pool(sums) if pool and self._sites else value
             self._store(name, pooled, sums, is_estimator=False, has_sums=pool is not None)
 
@@ -149,7 +156,7 @@ class Values:
                 has_sums = all(kind.has_sums for kind in kinds)
                 selections = [selection for *_, selection in getattr(estimator, "transformers_", ())]
                 subject = repr([type(estimator).__name__, columns, [*map(np.size, selections)]])
-                sums = self._sums_for(name, line, subject, has_sums=has_sums)
+                sums = self._sums_for(name, line, subject, partial(sketch_table, fit.data) if has_sums else None)
                 pooled = pipelines.pool(estimator, fit.data, fit.target, sums)
                 self._store(name, pooled, sums, is_estimator=True, has_sums=has_sums)
 
@@ -167,23 +174,30 @@ class Values:
             self._calls[name] = 1
         return name if self._calls[name] == 1 else f"{name}_{self._calls[name]}"
 
-    def _sums_for(self, name: str, line: int, subject: str, *, has_sums: bool) -> Sums:
+    def _sums_for(self, name: str, line: int, subject: str, sketch: Callable[[], RowSketch] | None) -> Sums:
+        """Return the sums for a value. `sketch` describes its rows, and is None if sums can't give such a value."""
         if self._is_complete:
             raise OperatorError(
                 f'murmur.shared in line {line} comes too late: call it before the loop, or in data("train")'
             ).without_data()
         if self._uses_own_data:
             return OwnSums()
-        if self._sites is None or not has_sums:
+        if self._sites is None or sketch is None:
             raise OperatorError(
                 f"the run's model has no value for murmur.shared in line {line}: start the run with the same code "
                 "and a sample, as in `murmur run start train.py`"
             ).without_data()
 
+        @cache
+        def rows() -> str:
+            return sketch().model_copy(update={"name": name}).model_dump_json()
+
         add, min_people = self._sites
-        return Sums(
-            lambda numbers, what: add(Summand(f"{name} {subject}", line, numbers, f"{name}: {what}")), min_people
-        )
+
+        def add_numbers(numbers: Integers, contents: str) -> Integers:
+            return add(Summand(f"{name} {subject}", line, numbers, f"{name}: {contents}", rows))
+
+        return Sums(add_numbers, min_people)
 
     def _store(self, name: str, value: Any, sums: Sums, *, is_estimator: bool, has_sums: bool) -> None:
         try:

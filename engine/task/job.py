@@ -165,6 +165,7 @@ class Result:
         only_measured: Whether the site has no training data, so that its update is zero and has no weight.
         scores: The site's own results of an evaluation, as JSON. They stay at the site.
         contents: What an update for `murmur.shared` has, in words, for the site's record.
+        rows: In a masked round, the `RowSketch` of the data behind the update, as JSON. It stays at the site.
         task_report: With a first model, the task's `TaskReport` as JSON.
         code: The task's code as the trainer loaded it, as in `task_code`; empty if it has no file.
         findings: What the trainer has found out about the task so far. They stay at the site.
@@ -180,6 +181,7 @@ class Result:
     only_measured: bool = False
     scores: str = ""
     contents: str = ""
+    rows: str = ""
     task_report: str = ""
     code: str = ""
     findings: tuple[CheckResult, ...] = ()

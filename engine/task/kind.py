@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypeGuard
 
 from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import OwnLoop
+from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.task_references import GROUP
 
 from .check_result import CheckResult
@@ -40,6 +41,8 @@ class ScriptTask(Task, Protocol):
     def end(self, context: Any) -> None: ...
     def predict(self, model: Any) -> Any: ...
     def export_onnx(self, model: Any, to: Path, facts: dict[str, str]) -> dict[str, Any]: ...
+    def sketch_rows(self) -> RowSketch: ...
+
     def close(self) -> None: ...
 
 

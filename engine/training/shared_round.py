@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Sequence
 from time import monotonic
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import MIN_PEOPLE
 
 from ..session import Session
+from ..shared.name_table import Integers
+from ..shared.summands import Summand
 from ..shared.tasks import sharer_of
 from ..task.job import Job, Result
 from ..task.task import Task
@@ -24,8 +26,14 @@ def shared_round(task: Task, job: Job, session: Session) -> Result:
     if sharer is None:
         raise OperatorError("this site's code doesn't call murmur.shared: install the run's code").without_data()
 
+    summands: list[Summand] = []
+
+    def next_summand(given: str, totals: Sequence[Integers]) -> Summand:
+        summands.append(sharer.next_summand(given, totals, job.disclosure.get("min_people", MIN_PEOPLE)))
+        return summands[-1]
+
     site = EngineSite(algorithm, job, session, has_model=False)
-    site.state["next_summand"] = partial(sharer.next_summand, min_people=job.disclosure.get("min_people", MIN_PEOPLE))
+    site.state["next_summand"] = next_summand
     site.work(examples=0)
     return Result(
         update=job.update,
@@ -34,4 +42,5 @@ def shared_round(task: Task, job: Job, session: Session) -> Result:
         metrics={},
         seconds=monotonic() - started,
         contents=site.state["contents"],
+        rows=summands[-1].rows(),
     )

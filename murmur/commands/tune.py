@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -33,6 +33,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
+    from murmur.client import Client
+    from murmur.protocol.recipe import Recipe
     from murmur.simulation.search.search import Search, Trial
     from murmur.simulation.search.space import Value
 
@@ -83,7 +85,7 @@ def tune(
     """Search for the best settings with Optuna. Each trial is a simulation, or a run on a coordinator."""
     from murmur import tuning
     from murmur.client import Client, find_access
-    from murmur.commands.run.first_model import first_model, initial_weights, load_profile
+    from murmur.commands.run.first_model import initial_weights, load_profile
     from murmur.commands.run.new_recipe import presets_for_code, warn_of_local_arguments
     from murmur.protocol.recipes.choices import nested
     from murmur.simulation.resolve_recipe import UNNAMED
@@ -115,7 +117,7 @@ def tune(
             access = federation if "://" in federation else find_access(Path(federation))
             client = stack.enter_context(Client(access))
             weights = stack.enter_context(initial_weights(init, client))
-            where_to_run = {"coordinator": client, "first_model": partial(first_model, code, options, init=weights)}
+            where_to_run = {"coordinator": client, "first_model": _first_models(client, code, options, weights)}
             if code:
                 where_to_run["profile"] = partial(load_profile, code, options)
                 warn_of_local_arguments(code, options)
@@ -152,6 +154,24 @@ def tune(
     else:
         _show_search(search, folder)
     raise typer.Exit(0 if search.best else FAILED)
+
+
+def _first_models(
+    client: Client, code: str, options: dict[str, Any], init: Path | None
+) -> Callable[[Recipe], AbstractContextManager[Path]]:
+    """Return what makes the first model of each trial. Trials that prepare their data alike share their values."""
+    from murmur.commands.run.first_model import first_model
+    from murmur.commands.run.shared_values import ask_sites, confirm_sample
+
+    known_values: dict[str, str] = {}
+
+    def share(recipe: Recipe, own_values: str) -> str:
+        key = repr([own_values, recipe.task_options, recipe.dp.mode])
+        if key not in known_values:
+            known_values[key] = ask_sites(client, recipe, own_values, before_upload=partial(confirm_sample, own_values))
+        return known_values[key]
+
+    return lambda recipe: first_model(code, options, recipe, init, share=partial(share, recipe))
 
 
 def _progress_bar(*, hidden: bool) -> Progress:

@@ -145,6 +145,11 @@ class Dp(Section):
         le=1e6,
         description="adaptive: noise in the number of unclipped updates; 0: a twentieth of cohort.size",
     )
+    public_sample: bool = Field(
+        default=False,
+        exclude_if=lambda is_public: not is_public,  # programs of earlier releases reject it
+        description="The data with which you start the run is public, so murmur.shared may take its values from it",
+    )
     replaces_app: bool = Field(
         default=False,
         exclude_if=lambda replaces_app: not replaces_app,  # programs of earlier releases reject it

@@ -214,7 +214,8 @@ class Recipe(Section):
         if self.dp.mode == "off":
             return Dp()
 
-        round_values = {"clip_norm": clip_norm or self.dp.clip_norm, "replaces_app": False}  # older agents reject it
+        round_values = {"clip_norm": clip_norm or self.dp.clip_norm}
+        round_values |= {"replaces_app": False, "public_sample": False}  # older agents reject them
         if self.dp.adaptive and not self.dp.bit_noise:
             round_values["bit_noise"] = self.cohort.size / 20
         return self.dp.model_copy(update=round_values)

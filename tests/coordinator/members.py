@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
 
+from murmur.clients.agent.failure_report import describe
 from murmur.clients.agent.masked_round import MaskedPart
 from murmur.clients.agent.peer_journal import PeerJournal
 from murmur.clients.identity import Identity
 from murmur.clients.settings import SitePolicy
 from murmur.engine.task.job import Result
 from murmur.protocol.errors import PrivacyRefusal
-from murmur.protocol.messages import AnswerKind, Failure, StepKind
+from murmur.protocol.messages import AnswerKind, Failure, Step, StepKind
 from murmur.protocol.tensors import read_layout, write_file
 
 from .harness import Agent, World
@@ -21,15 +23,19 @@ from .harness import Agent, World
 class Member:
     """An agent with a journal. It answers each step like a real agent, and reports refusals."""
 
-    def __init__(self, agent: Agent, folder: Path) -> None:
+    def __init__(self, agent: Agent, folder: Path, partners: Mapping[str, bytes] | None = None) -> None:
         folder.mkdir()
         self.agent, self.folder = agent, folder
         self.memory = PeerJournal(folder)
+        self.memory.remember_peers(partners or {})
         self.refused = ""
 
     def start(self, *, busy: bool = False) -> None:
+        assert self.agent.poll(busy=busy) is not None, self.agent.name
+        self.advertise()
+
+    def advertise(self) -> None:
         agent, self.refused = self.agent, ""
-        assert agent.poll(busy=busy) is not None, agent.name
         work, layout = agent.assignment, read_layout(agent.world.blobs.path(agent.assignment.model))
         self.layout = layout = work.sent_layout(layout)
         assert work.secure is not None
@@ -49,22 +55,24 @@ class Member:
         if self.refused or (step := self.agent.step()) is None or step.kind in (StepKind.DONE, StepKind.GONE):
             return
         try:
-            found = self.part.answer(step)
+            self._answer(step)
         except PrivacyRefusal as error:
             self.refused = error.reason
-            told = Failure(fence=self.agent.assignment.fence, code=f"privacy_refusal:{error.reason}", detail="")
-            self.agent.world.conversation.fail(self.agent.name, self.agent.assignment.id, told)
-            return
-        if found is not None:
-            self.agent.say(*found)
+            code, detail = describe(error, share="place")
+            failure = Failure(fence=self.agent.assignment.fence, code=code, detail=detail)
+            self.agent.world.conversation.fail(self.agent.name, self.agent.assignment.id, failure)
+
+    def train(self, update: Path) -> Result:
+        ones = {t.name: np.ones(t.shape, np.int64 if t.dtype == "I64" else np.float32) for t in self.layout.tensors}
+        write_file(update, ones, self.layout.update())
+        return Result(update=update, examples=1, steps=1, metrics={}, seconds=0.1)
+
+    def _answer(self, step: Step) -> None:
+        if answer := self.part.answer(step):
+            self.agent.say(*answer)
         elif step.kind is StepKind.INBOX:
-            layout, update, upload = self.layout, *self._files
-            write_file(
-                update,
-                {t.name: np.ones(t.shape, np.int64 if t.dtype == "I64" else np.float32) for t in layout.tensors},
-                layout.update(),
-            )
-            self.part.write(upload, Result(update=update, examples=1, steps=1, metrics={}, seconds=0.1))
+            update, upload = self._files
+            self.part.write(upload, self.train(update))
             self.agent.send(upload.read_bytes())
 
     @property

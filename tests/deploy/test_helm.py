@@ -21,7 +21,7 @@ SEVERAL = (
 )
 UPGRADE = ("--dry-run=server", "--is-upgrade", "--disable-openapi-validation")
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")]
+pytestmark = [pytest.mark.release, pytest.mark.skipif(not shutil.which("helm"), reason="helm is not installed")]
 
 
 def helm(*arguments: str) -> subprocess.CompletedProcess[str]:

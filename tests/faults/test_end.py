@@ -14,7 +14,7 @@ from murmur.coordinator.store import Store
 from ..command import murmur
 from .federation import SITES, Coordinator, Federation, check_exact, finish, recipe, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 POLLS = 300
 TOKEN = "a-token-of-many-letters"
@@ -91,7 +91,6 @@ def taken(one: Coordinator, run: str) -> set[str]:
     return {a.client for r in rounds for a in r.assignments if a.state != "offered"}
 
 
-@pytest.mark.release
 def test_a_copy_taken_under_load_ends_in_the_same_model(
     coordinator: Callable[..., Coordinator], federation: Federation, tmp_path: Path
 ):

@@ -1,13 +1,19 @@
 """A real run asks for no sums that its budget doesn't count, or that could be subtracted from earlier ones."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from sqlalchemy import update
 
-from murmur.protocol.errors import OperatorError
+from murmur.coordinator.store import tables
+from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.run_kinds import SHARED
 from murmur.shared_values import start_sums, why_no_sums
+
+from ..coordinator.harness import World, new_site, service
+from ..coordinator.members import Member, attempt
 
 NAMED = {"name": "t", "task": "t"}
 EARLIER = parse_recipe(NAMED | {"strategy": {"name": SHARED}, "cohort": {"clients": [*"abc"]}})
@@ -28,3 +34,23 @@ def test_a_run_with_noise_asks_for_no_sums():
 def test_the_sites_must_be_known_at_the_start():
     with pytest.raises(OperatorError, match="start their agents first"):
         start_sums(COORDINATOR, parse_recipe(NAMED), ["a"], given="")
+
+
+@pytest.mark.slow
+def test_users_get_no_intermediate_sum_and_cannot_start_from_one(tmp_path: Path):
+    world = World(tmp_path)
+    sites = [Member(new_site(world, name), tmp_path / name) for name in "abc"]
+    run = world.start(rounds=3, secure={"on": True})
+    attempt(world, sites)
+    world.tick()
+    newest, first = (version.sha256 for version in world.store.runs.versions(run))
+    with world.store.db.write() as transaction:  # the same versions, as those of a run of shared values
+        transaction.execute(update(tables.run).values(recipe=EARLIER.model_dump(mode="json")))
+
+    world.restart()
+    assert service(world).version_file(first).exists()
+    with pytest.raises(NotFound, match="only for the run's sites"):
+        service(world).version_file(newest)
+    with pytest.raises(NotFound, match="only for the run's sites"):
+        service(world).start_run(parse_recipe(NAMED), newest, by="ada")
+    world.store.close()

@@ -67,21 +67,25 @@ def test_a_central_test_baselines_and_a_smaller_file_have_the_runs_values(tmp_pa
     assert murmur.load_shared(tmp_path / "small") == {"mean": 40}
 
 
-def test_differential_privacy_uses_no_sums(caplog):
-    tasks = [Ages(age) for age in (30, 40, 80)]
-    murmur.simulate(tasks, rounds=1)
-    assert (
-        mean_of(
-            murmur.simulate(
-                tasks,
-                rounds=1,
-                strategy={"weighting": "uniform"},
-                dp=Dp(mode="central", clip_norm=1, noise_multiplier=1),
-            )
-        )
-        == 30
+def private_run(*, public_sample: bool):
+    return murmur.simulate(
+        [Ages(age) for age in (30, 40, 80)],
+        rounds=1,
+        strategy={"weighting": "uniform"},
+        dp=Dp(mode="central", clip_norm=1, noise_multiplier=1, public_sample=public_sample),
     )
+
+
+def test_differential_privacy_uses_no_sums(caplog):
+    murmur.simulate([Ages(age) for age in (30, 40, 80)], rounds=1)
+
+    assert mean_of(private_run(public_sample=True)) == 30
     assert "get mean from the data of client-0, because the privacy budget" in caplog.text
+
+
+def test_differential_privacy_takes_values_only_from_a_public_sample():
+    with pytest.raises(OperatorError, match=r"dp\.public_sample = true"):
+        private_run(public_sample=False)
 
 
 def test_a_call_before_the_run_is_refused():

@@ -42,7 +42,7 @@ SITE = [
     for name in ("site/policy_text", "site/policy_form", "site/run_requests", "site/page_routes", "site/page_content")
 ] + [
     WEB.parent / f"clients/site/{name}.py"
-    for name in ("results", "comparison_job", "page_errors", "code_page", "totals_question")
+    for name in ("results", "comparison_job", "page_errors", "code_page", "totals_question", "partners")
 ]  # the site's own page
 MAILS = [WEB.parent / "coordinator/sinks/long_waits.py"]  # notifications
 MADE = datetime(2026, 1, 1, tzinfo=UTC)  # constant, because a header that changes would be in every diff

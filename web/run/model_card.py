@@ -11,6 +11,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.shared_values import value_names
 from murmur.protocol.site_code import digest_of, short_hash
 from murmur.protocol.views.registry import LineageView
 
@@ -26,13 +27,16 @@ MAX_LICENCE_CHARS = 64
 FIGURES = "\n<!-- figures -->\n"  # before the images, which end the card
 
 
-def model_card(lineage: LineageView, *, licence: str = "", evaluations: Sequence[Evaluation] = ()) -> str:
+def model_card(
+    lineage: LineageView, *, licence: str = "", evaluations: Sequence[Evaluation] = (), shared_values: str = ""
+) -> str:
     """Return the model card of a version, from the coordinator's data.
 
     Args:
         lineage: The version with its run and its origin.
         licence: An identifier such as apache-2.0, chosen by whoever releases the model.
         evaluations: The evaluations of the version's file, newest first.
+        shared_values: Those of `murmur.shared` in that file.
 
     Raises:
         OperatorError: `licence` is not an identifier.
@@ -49,6 +53,7 @@ def model_card(lineage: LineageView, *, licence: str = "", evaluations: Sequence
         _metrics_section(lineage, current_evaluations),
         _evaluation_sections(current_evaluations, images),
         _privacy_section(lineage),
+        _shared_values_note(shared_values, lineage.run.recipe),
         _limits_section(lineage, current_evaluations),
         _licence_section(licence),
     ]
@@ -300,6 +305,20 @@ def _privacy_section(lineage: LineageView) -> Iterator[str]:
     yield ""
 
 
+def _shared_values_note(shared_values: str, recipe: Recipe) -> Iterator[str]:
+    """Yield the end of the section on privacy: where the values of `murmur.shared` come from, if there are any."""
+    if not shared_values:
+        return
+    yield "The model's file also has values that describe data. They have no noise, and no epsilon covers them."
+    yield ""
+    if pooled := value_names(shared_values, is_pooled=True):
+        yield f"- From sums over the sites: {_list_as_code(pooled)}."
+    if from_sample := value_names(shared_values, is_pooled=False):
+        declaration = ", which was declared public" if recipe.dp.public_sample else ""
+        yield f"- From the sample that the first model was made with{declaration}: {_list_as_code(from_sample)}."
+    yield ""
+
+
 def _describe_privacy(stored_text: str, lineage: LineageView) -> str:
     with use_language(ENGLISH):
         return translate_reason(stored_text, simulated=lineage.run.simulation is not None)
@@ -335,8 +354,9 @@ def _licence_section(licence: str) -> Iterator[str]:
     yield licence or "Not stated. Whoever releases the model states it; until then nobody else may use it."
 
 
-def _list_as_code(names: tuple[str, ...]) -> str:
-    return ", ".join(f"`{name}`" for name in names)
+def _list_as_code(names: Sequence[str]) -> str:
+    one_line_names = (" ".join(name.replace("`", "'").split()) for name in names)  # a value's name may be a column's
+    return ", ".join(f"`{name}`" for name in one_line_names)
 
 
 def _markdown_table(header: tuple[str, ...], rows: list[tuple[str, ...]]) -> Iterator[str]:

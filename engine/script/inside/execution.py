@@ -210,7 +210,8 @@ class Execution:
             self._weights_on_leaving = self.tensors.copy()
 
     def _add(self, summand: Summand) -> Integers:
-        self.answer(("sum", (summand.subject, summand.line, torch.from_numpy(summand.numbers), summand.contents)))
+        numbers = torch.from_numpy(summand.numbers)
+        self.answer(("sum", (summand.subject, summand.line, numbers, summand.contents, summand.rows())))
         return self.receive()[1]["total"].numpy()
 
 

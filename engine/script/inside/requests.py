@@ -35,7 +35,7 @@ from .loop_state import LoopState
 from .own_steps import adding
 from .passes import PassPlan
 from .proximal import proximal_term
-from .training_data import batch_size_of, count_batches, count_examples, example_at, first_dataset, parts_of
+from .training_data import batch_size_of, count_batches, count_examples, example_at, first_dataset, parts_of, sketch_of
 
 T = TypeVar("T")
 Running = Generator[None, None, T]
@@ -91,6 +91,9 @@ class Requests:
 
     def example(self, row: int) -> Any:
         return example_at(self._script.loop.data, row)
+
+    def sketch_rows(self) -> dict[str, Any]:
+        return sketch_of(self._script.loop.data, self._examples).model_dump()
 
     def metric_names(self) -> list[str]:
         with self._fixed_seed(), self._evaluating():

@@ -6,11 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
-from torch.utils.data import DataLoader, SubsetRandomSampler
+from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorDataset
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.row_sketch import RowSketch
 
 from ...data.digests import digests
+from ...data.row_sketches import sketch_dataset
 from ...data.sources import is_map_style
 from .own_loaders import count_rows, is_own_loader, unwrapped
 from .share_samplers import ShareSampler
@@ -77,3 +79,15 @@ def example_at(data: Any, row: int) -> Any:
         return dataset.flatten()[row].item()
     is_readable = is_map_style(dataset) and not hasattr(dataset, "iloc")  # a table's index selects columns
     return digests(dataset, [row])[0] if is_readable else row
+
+
+def sketch_of(data: Any, examples: int) -> RowSketch:
+    """Return the sketch of the training examples. Of several loaders or data sets, the first counts."""
+    parts = parts_of(data)
+    if all(isinstance(part, Tensor) and part.shape[:1] == (examples,) for part in parts):
+        return sketch_dataset(TensorDataset(*parts), examples)
+
+    dataset = dataset_of(parts[0])
+    if isinstance(parts[0], DataLoader) and isinstance(parts[0].sampler, SubsetRandomSampler):
+        dataset = Subset(dataset, parts[0].sampler.indices)
+    return RowSketch(rows=examples) if hasattr(dataset, "iloc") else sketch_dataset(dataset, examples)

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from murmur.commands.options import Json
-from murmur.commands.output import exit_on_error, out, plain, print_json, shell_command
+from murmur.commands.output import USAGE, exit_on_error, fail, out, plain, print_json, shell_command
 
 Site = Annotated[Path, typer.Option("--dir", envvar="MURMUR_CLIENT_DIR", help="the agent's folder")]
 Run = Annotated[str, typer.Argument(help="the run's id, as murmur client status shows it")]
@@ -71,17 +71,27 @@ def deny(run: Run, directory: Site = HERE) -> None:
 
 
 def confirm(
-    name: Annotated[str, typer.Argument(help="the other site")],
-    fingerprint: Annotated[list[str], typer.Argument(help="the fingerprint that its staff have told you")],
+    name: Annotated[str, typer.Argument(help="the other site")] = "",
+    fingerprint: Annotated[
+        list[str] | None, typer.Argument(help="the fingerprint that its staff have told you")
+    ] = None,
     directory: Site = HERE,
+    code: Annotated[str, typer.Option(help="confirm all partners, with the code that their staff have told you")] = "",
 ) -> None:
-    """Trust another site's new key, so that masked rounds with both sites continue."""
+    """Trust another site's new key, so that it no longer counts as a colluder."""
     from murmur.clients.agent.peer_keys import PeerKeys
     from murmur.clients.settings import load_settings
+    from murmur.clients.site.partners import own_key
 
+    if bool(code) == bool(name) or (name and not fingerprint):
+        fail("name a site and its fingerprint, or give --code", USAGE)
     with exit_on_error():
         settings = load_settings(directory)
-        PeerKeys(settings.workdir).confirm(name, "".join(fingerprint), settings.policy)
+        keys = PeerKeys(settings.workdir)
+        if code:
+            names = keys.confirm_all(code, own_key(settings))
+            return out.print(f"The code is right. Newly confirmed: {plain(', '.join(names) or 'none')}.")
+        keys.confirm(name, "".join(fingerprint or ()), settings.policy)
     out.print(f"The new key of {plain(name)} is confirmed.")
 
 

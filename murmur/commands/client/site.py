@@ -13,8 +13,10 @@ from murmur.clients.agent.peer_keys import PeerKeys
 from murmur.clients.agent.work_folders import current_work
 from murmur.clients.checks.connection_check import check_connection
 from murmur.clients.identity import load_identity
-from murmur.clients.machines.roster import join_command, missing_machines
+from murmur.clients.machines.roster import NO_SECRET, SECRET_REMEDY, join_command, missing_machines
+from murmur.clients.machines.secret import FILE as SECRET_FILE
 from murmur.clients.settings import FILE, Settings, SitePolicy, load_settings
+from murmur.clients.site.partners import Partners
 from murmur.clients.site.record import FILE as RECORD
 from murmur.clients.site.record import Record
 from murmur.clients.site.run_requests import request_in_words
@@ -126,11 +128,15 @@ def _local_status(settings: Settings) -> list[CheckResult]:
     identity = load_identity(settings.key_file)
     findings = [green("client", f"{settings.name}, key {identity.fingerprint}")]
 
+    has_secret = (settings.directory / SECRET_FILE).exists()
+    if settings.machines and not has_secret:
+        findings.append(yellow("machines", NO_SECRET, SECRET_REMEDY))
     if pid := agent_pid(settings.directory):
         findings.append(green("agent", f"running, process {pid}"))
         findings += [green("work", _format_progress(work)) for work in current_work(settings.workdir)]
         for name in missing_machines(settings):
-            findings.append(red("machines", f"{name} has not joined", f"there: {join_command(settings.machines_port)}"))
+            join = join_command(settings.machines_port, has_secret=has_secret)
+            findings.append(red("machines", f"{name} has not joined", f"there: {join}"))
     else:
         findings.append(yellow("agent", "not running", command("join")))
 
@@ -142,6 +148,14 @@ def _local_status(settings: Settings) -> list[CheckResult]:
     elif Switch(settings.directory).is_stopping():
         findings.append(yellow("stopping", "the site stops after its current rounds", command("resume")))
 
+    partners = Partners.of(settings)
+    names = ", ".join(partner.name for partner in partners.sites)
+    if partners.unconfirmed:
+        problem = f"{names}; code {partners.code}. Not confirmed: {', '.join(partners.unconfirmed)}"
+        remedy = f"with the code that their staff read to you: {command('confirm', '--code', 'CODE')}"
+        findings.append(yellow("partners", problem, remedy))
+    elif partners.sites:
+        findings.append(green("partners", f"{names}; code {partners.code}"))
     for key in PeerKeys(settings.workdir).unconfirmed(settings.policy):
         problem = f"{key.name} has the new key {key.fingerprint}: ask it directly whether that is right"
         remedy = f"change policy.trusted in {FILE}" if key.is_pinned else command("confirm", key.name, "FINGERPRINT")
@@ -171,7 +185,7 @@ def _waiting_requests(settings: Settings) -> dict[str, list[tuple[str, str]]]:
         for run, assignments in assignments_by_run.items():
             requests[run] = []
             if assignments:
-                requests[run] += request_in_words(assignments[-1].about, settings.directory, record)
+                requests[run] += request_in_words(assignments[-1].about, settings, record)
         return requests
 
 

@@ -32,7 +32,7 @@ from murmur.commands.options import (
 )
 from murmur.commands.output import FAILED, USAGE, exit_on_error, fail, out, plain, print_warning, shell_command
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.shared_values import NOT_IN_BUDGET
+from murmur.protocol.shared_values import NOT_IN_BUDGET, require_public_sample
 from murmur.protocol.site_files import EACH_OPTION, find_paths, options_by_site
 from murmur.protocol.task_references import SHARE_OPTION, names_script
 
@@ -194,7 +194,7 @@ def _start_run(
     init: Path | None,
 ) -> str:
     """Check the task here, where errors are easiest to read. Then start the agents and a run, and return its id."""
-    from murmur.commands.run.first_model import prepare_first_model
+    from murmur.commands.run.first_model import prepare_first_model, with_unused_seed
     from murmur.commands.run.report import print_notes
     from murmur.commands.run.shared_values import announce_values, ask_sites
     from murmur.commands.training_note import print_training
@@ -205,6 +205,8 @@ def _start_run(
     from murmur.protocol.recipes.resolve import resolve
     from murmur.web.text.language import many
 
+    if not init:
+        recipe = with_unused_seed(recipe, federation.client)
     names = [*shares]
     options = shares[names[0]].options
     is_divided = SHARE_OPTION in options
@@ -220,10 +222,12 @@ def _start_run(
 
     def share(own_values: str) -> str:
         if is_divided:
+            require_public_sample(own_values, recipe.dp)
             return announce_values(own_values, "" if recipe.dp.mode == "off" else NOT_IN_BUDGET)
         start_agents()
         federation.wait_for_sites()
-        return ask_sites(federation.client, recipe, own_values, sample=f"the data of {names[0]}")
+        # The same folder may get other files each time.
+        return ask_sites(federation.client, recipe, own_values, sample=f"the data of {names[0]}", renew=True)
 
     with prepare_first_model(entry.reference, options, recipe, init, share=share) as first:
         assert first.profile is not None

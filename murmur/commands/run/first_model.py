@@ -5,7 +5,6 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable, Generator, Sized
 from contextlib import closing, contextmanager, nullcontext
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -15,10 +14,12 @@ from murmur.commands.run.shared_values import announce_values
 from murmur.engine.model.initial_weights import as_model_file, shared_values_in
 from murmur.engine.task.kind import is_script
 from murmur.engine.task.task import Task, load_task, optional
-from murmur.protocol.recipe import Recipe
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipe import Recipe, new_seed
 from murmur.protocol.recipes.choices import Choices
 from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.shared_values import value_names, without_sums
 
 
 class FirstModel(NamedTuple):
@@ -38,9 +39,11 @@ class FirstModel(NamedTuple):
 
 
 @contextmanager
-def first_model(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[Path]:
+def first_model(
+    task: str, options: dict[str, Any], recipe: Recipe, init: Path | None, share: Callable[[str], str] | None = None
+) -> Generator[Path]:
     """Yield the initial model's file: `init`, or a new model of the task with the recipe's seed."""
-    with prepare_first_model(task, options, recipe, init, with_profile=False) as prepared:
+    with prepare_first_model(task, options, recipe, init, with_profile=False, share=share) as prepared:
         assert prepared.file
         yield prepared.file
 
@@ -70,6 +73,9 @@ def prepare_first_model(
     if not task and not init:
         fail("name the first model: --task file.py:Class, or --init model.safetensors", USAGE)
 
+    if names := value_names(shared_values_in(init), is_pooled=False):
+        print_warning(f"all sites and users get {', '.join(names)} from the sample that the first model was made with")
+
     if init is not None and not task:
         with tempfile.TemporaryDirectory() as folder:
             yield FirstModel(as_model_file(init, Path(folder) / "model.safetensors"))
@@ -83,7 +89,7 @@ def prepare_first_model(
     with tempfile.TemporaryDirectory() as folder, _loaded(task, options, recipe) as loaded_task:
         path = Path(folder) / "model.safetensors"
         if sharer := sharer_of(loaded_task):
-            share = share or partial(announce_values, why_no_sums="only `murmur run start` asks the sites")
+            share = share or _without_sites
             sharer.use_values(shared_values_in(init) or share(sharer.shared_values()))
         if app_run := optional(loaded_task, "app_run"):  # its ServerApp then starts once, for the model and the profile
             app_run(Choices.of(recipe).decided.get("rounds"), recipe.seed)
@@ -105,6 +111,15 @@ def prepare_first_model(
         yield FirstModel(path, profile, has_random_weights, examples)
 
 
+def with_unused_seed(recipe: Recipe, client: Client) -> Recipe:
+    """Return a recipe whose seed doesn't build the first model of an earlier masked run, unless the user set it."""
+    if "seed" in Choices.of(recipe).chosen or not recipe.secure.on:
+        return recipe
+    earlier_runs = [run for run in client.runs(task=recipe.task) if not run.simulation]
+    is_used = any(run.recipe.secure.on and run.recipe.seed == recipe.seed for run in earlier_runs)
+    return recipe.model_copy(update={"seed": new_seed()}) if is_used else recipe
+
+
 def load_profile(task: str, options: dict[str, Any], recipe: Recipe) -> TaskProfile:
     """Load a task, and return its own settings."""
     with _loaded(task, options, recipe) as loaded_task:
@@ -122,6 +137,12 @@ def initial_weights(init: Path | None, client: Client) -> Generator[Path | None]
         file = Path(folder) / "version.safetensors"
         client.pull(client.version(str(init)).sha256, file)
         yield file
+
+
+def _without_sites(own_values: str) -> str:
+    if without_sums(own_values) != own_values:
+        raise OperatorError("only the sites can compute this code's shared values: start it with `murmur run start`")
+    return announce_values(own_values)
 
 
 @contextmanager

@@ -33,7 +33,6 @@ from murmur.commands.output import USAGE, err, exit_on_error, fail, out, plain, 
 
 if TYPE_CHECKING:
     from murmur.client import Client
-    from murmur.protocol.recipe import Recipe
     from murmur.protocol.views import RunView
 
 WARNING_ROUNDS = 12  # read at the end of a run; few, because each comes with all its clients
@@ -77,15 +76,18 @@ def start_run(
     sites: Sites = None,
     rounds: Rounds = None,
     strategy: StrategyName = "",
+    renew_shared: Annotated[
+        bool, typer.Option("--renew-shared", help="compute the values of murmur.shared again, from today's data")
+    ] = False,
     arguments: ScriptArguments = None,
 ) -> None:
     """Start a run. Its first model comes from the code that you name, or from --init, or else from one site."""
-    from murmur.commands.run.first_model import FirstModel, initial_weights, prepare_first_model
+    from murmur.commands.run.first_model import FirstModel, initial_weights, prepare_first_model, with_unused_seed
     from murmur.commands.run.new_recipe import presets_for_code, warn_of_local_arguments
     from murmur.commands.run.offer import offered_copy, report_offer
     from murmur.commands.run.other_start import suggesting_other_start
     from murmur.commands.run.report import warn_of_memory
-    from murmur.commands.run.shared_values import ask_sites
+    from murmur.commands.run.shared_values import ask_sites, confirm_sample
     from murmur.engine.task.task_code import code_digest
     from murmur.protocol.recipe import load_recipe
     from murmur.protocol.recipes.choices import as_changes, nested, parse_choices
@@ -123,7 +125,7 @@ def start_run(
             presets = presets_for_code(code, client.clients(), chosen, is_offer=bool(offer))
             run_recipe = parse_choices(nested(chosen), presets)
         if code and not init:
-            run_recipe = _with_unused_seed(run_recipe, client)
+            run_recipe = with_unused_seed(run_recipe, client)
         warn_of_local_arguments(code, options)
 
         weights_file = stack.enter_context(initial_weights(init, client))
@@ -137,9 +139,12 @@ def start_run(
             run_recipe = run_recipe.model_copy(update={"task_sha256": offered.offer.sha256})
 
         def share(own_values: str) -> str:
-            if offered:  # the sites accept the code before they compute anything with it
-                client.offer(offered.offer)
-            return ask_sites(client, run_recipe, own_values)
+            def before_upload() -> None:
+                confirm_sample(own_values)
+                if offered:  # the sites accept the code before they compute anything with it
+                    client.offer(offered.offer)
+
+            return ask_sites(client, run_recipe, own_values, renew=renew_shared, before_upload=before_upload)
 
         first = FirstModel(file=None)  # a site creates the model
         if code or weights_file:
@@ -155,18 +160,6 @@ def start_run(
         if offered and not json_:
             report_offer(offered.offer)
         _report_new_run(client, run_id, data, watch_=watch_, timeout=timeout, json_=json_)
-
-
-def _with_unused_seed(recipe: Recipe, client: Client) -> Recipe:
-    """Return a recipe whose seed doesn't build the first model of an earlier masked run, unless the user set it."""
-    from murmur.protocol.recipe import new_seed
-    from murmur.protocol.recipes.choices import Choices
-
-    if "seed" in Choices.of(recipe).chosen or not recipe.secure.on:
-        return recipe
-    earlier_runs = [run for run in client.runs(task=recipe.task) if not run.simulation]
-    is_used = any(run.recipe.secure.on and run.recipe.seed == recipe.seed for run in earlier_runs)
-    return recipe.model_copy(update={"seed": new_seed()}) if is_used else recipe
 
 
 def _report_new_run(

@@ -216,7 +216,7 @@ def test_each_setting_of_the_policy_has_its_sentence():
         "epsilon": 3.0, "delta": 1e-6, "share_metrics": True, "accept_new": False, "share_errors": True,
         "algorithms": ["fedavg"], "create_models": False, "compare_metrics": True, "share_results": "ask",
         "hours": ["sat"], "timezone": "UTC", "min_people": 9, "require_padding": True, "totals_agreed": ["beta"],
-        "code_reviewers": ["beta"],
+        "code_reviewers": ["beta"], "require_waiting": True,
     }  # fmt: skip
     assert other.keys() == SitePolicy.model_fields.keys()
     for name, value in other.items():

@@ -280,7 +280,7 @@ def test_the_request_and_the_receipt_have_the_question_in_words_with_requester_a
     (folder := site.settings.directory / FOLDER).mkdir(exist_ok=True)
     (folder / "r.json").write_text('{"requested_by": "mei", "description": "For the audit"}')
     expected = ["mei", "For the audit", "Additive curves that predict ill from Blood pressure (sbp)"]
-    assert [text for _, text in request_in_words(asked, site.settings.directory, site.record)[:3]] == expected
+    assert [text for _, text in request_in_words(asked, site.settings, site.record)[:3]] == expected
     signed = verify_receipt(make_receipt(site.settings, site.identity, site.record, site.ledger))["requests"]["r"]
     assert [signed[key] for key in ("requested_by", "description", "question")] == expected
 

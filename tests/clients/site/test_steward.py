@@ -12,6 +12,8 @@ from starlette.testclient import TestClient
 
 from murmur.clients.agent.agent_state import AgentState
 from murmur.clients.agent.coordinator_api import Link
+from murmur.clients.agent.peer_keys import list_code
+from murmur.clients.identity import create_identity
 from murmur.clients.settings import load_settings
 from murmur.clients.site import record
 from murmur.clients.site.page_links import signed_link
@@ -19,6 +21,7 @@ from murmur.clients.site.page_routes import site_app
 from murmur.clients.site.run_requests import request_in_words
 from murmur.clients.site.steward import Steward
 from murmur.protocol import PROTOCOL_VERSION
+from murmur.protocol.encoding import b64, fingerprint
 from murmur.protocol.errors import MurmurError, NotApproved, NotFound, Unavailable
 from murmur.protocol.studies import dictionary_sha256
 from murmur.protocol.system.delivery import Email, LoginRefused
@@ -84,10 +87,31 @@ def test_a_request_says_who_asks_why_and_what_leaves(site, browser, answers):
     assert "Up to 10 rounds" in page and "the coordinator sees only the total of 3 or more sites" in page
 
 
+def test_a_request_marks_new_partners_and_the_page_confirms_them_by_their_code(site, browser, answers):
+    keys = {name: name[0].encode() * 32 for name in ("beta", "gamma", "delta")}
+    code = list_code(keys | {"alpha": create_identity(site.settings.key_file).public_key})
+    site.journal.keys.remember({"beta": keys["beta"], "gamma": keys["gamma"]})
+    terms = MASKED.secure.model_copy(update={"cohort": ("alpha", "beta", "delta", "gamma"), "threshold": 3})
+    site.journal.keys.admit(keys, site.settings.policy, terms)
+    answers["/v1/runs/masked/request"] = REQUEST | {"site_count": 3, "keys": {name: b64(keys[name]) for name in keys}}
+    site.steward.describe_runs(site.link)
+
+    page = words(browser.get("/"))
+    assert f"Key of beta {fingerprint(keys['beta'])} Key of delta {fingerprint(keys['delta'])} (new)" in page
+    assert f"Code of these keys {code}" in page and "If this site drops out The run continues." in page
+    browser.post("/keys", data={"code": code})
+    assert "(new)" not in words(browser.get("/"))
+
+
+def test_a_request_says_if_its_run_waits_for_the_site(site):
+    request = dict(request_in_words(MASKED.model_copy(update={"waits": True}), site.settings, site.record))
+    assert request["If this site drops out"] == "The run waits for it."
+
+
 def test_an_earlier_coordinator_states_nothing(site, answers):
     del answers["/v1/runs/masked/request"]
     site.steward.describe_runs(site.link)
-    request = dict(request_in_words(MASKED, site.settings.directory, site.record))
+    request = dict(request_in_words(MASKED, site.settings, site.record))
     assert (request["Who asks"], request["With"]) == ("not stated", "alpha, beta, gamma")
 
 
@@ -98,7 +122,7 @@ def test_the_time_is_estimated_from_an_earlier_run(site, monkeypatch):
     monkeypatch.setattr(record, "utc_now", lambda: "2026-03-02T09:12:00+00:00")
     site.record.end_assignment(earlier.id, "delivered")
     site.steward.describe_runs(site.link)
-    assert "10 rounds: about 2 h," in dict(request_in_words(MASKED, site.settings.directory, site.record))["How long"]
+    assert "10 rounds: about 2 h," in dict(request_in_words(MASKED, site.settings, site.record))["How long"]
 
 
 def test_the_steward_gets_one_mail_despite_an_outage_and_a_restart(site):

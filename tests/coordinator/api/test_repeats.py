@@ -28,7 +28,7 @@ from ...fixtures.dialogue import SCRIPTS, answer, link_over, new_app, perform
 from ...fixtures.release import identity
 from ..schedules import memory_folder
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 REFUSALS = {"too_late", "conflict", "wrong_offset", "replayed", "not_found"}
 UNTOLD = {"nonce", "bearer", "event", "credential", "storage"}  # credentials change; events are compared separately
@@ -178,14 +178,12 @@ class Late(Wire):
         return deliver(self.app, request)
 
 
-@pytest.mark.release
 @BOTH
 def test_old_requests_in_between_change_nothing(which: str, undisturbed: dict[str, Any]):
     with played(which, Late) as (_, parts, _):
         assert facts(parts) == undisturbed
 
 
-@pytest.mark.release
 @BOTH
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.release)])
 def test_a_recording_replayed_in_any_order_after_the_end_changes_nothing(which: str, seed: int):

@@ -13,7 +13,7 @@ from murmur.coordinator.blobs.disk import Disk
 from murmur.coordinator.core import cleanup
 from murmur.coordinator.store.unmasked_sums import UnmaskedSums
 from murmur.protocol.errors import OperatorError, StorageDenied
-from murmur.protocol.messages import CREATE, TOTALS_AGREED, Progress
+from murmur.protocol.messages import CREATE, TOTALS_AGREED, WAITING, Progress
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec
@@ -217,7 +217,9 @@ def test_a_sum_that_is_being_unmasked_counts_in_combinations(world: World, tmp_p
 
 def test_no_combination_of_first_rounds_isolates_a_site(world: World, tmp_path: Path):
     """Each two of these sums differ by three sites or more, so no site would refuse. But abcdefg - abc - def is g."""
-    sites = [Member(world.agent(name), tmp_path / name) for name in "abcdefg"]
+    agents = [world.agent(name) for name in "abcdefg"]
+    keys = {agent.name: agent.key.public_key().public_bytes_raw() for agent in agents}
+    sites = [Member(agent, tmp_path / agent.name, keys) for agent in agents]
     first_round(world, sites[:3], seed=1, cohort={"clients": list("abc")})
     first_round(world, sites[3:6], seed=2, cohort={"clients": list("def")})
     with pytest.raises(OperatorError, match=r"waiting can't help: .* could reveal g, .* from another model"):
@@ -267,6 +269,100 @@ def test_only_a_random_first_model_is_replaced(world: World, sites, is_random: b
     recipe = parse_recipe({"name": "t", "task": "t", "seed": 7, "cohort": {"min": min_sites}} | MASKED)
     run = world.store.runs.view(service(world).start_run(recipe, first_model, by="ada", is_random=is_random))
     assert (not run.has_model, run.recipe.seed != 7, "update of d" in run.why_model_replaced) == (is_replaced,) * 3
+
+
+@pytest.mark.parametrize(
+    ("changes", "setting"),
+    [({"strategy": {"max_weight": 5}}, "strategy.max_weight"), ({"train": {"steps": 3}}, "train.steps")],
+)
+def test_other_weights_need_another_model(world: World, sites: list[Member], changes: dict[str, Any], setting: str):
+    first = first_round(world, sites)
+    newest, first_model = (version.sha256 for version in world.store.runs.versions(first))
+    recipe = parse_recipe({"name": "t", "task": "t", "seed": 7} | MASKED | changes)
+    with pytest.raises(OperatorError, match=f"had another .*{setting}, .* the newest version of {first}"):
+        service(world).start_run(recipe, first_model, by="ada")
+
+    continued = service(world).start_run(recipe, newest, by="ada")
+    play(world, sites)
+    assert world.store.runs.view(continued).version == 1
+
+    sites[0].agent.knows += (CREATE,)
+    sites[0].agent.poll()
+    replaced = world.store.runs.view(service(world).start_run(recipe, first_model, by="ada", is_random=True))
+    assert not replaced.has_model and setting in replaced.why_model_replaced
+
+
+def test_small_sites_end_a_run_with_another_batch_size(world: World, sites: list[Member]):
+    first = first_round(world, sites)
+    second = start(world, **MASKED, train={"batch_size": 64})
+    attempt(world, sites)
+    why = Why.OTHER_WEIGHTS(run=first, setting="train.batch_size", what=Why.USE_OTHER_MODEL(run=first))
+    assert (world.store.runs.view(second).state, world.store.runs.view(second).reason) == ("failed", why)
+
+
+def demand_waiting(site: Member, demands: bool = True) -> None:
+    site.agent.knows = (*site.agent.knows, WAITING) if demands else site.agent.knows[:-1]
+    site.agent.poll()
+
+
+def test_a_run_and_its_continuation_wait_for_a_site_that_demands_it(world: World, sites: list[Member]):
+    demand_waiting(sites[3])
+    first = start(world, **MASKED, rounds=3)
+    play(world, sites)
+    assert sites[3].agent.assignment.waits and not sites[0].agent.assignment.waits
+
+    service(world).suspend("d", "ada")
+    why = Why.SITES_DEMAND_WAITING(clients="d", what=Why.END_WAITING(clients="d"))
+    for member in sites[:3]:
+        member.start()
+    assert why_waiting(world, first) == why
+
+    service(world).stop_run(first, "ada")
+    recipe = parse_recipe({"name": "t", "task": "t", "seed": 7} | MASKED)
+    second = service(world).start_run(recipe, world.store.runs.versions(first)[0].sha256, by="ada")
+    assert why_waiting(world, second) == why
+    demand_waiting(sites[3], demands=False)
+    play(world, sites[:3])
+    assert world.store.runs.view(second).version == 1
+
+
+def test_the_demand_outlasts_the_site(world: World, sites: list[Member]):
+    demand_waiting(sites[3])
+    run = start(world, **MASKED, rounds=3)
+    play(world, sites)
+    service(world).stop_run(run, "ada")
+    service(world).revoke("d", "ada")
+    service(world).resume_run(run, "ada")
+    assert why_waiting(world, run).code is Why.NO_SUM_ACCEPTED
+    assert world.store.runs.view(run).state == "failed"
+
+
+def test_a_demanding_site_does_not_join_a_run_that_began_without_it(world: World, sites: list[Member]):
+    demand_waiting(sites[3])
+    service(world).suspend("d", "ada")
+    run = start(world, **MASKED, rounds=3)
+    world.tick()
+    service(world).suspend("d", "ada", suspended=False)
+    play(world, sites[:3])
+    play(world, sites[:3])
+    assert world.store.runs.versions(run)[0].who == ("a", "b", "c")
+
+
+def test_others_may_drop_out_until_that_would_isolate_the_demanding_site(world: World, sites: list[Member]):
+    """The sums abcd, abd and acd give c and b, and so the sum of a and d."""
+    demand_waiting(sites[3])
+    run = start(world, **MASKED, rounds=5)
+    attempt(world, sites)
+    service(world).suspend("c", "ada")
+    play(world, [sites[0], sites[1], sites[3]])
+    assert world.store.runs.view(run).version == 2
+
+    service(world).stop_run(run, "ada")
+    service(world).suspend("c", "ada", suspended=False)
+    service(world).suspend("b", "ada")
+    service(world).resume_run(run, "ada")
+    why = why_waiting(world, run)
+    assert (why.code, why.values["clients"]) == (Why.SITES_DEMAND_WAITING, "b")
 
 
 def test_a_dropout_does_not_let_the_groups_reveal_a_site(world: World, tmp_path: Path):

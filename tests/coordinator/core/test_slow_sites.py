@@ -363,7 +363,7 @@ class TestSecrecy:
     def test_late_updates_hide_nobody(self, members: list[Member], summed: str, colluders: int, needed: int):
         member = members[0]
         member.start()
-        member.part._policy = SitePolicy(colluders=colluders)
+        member.part._masking = SitePolicy(colluders=colluders).masking
         survivors = bodies.dump("survivors", {"session": "0" * 64, "shared": "0" * 64, "survivors": [*summed]})
         with pytest.raises(PrivacyRefusal, match=f"a sum of {needed - 1} updates .* requires {needed}"):
             member.part.answer(Step(kind=StepKind.SURVIVORS, body=survivors))

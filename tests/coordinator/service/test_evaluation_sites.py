@@ -182,5 +182,5 @@ def test_users_cannot_download_the_sums_of_a_running_evaluation(sites: Consortiu
     version = {"run": evaluation_run, "n": 1, "sha256": "1" * 64, "bytes": 1, "contributors": [], "optimizer": None}
     with sites.world.store.db.write() as transaction:
         add_version(transaction, version)
-    with pytest.raises(NotFound, match="only for its sites"):
+    with pytest.raises(NotFound, match="only for the run's sites"):
         sites.console.version_file("1" * 64)

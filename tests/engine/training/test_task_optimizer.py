@@ -23,7 +23,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipes.training import Parallel, Train
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()

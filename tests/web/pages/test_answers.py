@@ -23,7 +23,7 @@ from ..federation import Federation, recipe
 from ..harness import PAGES as ADDRESSES
 from ..markup import text_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 VALUES = BaselineValues(metric="accuracy", people=300, by_site={"b": 0.7, "<a>": 0.5}, alone=0.81, federated=0.8)
 

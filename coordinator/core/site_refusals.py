@@ -1,0 +1,32 @@
+"""Explains the refusals that only a site can decide, because they depend on its rows. No further attempt helps."""
+
+from __future__ import annotations
+
+from murmur.protocol.reasons import Reason, Why, read
+
+from ..store import Store
+from ..store.attempts import Attempt
+from .cohort_draw import listed
+from .earlier_sums import EarlierSums, remedy_for_same_sites
+
+
+def why_refused_for_data(store: Store, attempt: Attempt) -> Reason | None:
+    """Return why a failed attempt ends its run, if sites have refused it for their rows or their weights."""
+    refusals = {
+        part.client: reason
+        for part in attempt.parts
+        for reason in read(part.reason).with_nested()
+        if reason.code in (Why.FEW_ROWS_DIFFER, Why.WEIGHTS_DIFFER)
+    }
+    if not refusals:
+        return None
+
+    first = next(iter(refusals.values()))
+    run = first.values["run"]
+    sums_of_run = (earlier for earlier in EarlierSums(store, attempt).all if earlier.attempt.key.run == run)
+    what = remedy_for_same_sites(attempt, next(sums_of_run, None))
+    if first.code is Why.WEIGHTS_DIFFER:
+        return Why.OTHER_WEIGHTS(run=run, setting=first.values["setting"], what=what)
+
+    clients = [client for client, reason in refusals.items() if reason.code is Why.FEW_ROWS_DIFFER]
+    return Why.ROWS_CHANGED(clients=listed(clients), n=first.values["n"], run=run, what=what)

@@ -1,0 +1,53 @@
+"""Sketches a site's training data, by which its agent notices that only a few rows have changed since a sum."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from murmur.protocol.row_sketch import RowSketch
+
+from ..compute.devices import default_device
+from ..compute.randomness import RandomState, seed_all
+from ..compute.raw_bytes import raw_bytes
+from ..compute.undo import States, untraced
+from .digests import NOT_COMPARABLE, digest_of
+from .sources import Stream, as_tensors, is_map_style
+from .state import DataState, data_parts
+
+ROWS_AT_ONCE = 256
+
+
+def sketch_dataset(dataset: Any, examples: int) -> RowSketch:
+    """Return the sketch of a data set, which leaves no trace in it. Examples that can't be compared are counted."""
+    if not isinstance(dataset, Stream) and is_map_style(dataset) and len(dataset) == examples:
+        contents = _tensor_rows(dataset) if as_tensors(dataset) else _examples(dataset)
+        state = States(RandomState(default_device()), DataState(data_parts("train", dataset)))
+        with untraced(state), suppress(Exception):  # the training has read them, so this is no fault to report
+            return RowSketch.of(contents, examples)
+    return RowSketch(rows=examples)
+
+
+def _tensor_rows(dataset: Any) -> Iterator[bytes]:
+    storage = as_tensors(dataset)
+    assert storage is not None
+    tensors, selected = storage
+    all_rows = torch.arange(len(dataset), device="cpu") if selected is None else selected
+
+    for rows in all_rows.split(ROWS_AT_ONCE):
+        parts = [tensor.detach()[rows.to(tensor.device)].cpu() for tensor in tensors]
+        table = torch.cat([raw_bytes(part).reshape(len(rows), -1) for part in parts], 1)
+        yield from (row.tobytes() for row in table.numpy())
+
+
+def _examples(dataset: Any) -> Iterator[bytes]:
+    device = default_device()
+    for row in range(len(dataset)):
+        seed_all(0, device)  # so that most augmentations give the same values each time
+        digest = digest_of(dataset[row])
+        if digest == NOT_COMPARABLE:
+            raise TypeError("the example has no values that can be compared")
+        yield digest

@@ -1,0 +1,60 @@
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler, TensorDataset
+
+from murmur.engine.data.row_sketches import sketch_dataset
+from murmur.engine.script.inside.training_data import sketch_of
+from murmur.protocol.row_sketch import RowSketch
+
+
+class Augmented(Dataset):
+    def __init__(self, x, y):
+        self.x, self.y = x, y
+        self.generator = np.random.default_rng(0)
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, row):
+        self.generator.random()
+        return self.x[row] + torch.rand(()), int(self.y[row])
+
+
+def tables() -> tuple[tuple[torch.Tensor, ...], tuple[torch.Tensor, ...]]:
+    """Return 300 rows, and the same in another order with one corrected label."""
+    x, y = torch.randn(300, 3), torch.zeros(300, dtype=torch.int64)
+    order = torch.randperm(300)
+    corrected = y.clone()
+    corrected[7] = 1
+    return (x, y), (x[order], corrected[order])
+
+
+@pytest.mark.parametrize("make", [TensorDataset, Augmented, lambda *parts: Subset(TensorDataset(*parts), range(300))])
+def test_one_corrected_label_is_one_changed_row(make):
+    before, after = (sketch_dataset(make(*table), 300) for table in tables())
+    assert after.changed_rows(before) == 1
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda *parts: parts,
+        lambda *parts: DataLoader(Augmented(*parts)),
+        lambda *parts: DataLoader(TensorDataset(*parts), sampler=SubsetRandomSampler(range(300))),
+    ],
+)
+def test_the_same_holds_for_the_data_of_a_script(make):
+    before, after = (sketch_of(make(*table), 300) for table in tables())
+    assert after.changed_rows(before) == 1
+
+
+def test_reading_leaves_no_trace():
+    dataset = Augmented(*tables()[0])
+    state = torch.get_rng_state()
+    sketch_dataset(dataset, 300)
+    assert torch.get_rng_state().equal(state) and dataset.generator.random() == np.random.default_rng(0).random()
+
+
+def test_what_cannot_be_compared_is_counted():
+    assert sketch_dataset([object(), object()], 2) == sketch_of(2, 2) == RowSketch(rows=2)
