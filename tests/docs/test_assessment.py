@@ -4,15 +4,20 @@ import re
 from pathlib import Path
 
 DOCS = Path(__file__).parents[2] / "docs"
-SECURITY = (DOCS / "reference" / "security.md").read_text()
+SECURITY = "\n".join(page.read_text() for page in DOCS.glob("reference/security*.md"))
 EVIDENCE_FILE = DOCS / "contributing" / "evidence.md"
 EVIDENCE = EVIDENCE_FILE.read_text()
 
 LINK = re.compile(r"\[([^\]]+)\]\([^)]+\)")
 TEST_LINK = re.compile(r'\[test\]\((\.\./\.\./tests/[\w/]+\.py) "(test_\w+)"\)')
 TABLE = re.compile(r"^(\|.*\|)\n\|[-|]+\n((?:\|.*\n)+)", re.MULTILINE)
-# The headers of two tables that only give an overview.
-OVERVIEWS = ("| Party | Learns | Does not learn |", "| Data | Who can read it | How long it is kept |")
+# The headers of the tables that only give an overview.
+OVERVIEWS = (
+    "| Party | Learns | Does not learn |",
+    "| Data | Who can read it | How long it is kept |",
+    "| Subject | Risk |",
+    "| Between two sums | Must be the same, or differ by | If not, ordinary work |",
+)
 
 
 def rows(page: str) -> list[str]:
