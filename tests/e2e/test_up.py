@@ -104,17 +104,34 @@ class Slope:
 def test_sites_train_on_shares_with_one_warning_and_the_next_up_uses_the_changed_task(tmp_path: Path):
     command = [sys.executable, "-m", "murmur", "up", "task.py:Slope", "--sites", "4", "--port", free_port(), "--exit"]
     command += ["--set", "rounds=1", "--set", "train.lr=0.1", "--set", "train.batch_size=10"]
-    with_contract = SLOPE + '\n    contract = {"columns": ["x"]}\n'
 
-    for task, options, slope, warnings in ((with_contract, [], 2, 1), (SLOPE, ["-o", "slope=-3.0"], -3, 0)):
+    def up(task: str, *options: str) -> subprocess.CompletedProcess[str]:
         (tmp_path / "task.py").write_text(task)
-        done = subprocess.run([*command, *options], cwd=tmp_path, capture_output=True, text=True, timeout=300)
+        return subprocess.run([*command, *options], cwd=tmp_path, capture_output=True, text=True, timeout=300)
+
+    def assert_trained(done: subprocess.CompletedProcess[str], folder: str, weight: float) -> None:
         assert done.returncode == 0, done.stdout + done.stderr
         assert "Updates are masked" in done.stdout and "&next=/runs/my-task-" in done.stdout and "error" in done.stdout
-        assert done.stderr.count("warning: the contract names its columns and the data doesn't") == warnings
-        # One step at each site, weighted by its rows, is one step on all ten rows, whose mean square is 0.385.
-        weight = load_file(tmp_path / "murmur-up" / "model.safetensors")["weight"]
-        torch.testing.assert_close(weight, torch.tensor([[0.1 * 2 * slope * 0.385]]), atol=1e-4, rtol=0)
+        trained = load_file(tmp_path / folder / "model.safetensors")["weight"]
+        torch.testing.assert_close(trained, torch.tensor([[weight]]), atol=1e-4, rtol=0)
+
+    # One step at each site, weighted by its rows, is one step on all ten rows, whose mean square is 0.385.
+    step = 0.1 * 2 * 0.385
+    warning = "warning: the contract names its columns and the data doesn't"
+
+    first = up(SLOPE + '\n    contract = {"columns": ["x"]}\n')
+    assert_trained(first, "murmur-up", 2 * step)
+    assert first.stderr.count(warning) == 1
+
+    # The model is the same, and only two or three rows differ at each site.
+    refused = up(SLOPE, "-o", "slope=-3.0")
+    assert refused.returncode == 1 and "fewer than 5 rows have changed" in refused.stdout
+    assert "choose another folder with --dir" in " ".join(refused.stderr.split())
+    assert_trained(up(SLOPE, "-o", "slope=-3.0", "--dir", "again"), "again", -3 * step)
+
+    changed = up(SLOPE.replace("zeros_", "ones_"), "-o", "slope=-3.0")
+    assert_trained(changed, "murmur-up", 1 + (-3 - 1) * step)
+    assert warning not in changed.stderr
     wait_until(lambda: not processes_of(tmp_path), 5, "no process is left")
 
 

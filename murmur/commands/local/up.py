@@ -164,7 +164,7 @@ def _train(
             open_in_browser(link)
 
         if watch(federation.client, run_id, as_json=False, started=True) != 0:
-            fail(f"the run did not finish. The sites' logs are in {folder / 'logs'}", FAILED)
+            fail(f"the run did not finish. {_next_step(federation, run_id, folder)}", FAILED)
         model_file = folder / "model.safetensors"
         federation.client.pull(federation.client.versions(run_id)[0].sha256, model_file)
         out.print(f"The model is in [bold]{plain(model_file)}[/].", soft_wrap=True)
@@ -253,6 +253,16 @@ def _start_run(
         federation.wait_for_sites()
         code = code_digest(entry.reference)
         return federation.client.start_run(recipe, first.file, code=code, profile=first.profile)
+
+
+def _next_step(federation: LocalFederation, run_id: str, folder: Path) -> str:
+    """Return what helps after a failed run. All data is the user's, so new sites may repeat what these refuse."""
+    from murmur.protocol.reasons import Why
+
+    reasons = federation.client.run(run_id).run.why.with_nested()
+    if any(reason.code in (Why.ROWS_CHANGED, Why.OTHER_WEIGHTS) for reason in reasons):
+        return f"The sites in {folder} remember earlier runs: for a new trial, choose another folder with --dir"
+    return f"The sites' logs are in {folder / 'logs'}"
 
 
 def _print_script_warnings(federation: LocalFederation, names: list[str]) -> None:
