@@ -76,14 +76,14 @@ class TaskRunner:
         return replace(result, code=self._code, findings=tuple(self._session.findings.findings))
 
     def _sketch_rows(self, examples: int) -> RowSketch:
-        """Return the sketch of the training data, which is computed once while the task stays loaded."""
+        """Return the sketch of the training data, which is computed once each time that the data is read."""
+        if is_script(self._task):  # each start of it reads the data again
+            return self._task.sketch_rows()
+        if kind_of(self._task) is TaskKind.WORKER:  # it reads its data itself
+            return RowSketch(rows=examples)
+
         if self._sketch is None or self._sketch.rows != examples:
-            if is_script(self._task):
-                self._sketch = self._task.sketch_rows()
-            elif kind_of(self._task) is TaskKind.WORKER:  # it reads its data itself
-                self._sketch = RowSketch(rows=examples)
-            else:
-                self._sketch = sketch_dataset(self._session.data("train"), examples)
+            self._sketch = sketch_dataset(self._session.data("train"), examples)
         return self._sketch
 
     def _create(self, job: Job) -> Result:

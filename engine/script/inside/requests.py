@@ -17,6 +17,7 @@ from torch import Tensor
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
 from murmur.protocol.recipes.own_settings import require_enough_epochs
+from murmur.protocol.row_sketch import RowSketch
 
 from ...compute.randomness import seeded
 from ...data.names import name_lists
@@ -75,6 +76,7 @@ class Requests:
         self._words = words
         self._examples = 0
         self._batches = 0
+        self._sketch: RowSketch | None = None
         self._last_place = 0  # of the last epoch that it has begun, among the loop's numbers
         self._has_ended = False  # whether an earlier start has run the code after the loop
 
@@ -93,7 +95,9 @@ class Requests:
         return example_at(self._script.loop.data, row)
 
     def sketch_rows(self) -> dict[str, Any]:
-        return sketch_of(self._script.loop.data, self._examples).model_dump()
+        if self._sketch is None:
+            self._sketch = sketch_of(self._script.loop.data, self._examples)
+        return self._sketch.model_dump()
 
     def metric_names(self) -> list[str]:
         with self._fixed_seed(), self._evaluating():
