@@ -50,8 +50,8 @@ class SumsRefused(OperatorError):
 
 def earlier_values(client: Client, recipe: Recipe, own_values: str) -> EarlierValues | None:
     """Return the task's newest values that have all those of `own_values` which sums can give; None if none do."""
-    own = parse_values(own_values)
-    needed = {name for name, value in own.items() if value.has_sums}
+    sample_values = parse_values(own_values)
+    needed = {name for name, value in sample_values.items() if value.has_sums}
 
     for run in client.runs(task=recipe.task):
         if run.recipe.run_kind is not RunKind.SHARED or run.state != "finished":
@@ -61,8 +61,8 @@ def earlier_values(client: Client, recipe: Recipe, own_values: str) -> EarlierVa
         except NotFound:  # its file was deleted
             continue
         pooled = {name: value for name, value in parse_values(text).items() if value.is_pooled}
-        if all(name in pooled and _form_of(pooled[name]) == _form_of(own[name]) for name in needed):
-            values = format_values(own | {name: pooled[name] for name in needed})
+        if all(name in pooled and _form_of(pooled[name]) == _form_of(sample_values[name]) for name in needed):
+            values = format_values(sample_values | {name: pooled[name] for name in needed})
             is_current = without_sums(text) == without_sums(own_values) and _has_same_code(client, recipe, run)
             return EarlierValues(run, values, is_current)
     return None

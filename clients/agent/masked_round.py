@@ -73,7 +73,7 @@ class MaskedPart:
             me,
             identity.key,
             policy=policy.masking,
-            known={},  # `PeerJournal.check_peers` decides, because it also knows the fingerprints in the policy
+            known={},  # `PeerKeys.check` decides, because it also knows the fingerprints in the policy
             joined=_JoinedAttempts(memory),
         )
         self._rows: RowSketch | None = None

@@ -214,7 +214,7 @@ class EarlierSums:
 
     @cached_property
     def _assignment(self) -> Assignment:
-        return _any_assignment(self._attempt)
+        return any_assignment(self._attempt)
 
     @cached_property
     def _agreed(self) -> dict[str, frozenset[str]]:
@@ -287,19 +287,19 @@ def _is_same_round(first: Attempt, second: Attempt) -> bool:
 
 @lru_cache(maxsize=MAX_CACHED_ATTEMPTS)
 def _entries_of(earlier: UnmaskedSum) -> dict[str, Any]:
-    return entries_of_sum(_any_assignment(earlier.attempt), earlier.members)
+    return entries_of_sum(any_assignment(earlier.attempt), earlier.members)
 
 
 @lru_cache(maxsize=MAX_CACHED_ATTEMPTS)
 def _weights_of(earlier: UnmaskedSum) -> SiteWeights:
-    return SiteWeights.of(_any_assignment(earlier.attempt))
+    return SiteWeights.of(any_assignment(earlier.attempt))
 
 
 @lru_cache(maxsize=MAX_CACHED_ATTEMPTS)
 def _contributors_to(earlier: UnmaskedSum) -> list[str]:
-    return contributors(_any_assignment(earlier.attempt), earlier.members)
+    return contributors(any_assignment(earlier.attempt), earlier.members)
 
 
-def _any_assignment(attempt: Attempt) -> Assignment:
+def any_assignment(attempt: Attempt) -> Assignment:
     """Return an assignment with an attempt's model and settings. The rules don't depend on its client or cohort."""
     return preliminary_assignment(attempt, "any", fence=1, online=())

@@ -16,9 +16,9 @@ from murmur.protocol.recipe import SEEDS
 
 from ..store import Store
 from .cohort_draw import CohortDraw, listed
-from .earlier_sums import EarlierSums, trains_model
+from .earlier_sums import EarlierSums, any_assignment, trains_model
 from .endless_waits import first_attempt, sites_for
-from .first_model import Start, preliminary_assignment
+from .first_model import Start
 from .waits import why_absent
 
 
@@ -45,7 +45,7 @@ def new_first_model(store: Store, start: Start) -> NewFirstModel | None:
     # The same seed, sites and weights give the same model again, so that runs with a fixed seed stay comparable.
     inputs: list[object] = [start.recipe.seed, names]
     if conflict.setting:
-        inputs.append(SiteWeights.of(preliminary_assignment(attempt, "any", fence=1, online=())))
+        inputs.append(SiteWeights.of(any_assignment(attempt)))
     seed = int(sha256_hex(canonical_json(inputs)), 16) % SEEDS
 
     run = conflict.earlier.attempt.key.run

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -24,18 +24,16 @@ ROWS_AT_ONCE = 256
 def sketch_dataset(dataset: Any, examples: int) -> RowSketch:
     """Return the sketch of a data set, which leaves no trace in it. Examples that can't be compared are counted."""
     if not isinstance(dataset, Stream) and is_map_style(dataset) and len(dataset) == examples:
-        contents = _tensor_rows(dataset) if as_tensors(dataset) else _examples(dataset)
+        storage = as_tensors(dataset)
+        contents = _tensor_rows(*storage, examples) if storage else _examples(dataset)
         state = States(RandomState(default_device()), DataState(data_parts("train", dataset)))
         with untraced(state), suppress(Exception):  # the training has read them, so this is no fault to report
             return RowSketch.of(contents, examples)
     return RowSketch(rows=examples)
 
 
-def _tensor_rows(dataset: Any) -> Iterator[bytes]:
-    storage = as_tensors(dataset)
-    assert storage is not None
-    tensors, selected = storage
-    all_rows = torch.arange(len(dataset), device="cpu") if selected is None else selected
+def _tensor_rows(tensors: Sequence[torch.Tensor], selected: torch.Tensor | None, examples: int) -> Iterator[bytes]:
+    all_rows = torch.arange(examples, device="cpu") if selected is None else selected
 
     for rows in all_rows.split(ROWS_AT_ONCE):
         parts = [tensor.detach()[rows.to(tensor.device)].cpu() for tensor in tensors]
