@@ -139,7 +139,7 @@ def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
     method = attempt.recipe.method
     if method.feature and method.feature not in site.capabilities:
         return Why.UPGRADE_NEEDED(algorithm=method.title)
-    if attempt.recipe.train.first_passes and ONE_SUM not in site.capabilities:
+    if attempt.recipe.train.has_pace and ONE_SUM not in site.capabilities:
         return Why.UPGRADE_NEEDED(algorithm=f"{method.name} of 0.6.0")
     if reported and reported.code in (Why.BUSY, Why.QUEUED):
         return None

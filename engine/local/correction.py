@@ -80,7 +80,7 @@ class Correction(LocalRule):
         self._steps = np.zeros(len(self._places))
         self._distances = np.zeros(len(self._places))  # how far SGD moves each parameter for a gradient of 1
         counters = {"steps": torch.from_numpy(self._steps), "distances": torch.from_numpy(self._distances)}
-        devices = {name: offset.device for name, offset in self._offsets.items()} if job.train.first_passes else {}
+        devices = {name: offset.device for name, offset in self._offsets.items()} if job.train.has_pace else {}
         self._spikes = SpikeLimit(devices, self._stored)
         self.state = self._sums | counters | self._spikes.largest
 
@@ -122,7 +122,7 @@ class Correction(LocalRule):
 
         kept = own | {name + OFFSET: self._offsets[name].cpu() for name in own}
         kept[_ROUND] = torch.tensor(self._job.round)
-        if self._distances.any() and self._job.train.first_passes:
+        if self._distances.any() and self._job.train.has_pace:
             kept[_HALF_STEPS] = torch.tensor(True)
             kept |= {name: norm.cpu() for name, norm in self._spikes.largest.items()}
         sent = self._sent(own, self._distances * scale)
@@ -141,7 +141,7 @@ class Correction(LocalRule):
                 add_offset(gradient, self._offsets[name], loss_scale, total=self._sums[name])
                 self._steps[self._places[name]] += 1
             else:
-                if self._job.train.first_passes:
+                if self._job.train.has_pace:
                     self._spikes.apply(name, gradient, loss_scale)
                 add_offset(gradient, self._offsets[name], loss_scale)
                 self._distances[self._places[name]] += distance

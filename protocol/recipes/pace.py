@@ -21,7 +21,7 @@ from .training import Train
 MAX_PASSES = 20  # in one epoch
 LEAST_ROWS = 1000
 EXAMPLE_BITS = 4  # significant ones of the pooled examples
-_FULL_ROUNDS = 10  # in a run without `train.first_passes`, later ones have half the passes
+_FULL_ROUNDS = 10  # in a run without `train.has_pace`, later ones have half the passes
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -114,7 +114,7 @@ class Pace:
 
     def _batches_in(self, round: int) -> int:
         loader = self.loader
-        if not self.train.first_passes:
+        if not self.train.has_pace:
             sizes = {"examples": loader.examples, "batch_size": loader.batch_size, "rounds": self.rounds}
             return loader.batches * passes_per_epoch(**sizes, pooled_examples=self.pooled_examples, round=round)
 
@@ -141,7 +141,7 @@ def rounded_examples(examples: int) -> int:
 
 
 def passes_per_epoch(*, examples: int, pooled_examples: int, batch_size: int, round: int, rounds: int) -> int:
-    """Return a site's passes in each epoch of a run without `train.first_passes`, as release 0.5.0 starts them.
+    """Return a site's passes in each epoch of a run without `train.has_pace`, as release 0.5.0 starts them.
 
     For example, a site with a quarter of the data has 1, 5 and 6 passes in a run of three rounds.
     """

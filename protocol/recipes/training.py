@@ -231,6 +231,11 @@ class Train(Section):
             return examples // batch_size
         return -(-examples // batch_size)  # rounded up
 
+    @property
+    def has_pace(self) -> bool:
+        """Whether `auto` follows `pace.py` from round 1. A run from release 0.5.0 keeps its earlier rule."""
+        return self.first_passes > 0
+
     def rounds_per_epoch(self, rounds: int) -> int:
         """Return into how many rounds `auto` divides each epoch, in a run with these rounds."""
         return max(1, rounds // self.total_epochs) if self.total_epochs else 1

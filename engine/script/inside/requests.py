@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from ...compute.randomness import seeded
 from ...data.names import name_lists
 from ...local.choose import rule_for
 from ...local.passes import plan_epoch
+from ...local.rule import LocalRule
 from ...model.onnx import export_module
 from ...task.check_result import CheckResult, yellow
 from ...task.job import Job
@@ -163,27 +164,14 @@ class Requests:
         """Run a round's epochs."""
         script = self._script
         job = Job.from_json(turn[0])
-        per_round = job.train.epochs
-        ended_epochs, part = divmod(job.round - 1, job.rounds_per_epoch)
-        if not script.command.max_examples:
-            rounds = max(job.rounds // job.rounds_per_epoch, ended_epochs + 1)
-            require_enough_epochs(len(self._state.numbers), script.loop.unit, rounds, per_round)
-        first = ended_epochs * per_round
-        numbers = self._state.numbers[first : first + per_round]
+        first, numbers = self._epochs_of_round(job)
         continues_epoch = script.passes.is_open and self._last_place == first
-
-        ranks = script.torchrun.training_ranks
-        deadline = None if seconds is None else monotonic() + seconds
-
-        def is_out_of_time() -> bool:
-            if deadline is None or script.loops.is_in_join:
-                return False
-            return bool(ranks.sum([monotonic() >= deadline])[0])
+        is_out_of_time = partial(self._is_past, None if seconds is None else monotonic() + seconds)
 
         # A single epoch always begins, also if the rest of a missed one has taken all the time.
         may_omit_epochs = is_out_of_time if len(numbers) > 1 else lambda: False
         script.course.begin_round(() if continues_epoch else numbers, is_out_of_time=may_omit_epochs)
-        script.course.trains_after_end = bool(ranks.sum([script.course.trains_after_end])[0])
+        script.course.trains_after_end = self._holds_in_any_process(script.course.trains_after_end)
         if not continues_epoch:
             script.reported = {}
         training_before = script.progress.training
@@ -196,18 +184,14 @@ class Requests:
                 yield
         self._last_place = first + len(numbers) - script.course.epochs_left - 1
         script.course.begin_round(())
-        if part < job.rounds_per_epoch - 1 and not script.passes.is_open and not script.command.max_examples:
+        ends_epoch = job.round % job.rounds_per_epoch == 0
+        if not ends_epoch and not script.passes.is_open and not script.command.max_examples:
             raise OperatorError(ENDED_BEFORE_ROUNDS).without_data()  # the other sites' sums would lack this one
 
-        is_unrepeated = script.passes.was_cut_short or (not script.passes.begun and planned_batches > self._batches)
         if script.course.position is Position.AFTER_LOOP and script.progress.training == training_before:
             script.findings.add(NOT_TRAINED)
-        elif rule.findings:
-            script.findings.add(*rule.findings)
-        elif job.method.has_controls and numbers and not rule.was_applied:
-            script.findings.add(NOT_CORRECTED)
-        elif job.method.repeats_data and is_unrepeated and script.progress.steps > len(numbers):
-            script.findings.add(NOT_REPEATED)
+        else:
+            script.findings.add(*self._method_warnings(job, rule, len(numbers), planned_batches))
 
         passes = script.passes.of_round
         if script.course.position is not Position.AFTER_TRAINING:
@@ -252,6 +236,38 @@ class Requests:
         exported = export_module(*self._test.for_onnx(), Path(to), facts)
         return {"bytes": exported.bytes, "difference": exported.difference, "rows": exported.rows}
 
+    def _epochs_of_round(self, job: Job) -> tuple[int, Sequence[Any]]:
+        """Return the place of a round's first epoch in the script's loop, and the numbers of the round's epochs."""
+        script = self._script
+        per_round = job.train.epochs
+        ended_epochs = (job.round - 1) // job.rounds_per_epoch
+        if not script.command.max_examples:
+            rounds = max(job.rounds // job.rounds_per_epoch, ended_epochs + 1)
+            require_enough_epochs(len(self._state.numbers), script.loop.unit, rounds, per_round)
+        first = ended_epochs * per_round
+        return first, self._state.numbers[first : first + per_round]
+
+    def _is_past(self, deadline: float | None) -> bool:
+        if deadline is None or self._script.loops.is_in_join:
+            return False
+        return self._holds_in_any_process(monotonic() >= deadline)
+
+    def _holds_in_any_process(self, condition: bool) -> bool:
+        return bool(self._script.torchrun.training_ranks.sum([condition])[0])
+
+    def _method_warnings(self, job: Job, rule: LocalRule, epochs: int, planned_batches: int) -> Sequence[CheckResult]:
+        """Return the warnings of a round in which the script has kept the run's method from its work."""
+        script = self._script
+        if rule.findings:
+            return [*rule.findings]
+        if job.method.has_controls and epochs and not rule.was_applied:
+            return [NOT_CORRECTED]
+
+        is_unrepeated = script.passes.was_cut_short or (not script.passes.begun and planned_batches > self._batches)
+        if job.method.repeats_data and is_unrepeated and script.progress.steps > epochs:
+            return [NOT_REPEATED]
+        return []
+
     def _plan_passes(self, job: Job, is_out_of_time: Callable[[], bool], continues_epoch: bool) -> int:
         """Prepare the passes of a round's epochs, and return how many batches each will probably have in it."""
         script = self._script
@@ -264,7 +280,7 @@ class Requests:
 
         passes.plan = PassPlan(
             of_epoch=partial(plan_epoch, job),
-            stretches_rates=job.train.first_passes > 0,
+            stretches_rates=job.train.has_pace,
             schedulers=self._state.schedulers,
             is_out_of_time=is_out_of_time,
         )
