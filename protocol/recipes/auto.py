@@ -56,7 +56,7 @@ def fitted_to_data(recipe: Recipe, pooled_examples: int) -> Recipe:
         return recipe
     epochs = recipe.train.total_epochs
     affordable = pooled_examples // LEAST_ROWS - 1  # the round that ends the first pass may be twice as long
-    fewest = max(2, recipe.train.first_passes // epochs)
+    fewest = max(2, recipe.train.first_passes)  # a whole pass in each, at sites of equal size
     return _with_rounds_per_epoch(recipe, epochs, min(recipe.rounds_per_epoch, max(affordable, fewest)))
 
 

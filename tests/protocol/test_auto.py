@@ -55,7 +55,7 @@ def test_a_stored_recipe_resolves_to_itself_and_to_its_epochs_with_another_strat
     assert not {"total_epochs", "first_passes"} & fedavg.train.model_dump().keys()
 
 
-@pytest.mark.parametrize(("epochs", "examples", "rounds"), [(1, 10**6, 16), (1, 8000, 7), (1, 500, 4), (3, 500, 6)])
+@pytest.mark.parametrize(("epochs", "examples", "rounds"), [(1, 10**6, 16), (1, 8000, 7), (1, 500, 4), (3, 500, 12)])
 def test_little_data_lowers_the_rounds(epochs: int, examples: int, rounds: int):
     assert fitted_to_data(resolved({}, length=epochs).recipe, examples).rounds == rounds
 
