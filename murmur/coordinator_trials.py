@@ -6,11 +6,13 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
+from typing import NamedTuple
 
 from murmur.client import Client
 from murmur.privacy.dp.plan import event_of
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
+from murmur.protocol.preparation import ValuesRequest
 from murmur.protocol.reasons import Reason, Why, read
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.profile import TaskProfile
@@ -27,6 +29,16 @@ MAX_NEW_MODELS = 5  # for one trial; a resumed search may have to pass those of 
 _NEEDS_OTHER_MODEL = (Why.EARLIER_CLIENTS_NEEDED, Why.NO_SUM_ACCEPTED, Why.OTHER_WEIGHTS, Why.ROWS_CHANGED)
 
 
+class WithoutValues(NamedTuple):
+    """A first model that waits for the sites' shared values: its weights, or None if the sites create these too."""
+
+    weights: Path | None
+    request: ValuesRequest
+
+
+FirstModels = Callable[[Recipe], AbstractContextManager[Path | WithoutValues]]
+
+
 class CoordinatorTrials:
     """A search's backend that runs trials one after the other on a coordinator, and stops pruned ones.
 
@@ -40,7 +52,7 @@ class CoordinatorTrials:
     def __init__(
         self,
         client: Client,
-        first_model: Callable[[Recipe], AbstractContextManager[Path]],
+        first_model: FirstModels,
         search_name: str,
         profile: Callable[[Recipe], TaskProfile | None] | None = None,
     ) -> None:
@@ -136,7 +148,7 @@ class CoordinatorTrials:
 
         current, following = (self._recipe_of(attempt, self._seed_offset + step) for step in (0, 1))
         with self._first_model(current) as path, self._first_model(following) as other_path:
-            return are_independent(path, other_path)
+            return isinstance(path, Path) and isinstance(other_path, Path) and are_independent(path, other_path)
 
     def _record_sites(self, attempt: RunningTrial, detail: RunDetail) -> None:
         """Store with a trial whose test data its value is from, and log a warning if the one before it had other."""
@@ -174,8 +186,9 @@ class CoordinatorTrials:
         same_runs = (run for run in self._client.runs(name=recipe.name) if run.recipe == stored)
         if active_id := next((run.id for run in same_runs if run.state not in OVER), None):
             return active_id
-        with self._first_model(recipe) as path:
-            return self._client.start_run(recipe, path, profile=profile)
+        with self._first_model(recipe) as first:
+            model, values = first if isinstance(first, WithoutValues) else (first, None)
+            return self._client.start_run(recipe, model, profile=profile, values=values)
 
     def _recipe_of(self, attempt: RunningTrial, seed_offset: int) -> Recipe:
         """Return the recipe of a trial's run."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 from murmur.client import Client
-from murmur.coordinator_trials import CoordinatorTrials
+from murmur.coordinator_trials import CoordinatorTrials, FirstModels
 from murmur.privacy.dp.plan import event_of
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
@@ -48,7 +47,7 @@ def tune(
     clients: int | None = None,
     options: Mapping[str, Any] | None = None,
     coordinator: Client | None = None,
-    first_model: Callable[[Recipe], AbstractContextManager[Path]] | None = None,
+    first_model: FirstModels | None = None,
     on_start: Callable[[int, Mapping[str, Value]], None] | None = None,
     on_trial: Callable[[Trial], None] | None = None,
     init: Path | str | None = None,

@@ -209,6 +209,12 @@ class NoTrainingData(OperatorError):
     title = "This site has only test data, so it measures only the final version"
 
 
+class ValuesMissing(OperatorError):
+    """The code asks `murmur.shared` for a value that it was not given, and that the sites could compute."""
+
+    code = "values_missing"
+
+
 class Unavailable(MurmurError):
     code = "unavailable"
     status = 503

@@ -21,6 +21,7 @@ RUN_LR = "run_lr"  # reads the learning rate before its decay
 AUTO_STRATEGY = "auto_strategy"  # repeats its data, and downloads and sends control variates
 KEPT_WORK = "kept_work"  # keeps training when an attempt ends, and sends the same update in the next
 ONE_SUM = "one_sum"  # has the variants of SCAFFOLD and `auto` in `methods`, and reads train.first_passes
+PREPARES = "prepares"  # gets shared values for a first model, and compares that with the other sites'
 
 
 class Introduction(NamedTuple):
@@ -49,6 +50,9 @@ OLDER_AGENTS = {
         (0, 6),
         "a new run has two sums, or is refused if these would reveal a site, and auto has whole epochs in each round; "
         "a running one leaves it out",
+    ),
+    PREPARES: Introduction(
+        (0, 6), "it builds no first model with shared values or by comparison, and approves the values separately"
     ),
 }
 FEATURES = ",".join(OLDER_AGENTS)  # every agent of this release has these

@@ -27,6 +27,8 @@ class Why(Enum):
     TOO_FEW_WITH_TASK = "{n} sites are online with the task {task}, {needed} are needed"
     TOO_FEW_GROUPS = "{n} of {groups} groups have {fewest} sites online, {needed} groups are needed"
     NO_CREATOR = "no online site creates first models; their policy forbids it, or their agents are too old"
+    DECISIONS_AWAITED = "the shared values should have all sites, and {clients} can't take part yet"
+    VALUES_AWAITED = "the sites are computing the shared values, in run {run}"
     REPEATERS_OFFLINE = "only the same sites can repeat a sum that was partly unmasked; offline: {clients}"
     UNMASKERS_OFFLINE = "too few sites are online to unmask the sum; offline: {clients}"
     TOO_FEW_READY = "{n} sites are ready, {needed} are needed"
@@ -158,6 +160,15 @@ class Why(Enum):
     CRASHED = "it crashed during its work"
     # why an attempt fails, or a run pauses or ends
     NOT_CREATED = "the first model was not created"
+    VALUES_FAILED = "the sites could not compute the shared values in run {run}: {why}"
+    MODELS_DIFFER = (
+        "the sites' first models differ in {what}, so none may leave its site. Compute it from values of "
+        "murmur.shared, or give its random generator a seed. Or start from a stored model, or ask a site to set "
+        "create_models = true in its policy"
+    )
+    TENSOR = "the tensor {name}"
+    TENSOR_NAMES = "the names of their tensors"
+    FROZEN_PART = "their frozen part"
     GROUPS_LEFT = "too few groups remained while {state}: {n} of the {needed} needed"
     CLIENTS_LEFT = "too few sites remained while {state}: {n} of the {needed} needed"
     SHARES_LEFT = "too few shares of {clients} left while {state}, {threshold} needed: the sum cannot be unmasked"

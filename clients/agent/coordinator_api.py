@@ -39,6 +39,7 @@ from murmur.protocol.messages import (
     Work,
 )
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.preparation import PreparationAnswer
 from murmur.protocol.recipes.profile import TaskReport
 from murmur.protocol.site_code import RanCode
 from murmur.protocol.site_errors import ErrorText
@@ -273,6 +274,10 @@ class Link(Transfers):
     def report_task(self, assignment: Assignment, report: TaskReport) -> None:
         """Report the task's own settings, before a first model. An earlier coordinator raises NotFound."""
         self.signed(f"{assignment_path(assignment)}/settings", message_json(report), Accepted)
+
+    def prepare(self, assignment: Assignment, answer: PreparationAnswer) -> None:
+        """Complete an assignment in round 0 without a model."""
+        self.signed(f"{assignment_path(assignment)}/preparation", message_json(answer), Accepted)
 
     def fail(self, assignment: Assignment, failure: Failure, *, tries: int = 8) -> None:
         """Report that this client will not deliver an assignment, giving up after `tries` attempts."""

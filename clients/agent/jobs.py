@@ -43,6 +43,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         disclosure_limits = {"shares_totals": site.settings.share_totals == "yes"}
 
     settings = site.settings
+    preparation = assignment.preparation
     return Job(
         id=f"{assignment.id}.{assignment.fence}",
         kind=assignment.kind.value,
@@ -60,6 +61,8 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         rounds=assignment.rounds,
         # With create_models = "random", a job of the kind CREATE refuses a model with loaded or computed weights.
         random_only=settings.policy.create_models is not True,
+        may_compare=preparation is not None and preparation.may_compare,
+        shared=preparation.values if preparation else None,
         client=settings.name,
         checkpoint=work.checkpoint if settings.policy.resume else None,
         checkpoint_s=settings.checkpoint_s,

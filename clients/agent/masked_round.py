@@ -98,7 +98,8 @@ class MaskedPart:
         match step.kind:
             case StepKind.ROSTER:  # the other clients' keys
                 shares = self._session.share(step.body)
-                self._admit(self._session.peers)
+                keys = self._journal.keys
+                self._masking = keys.admit_round(self._session.peers, self._policy, self._terms, self._read_partners)
                 return AnswerKind.SHARES, shares
             case StepKind.INBOX:  # the shares that the other clients encrypted for this one
                 self._session.open(step.body)
@@ -120,14 +121,6 @@ class MaskedPart:
                 return AnswerKind.REVEAL, unmasking_shares
             case _:
                 raise PeerError(f"{step.kind} asks for nothing")
-
-    def _admit(self, peers: Mapping[str, bytes]) -> None:
-        """Check the round's keys. Those of the site's first masked run are pinned, and later ones are not."""
-        keys = self._journal.keys
-        if self._policy.accept_new and not keys.known():
-            keys.remember(self._read_partners())
-        keys.check(peers, self._policy)
-        self._masking = keys.admit(peers, self._policy, self._terms)
 
     def write(self, path: Path, result: Result) -> None:
         """Write the trainer's result as the masked upload. The file alone reveals nothing.

@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 import json
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
@@ -38,6 +38,7 @@ CODE_BYTES = 10  # of the code for a list of keys
 CODE_ITERATIONS = 100_000  # make it too costly for a coordinator to search for two lists with one code
 
 Standing = Literal["pinned", "new", "changed"]
+ReadPartners = Callable[[], Mapping[str, bytes]]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -99,6 +100,15 @@ class PeerKeys:
 
         self._ask_staff({name: peers[name] for name in refusals})
         raise next(iter(refusals.values()))
+
+    def admit_round(
+        self, peers: Mapping[str, bytes], policy: SitePolicy, terms: SecureTerms, read_partners: ReadPartners
+    ) -> Policy:
+        """Check and admit a round's keys. In the site's first masked run, first pin those of all the run's sites."""
+        if policy.accept_new and not self.known():
+            self.remember(read_partners())
+        self.check(peers, policy)
+        return self.admit(peers, policy, terms)
 
     def admit(self, peers: Mapping[str, bytes], policy: SitePolicy, terms: SecureTerms) -> Policy:
         """Admit the checked keys of a round, and return the site's policy with the unpinned ones as colluders.

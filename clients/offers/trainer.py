@@ -55,7 +55,8 @@ class OfferTrainer:
         """Run a job. Raises NotAllowed unless its code is accepted, and otherwise as `Trainer.run` does."""
         settings = self._settings()
         require_accepted(self._offers, settings, self._task, job.task_sha256)
-        if job.kind == "create" and job.random_only:
+        needs_comparison = job.kind == "create" and job.random_only  # what offered code says of that doesn't count
+        if needs_comparison and not job.may_compare:
             raise NotAllowed(
                 "this site can't tell whether offered code puts data into a first model: start the run with --offer"
             ).without_data()
@@ -69,7 +70,7 @@ class OfferTrainer:
                 self._current = _ConfinedTrainer(settings, self._offers.files(job.task_sha256), self._while_queued)
             self._seen_runs.add(job.run)
             current = self._current
-        return current.run(job, on_progress)
+        return replace(current.run(job, on_progress), needs_comparison=needs_comparison)
 
     def warm(self) -> None:
         """Do nothing, because the code is unknown until there is a job."""

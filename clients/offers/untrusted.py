@@ -19,6 +19,7 @@ from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import MurmurError, NoTrainingData
 from murmur.protocol.offers import Offer
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.recipes.profile import TaskReport
 from murmur.protocol.row_sketch import RowSketch
 
 from ..launcher.launcher import TrainerNotStarted
@@ -50,6 +51,7 @@ class _Figures(BaseModel):
     seconds: _Amount
     effective_steps: _Amount
     only_measured: StrictBool
+    lacks_values: StrictBool
 
 
 class CheckedProgress:
@@ -84,8 +86,9 @@ def checked_result(result: Result, offer: Offer) -> Result:
         raise ValueError("its scores are not an object")
     figures = _Figures.model_validate(result).model_dump()
     rows = RowSketch.model_validate_json(result.rows).model_dump_json() if result.rows else ""
-    contents = str(result.contents)
-    return Result(update=None, scores=result.scores, contents=contents, rows=rows, code=offer.code, **figures)
+    report = TaskReport.model_validate_json(result.whole_report).model_dump_json() if result.whole_report else ""
+    texts = {"scores": result.scores, "contents": str(result.contents), "rows": rows, "whole_report": report}
+    return Result(update=None, code=offer.code, **texts, **figures)
 
 
 def own_error(error: Exception, offer: Offer) -> MurmurError:

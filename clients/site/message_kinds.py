@@ -29,6 +29,10 @@ OTHER = "other"
 KINDS = {
     UPDATE: ("Update", "changes to the model, or the counts and sums for a question or an evaluation"),
     MODEL: ("First model", "the model that a run starts from, created from the task's code and the run's seed"),
+    "preparation": (
+        "Before the first model",
+        "that this site needs shared values or a comparison of first models, or its unreadable share of that",
+    ),
     RESULT: ("Result", "hash of the update; in plain rounds also its weight and metrics"),
     "advert": ("Keys", "public keys from which the sites derive the masks of one round"),
     "shares": ("Key shares", "encrypted parts of this round's secrets, so that the sum survives if a site drops out"),
@@ -40,7 +44,10 @@ KINDS = {
     "code": ("Code that ran", "the hash of the task's files and the name of its class"),
     "offer": ("Answer to offered code", "its acceptance or denial, missing packages, and the status of its check"),
     "omitted": ("Examples left out or cut", "their numbers, rounded up, for the page of the run"),
-    "settings": ("Settings of the task", "its optimizer, batch size, epochs and metrics, as written in its code"),
+    "settings": (
+        "Settings of the task",
+        "its optimizer, batch size, epochs and metrics, if its code or all sites have them",
+    ),
     "enrolment": ("Enrolment", "this site's name and public key"),
     INFO: (
         "About this agent",
@@ -127,6 +134,9 @@ def describe(request: httpx.Request) -> Outgoing:
     if action == "POST answers" and match and body is not None:  # keys, shares or a signature of a masked round
         kind = match["kind"] if match["kind"] in KINDS else OTHER
         return replace(outgoing, kind=kind, sha256=_sha256(body))
+    if action == "POST preparation" and body is not None:
+        needs = {name: value for name, value in _json(body).items() if name not in ("fence", "share")}
+        return replace(outgoing, kind="preparation", sha256=_sha256(body), said=needs)
     if action == "POST failure" and body is not None:
         return replace(outgoing, kind="failure", sha256=_sha256(body), said=_fields(body, "code", "detail"))
     is_report = action in ("POST error", "POST names", "POST code", "POST omitted", "POST settings")

@@ -17,8 +17,10 @@ from murmur.protocol.availability import Decision
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound
 from murmur.protocol.messages import OF_TRAINING, Assignment, Kind
+from murmur.protocol.preparation import prepared_run
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipes.rounds import MAX_WEIGHT, NARROW_MAX_WEIGHT
+from murmur.protocol.run_kinds import RunKind
 
 from .outgoing import OutgoingMessages
 from .record_file import RecordFile, utc_now
@@ -71,7 +73,9 @@ class Consent:
     decided_at: str | None
 
 
-def terms_of(assignment: Assignment, *, with_lr: bool = False, with_optimizer: bool = True) -> str:
+def terms_of(
+    assignment: Assignment, *, with_lr: bool = False, with_optimizer: bool = True, with_script: bool = True
+) -> str:
     """Return a digest of what a site agrees to: all of a run's settings, and whether its updates are masked.
 
     An approval only holds for assignments with the same digest. So that it lasts for a whole run:
@@ -81,7 +85,8 @@ def terms_of(assignment: Assignment, *, with_lr: bool = False, with_optimizer: b
     - An adaptive clipping bound and the learning rate are excluded, because they change between rounds. `with_lr`
       gives the digest under which release 0.3.0 and earlier ones stored a decision.
     - Until a run has its first model, its task may still bring an optimizer. A decision at that time is stored
-      without `with_optimizer`, and so without the variant of its method, which follows from the optimizer.
+      without `with_optimizer`, and so without the variant of its method, which follows from the optimizer. Since
+      release 0.6.0, the same holds for its metrics and its epochs per round, which `with_script` leaves out.
     - A task's SCAFFOLD with one sum and with two count as one, because an upgrade may change a run's.
     - Both default caps of weights count as one, because the cohort decides which applies.
     """
@@ -102,6 +107,9 @@ def terms_of(assignment: Assignment, *, with_lr: bool = False, with_optimizer: b
     if not with_optimizer:
         for name in ("optimizer", "precision", "overrides", "total_epochs", "first_passes"):
             settings["train"].pop(name, None)
+    if not with_script:
+        settings.pop("metrics")
+        settings["train"].pop("epochs")
     max_weight = NARROW_MAX_WEIGHT if assignment.max_weight == MAX_WEIGHT else assignment.max_weight
     terms = {**settings, "task": assignment.task, "max_weight": max_weight, "masked": is_masked}
     return sha256_hex(canonical_json(terms))
@@ -137,7 +145,7 @@ class Record:
             sql.execute(
                 "INSERT INTO asked (assignment, run, about, state, at) VALUES (?, ?, ?, 'working', ?) ON CONFLICT "
                 "(assignment) DO UPDATE SET about = excluded.about, state = 'working', why = '', ended_at = NULL",
-                (assignment.id, assignment.run, assignment.model_dump_json(), utc_now()),
+                (assignment.id, assignment.run, _as_recorded(assignment), utc_now()),
             )
 
     def set_waiting(self, assignment: str, waiting: bool) -> None:
@@ -168,7 +176,7 @@ class Record:
             _expire_approval(sql, assignment)
             sql.execute(
                 "INSERT OR IGNORE INTO asked (assignment, run, about, state, at) VALUES (?, ?, ?, 'waiting', ?)",
-                (assignment.id, assignment.run, assignment.model_dump_json(), utc_now()),
+                (assignment.id, assignment.run, _as_recorded(assignment), utc_now()),
             )
         return self.consent(assignment)
 
@@ -188,18 +196,43 @@ class Record:
         """Return the decision about this run with these settings. The first call records that one is needed."""
         whole_terms = terms_of(assignment)
         early_terms = terms_of(assignment, with_optimizer=False)
+        open_terms = terms_of(assignment, with_optimizer=False, with_script=False)
         older_terms = terms_of(assignment, with_lr=True)
-        has_open_optimizer = assignment.kind is Kind.CREATE and not assignment.train.sets("optimizer")
-        terms = early_terms if has_open_optimizer else whole_terms
+        terms = whole_terms
+        if assignment.kind is Kind.CREATE and not assignment.train.sets("optimizer"):
+            terms = open_terms if assignment.preparation else early_terms
+
+        inherited = self._consent_of_prepared_run(assignment)
+        if inherited == "denied":
+            return inherited
         with self.file.write() as sql:
-            query = "SELECT state FROM consent WHERE run = ? AND terms IN (?, ?, ?) ORDER BY rowid DESC LIMIT 1"
-            if row := sql.execute(query, (assignment.run, whole_terms, early_terms, older_terms)).fetchone():
+            query = "SELECT state FROM consent WHERE run = ? AND terms IN (?, ?, ?, ?) ORDER BY rowid DESC LIMIT 1"
+            if row := sql.execute(
+                query, (assignment.run, whole_terms, early_terms, open_terms, older_terms)
+            ).fetchone():
                 return row[0]
+            now = utc_now()
             sql.execute(
-                "INSERT INTO consent (run, terms, state, asked_at) VALUES (?, ?, 'waiting', ?)",
-                (assignment.run, terms, utc_now()),
+                "INSERT INTO consent (run, terms, state, asked_at, decided_at) VALUES (?, ?, ?, ?, ?)",
+                (assignment.run, terms, inherited, now, now if inherited == "approved" else None),
             )
-        return "waiting"
+        return inherited
+
+    def _consent_of_prepared_run(self, assignment: Assignment) -> Decision:
+        """Return the decision about the training whose shared values an assignment computes; "waiting" for any other.
+
+        It only counts if the staff were told about such values, and for the same code, options and masks.
+        """
+        prepared = prepared_run(assignment.run) if assignment.run_kind is RunKind.SHARED else ""
+        rows = self.file.read("SELECT about FROM asked WHERE run = ? ORDER BY rowid LIMIT 1", prepared)
+        request = self.file.parse_assignment(rows[0][0]) if rows else None
+        if request is None or request.preparation is None or request.dp.mode != "off":
+            return "waiting"
+
+        same_fields = {"task", "task_sha256", "task_options"}
+        has_same_code = request.model_dump(include=same_fields) == assignment.model_dump(include=same_fields)
+        has_masks = assignment.secure is not None or request.secure is None
+        return self.consent(request) if has_same_code and has_masks else "waiting"
 
     def decide(self, run: str, decision: Literal["approved", "denied"], terms: str = "") -> None:
         """Approve or deny a run, or change an earlier decision. A denial also holds for the run's later requests.
@@ -302,6 +335,11 @@ class Record:
             Consent(run=run, terms=terms, state=state, asked_at=asked_at, decided_at=decided_at)
             for run, terms, state, asked_at, decided_at in rows
         ]
+
+
+def _as_recorded(assignment: Assignment) -> str:
+    """Return an assignment as JSON, without the shared values and the result of a comparison, which may be large."""
+    return assignment.model_dump_json(exclude={"preparation": {"values": True, "comparison": {"result"}}})
 
 
 def _expire_approval(sql: sqlite3.Connection, assignment: Assignment) -> None:

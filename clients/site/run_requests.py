@@ -50,7 +50,7 @@ def request_in_words(assignment: Assignment, settings: Settings, record: Record)
         (_("With"), _describe_sites(assignment, request) or unknown),
         *(_describe_keys(request, settings) if assignment.secure else ()),
         (_("How long"), _describe_duration(assignment, request.rounds or assignment.rounds, record) or unknown),
-        (_("What leaves this site"), _describe_disclosure(assignment)),
+        (_("What leaves this site"), _describe_disclosure(assignment, settings)),
     ]
     if assignment.secure and assignment.run_kind is RunKind.TRAINING:
         rows.append((_("If this site drops out"), _describe_dropout(assignment, request)))
@@ -117,9 +117,9 @@ def _describe_dropout(assignment: Assignment, request: RunRequest) -> str:
 
 
 def _describe_duration(assignment: Assignment, rounds: int, record: Record) -> str:
-    """State the number of rounds, with an estimate of their time if possible; empty if `rounds` is 0 (unknown)."""
+    """State the number of rounds, with an estimate of their time if possible. `rounds` is 0 if it is unknown."""
     if not rounds:
-        return ""
+        return _("As long as the script's own epochs take.") if assignment.preparation else ""
     if assignment.run_kind.rules.rounds_are_limit:  # an estimate from the limit would be many times too long
         return _("Until the question is answered. The limit is {rounds}.", rounds=many(rounds, "round"))
 
@@ -156,10 +156,10 @@ def _duration_s(entry: RecordedAssignment) -> float:
     return (ended_at - datetime.fromisoformat(entry.at)).total_seconds()
 
 
-def _describe_disclosure(assignment: Assignment) -> str:
+def _describe_disclosure(assignment: Assignment, settings: Settings) -> str:
     """Say what this site sends in a run, whether the coordinator can read it, and whether noise protects it."""
     evaluation = evaluation_question(assignment.custom)
-    own_metrics = _("The coordinator reads this site's main metrics only if share_results in its policy allows it.")
+    own_metrics = _describe_own_metrics(settings)
     if evaluation and not evaluation.sites:  # no site's test data is pooled, so there are no sums
         return own_metrics
 
@@ -186,9 +186,24 @@ def _describe_disclosure(assignment: Assignment) -> str:
         sentences.append(own_metrics)
     if assignment.dp.mode == "local":
         sentences.append(_("This site adds noise while it trains."))
-    if assignment.kind is Kind.CREATE:
+    if assignment.preparation and assignment.dp.mode == "off":
+        sentences.append(
+            _(
+                "If the code shares a scaler, classes or words, this site first sends in the same way: counts and sums "
+                "of columns, and the categories and words that are frequent here."
+            )
+        )
+    if assignment.kind is Kind.CREATE and settings.policy.create_models:
         sentences.append(_("It may also send the untrained first model, unmasked."))
     return " ".join(sentences)
+
+
+def _describe_own_metrics(settings: Settings) -> str:
+    if settings.share_results == "ask":
+        return _("This site's main metrics will be shown under its name only if you release the model on this page.")
+    if settings.share_results:
+        return _("This site's main metrics, such as its accuracy and AUC, will be shown under its name.")
+    return _("This site's own metrics will not be shown.")
 
 
 def _printable(text: str) -> str:

@@ -6,12 +6,17 @@ import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
+from murmur.protocol.encoding import b64
+from murmur.protocol.features import PREPARES
 from murmur.protocol.messages import CREATE, Kind
+from murmur.protocol.preparation import Comparison
 from murmur.protocol.reasons import Why
+from murmur.protocol.recipe import Recipe
 from murmur.rounds.masked_format import UNKNOWN_SUM, MaskedFormat, PreviousSum, choose_format
 
 from ..store import Store
 from ..store.attempts import Attempt
+from ..store.preparations import Progress
 from .cohort_draw import Cohort
 from .cohorts import Candidates
 from .rounds import (
@@ -54,33 +59,67 @@ def assign_cohort(store: Store, hub: Hub, attempt: Attempt, cohort: Cohort) -> b
     return True
 
 
-def ask_for_first_model(store: Store, hub: Hub, attempt: Attempt) -> bool:
-    """Ask the client that was asked least often to create the run's first model; return whether one was asked."""
+def ask_for_first_model(store: Store, hub: Hub, attempt: Attempt, progress: Progress, cohort: Cohort) -> bool:
+    """Ask one site for the run's first model, or first all for a comparison of theirs; return whether any was asked."""
     key = attempt.key
-    times_asked = possible_creators(store, attempt)
-    if not times_asked:
+    failures = possible_creators(store, attempt)
+    if not failures:
         store.rounds.explain(key, Why.NO_CREATOR())
         return False
 
-    creator = min(times_asked, key=times_asked.__getitem__)
-    asked = {creator: 0}  # without a group
+    comparison = progress.terms.comparison
+    has_verdict = comparison and comparison.result and key.attempt == comparison.attempt + 1
+    if comparison and has_verdict and comparison.judge in failures:
+        asked = [comparison.judge]
+    else:
+        creator = min(failures, key=failures.__getitem__)
+        sites = _sites_to_compare(store, attempt, cohort, creator)
+        comparison = None
+        if sites and progress.compares:
+            keys = {name: b64(identity) for name, identity in store.clients.identities(sites).items()}
+            comparison = Comparison(attempt=key.attempt, keys=keys, judge=creator)
+        asked = sites if comparison else [creator]
+        store.rounds.store_progress(key, progress.with_terms(may_compare=bool(sites), comparison=comparison))
+
     next_state = advance(attempt.state, PlainCohortChosen())
-    is_chosen = store.rounds.choose(key, asked, next_state, threshold=0)
+    is_chosen = store.rounds.choose(key, dict.fromkeys(asked, 0), next_state, threshold=0)  # without groups
     hub.wake(asked)
     return is_chosen
 
 
 def possible_creators(store: Store, attempt: Attempt) -> dict[str, int]:
-    """Return the clients that could create the run's first model, with how often each was asked before.
+    """Return the clients that could create the run's first model, with how often each has failed in round 0.
 
     Sites that would work on it later only count if no ready site can do it.
     """
     candidates = Candidates(store, attempt)
-    times_asked = store.rounds.asked_for_model(attempt.key.run)
-    creators = store.clients.with_feature(candidates.ready, CREATE)
-    if not creators:
-        creators = store.clients.with_feature(candidates.later, CREATE)
-    return {name: times_asked[name] for name in creators}
+    failures = store.rounds.failures_before_model(attempt.key.run)
+    progress = store.preparations.of(attempt.key.run)
+    creators = able_creators(store, candidates.ready, progress) or able_creators(store, candidates.later, progress)
+    return {name: failures[name] for name in creators}
+
+
+def able_creators(store: Store, sites: Sequence[str], progress: Progress) -> list[str]:
+    """Return those of the sites whose policy and agent let them send a run's first model."""
+    creators = store.clients.with_feature(sites, CREATE)
+    has_values = progress.terms.values or progress.request.is_needed
+    return store.clients.with_feature(creators, PREPARES) if has_values else creators
+
+
+def may_compare(store: Store, recipe: Recipe, sites: Sequence[str]) -> bool:
+    """Return whether enough of these sites can compare their first models, so that a common one describes none."""
+    return len(store.clients.with_feature(sites, PREPARES)) >= max(recipe.min_updates_per_sum, 2)
+
+
+def _sites_to_compare(store: Store, attempt: Attempt, cohort: Cohort, judge: str) -> tuple[str, ...]:
+    """Return the sites of a comparison, if possible without those that have failed; none if they are too few."""
+    able = store.clients.with_feature(sorted({*cohort.asked, judge}), PREPARES)
+    failures = store.rounds.failures_before_model(attempt.key.run, of_judges=False)
+    reliable = [name for name in able if name == judge or not failures[name]]
+    for sites in (reliable, able):
+        if judge in sites and may_compare(store, attempt.recipe, sites):
+            return tuple(sites)
+    return ()
 
 
 def _masked_format(store: Store, attempt: Attempt, asked: Sequence[str]) -> MaskedFormat:

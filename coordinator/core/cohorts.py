@@ -15,6 +15,7 @@ from .waits import LACKS, LATER, before_round, why_absent
 
 CHECK_S = 20 * 60.0  # a site's check of accepted code delays a run for at most this long
 _NOT_EXPECTED = {Why.DENIED_AT_SITE, Why.NO_TRAINING_DATA, Why.TASK_MISSING}  # nothing suggests that these will pass
+_UNDECIDED = {Why.AWAITS_APPROVAL, Why.AWAITS_CODE, Why.CHECKING_CODE}
 # Other obstacles need the word "ready" in a reason.
 _COVERED_BY_ONLINE = {*LACKS, Why.OFFLINE, Why.AGENT_SHUT_DOWN} - {Why.APP_NEEDS_NOISE}
 
@@ -48,6 +49,11 @@ class Candidates:
         if denied and too_few:
             return Why.DENIED_BY_SITES(clients=", ".join(denied), needed=self._needed)
         return None
+
+    def undecided(self) -> list[str]:
+        """Return the sites that are online, and whose staff or check may still let them take part."""
+        waiting = (name for name, why in self._obstacles.items() if why and why.code in _UNDECIDED)
+        return [name for name in waiting if name in self._online]
 
     def about_to_be_ready(self) -> list[str]:
         """Return the sites that a run's first round should wait for, because they are checking accepted code.

@@ -121,7 +121,7 @@ class DeliveryWatch:
             return Abandoned(Why.SITES_RETURNED(clients=listed(returned)))
 
         spared = self._spared_clients(attempt)
-        if attempt.kind == Kind.CREATE:  # round 0, in which one client creates the first model
+        if attempt.kind == Kind.CREATE:  # round 0
             event = self._detect_event_of_sum(attempt, spared)
             return Abandoned(Why.NOT_CREATED()) if isinstance(event, Abandoned) else event
         if not attempt.recipe.secure.groups:
@@ -214,7 +214,7 @@ class DeliveryWatch:
             shares to unmask the sum; None if the attempt must keep waiting.
         """
         missing, delivered, completion = _deliveries(attempt)
-        goal = attempt.recipe.cohort.goal  # if set, this many updates are enough
+        goal = attempt.recipe.cohort.goal if attempt.key.round else 0  # if set, this many updates are enough
         has_reached_goal = goal and attempt.state == State.COLLECTING and len(delivered) >= goal
         can_close_early = has_reached_goal and not _lost_secrets(attempt, delivered)
         if can_close_early and not why_sums_refused(self._store, attempt, delivered):

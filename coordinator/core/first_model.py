@@ -1,6 +1,6 @@
 """How a run gets its version 0: from an uploaded model, or from one that a client creates in round 0.
 
-Round 0 has the states, deadlines and uploads of a plain round with one client. The other clients compare names, shapes
+Round 0 (`preparing.py`) has the states, deadlines and uploads of a plain round. The other clients compare names, shapes
 and frozen weights with their own task when they load the model, as in every round.
 """
 
@@ -17,12 +17,13 @@ from murmur.privacy.terms import terms_of
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Assignment
+from murmur.protocol.preparation import Preparation
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.shared_values import require_public_sample
-from murmur.protocol.tensors import FLOATS, Layout, read_layout
+from murmur.protocol.tensors import FLOATS, Layout, copy_with_values, read_layout
 
 from ..blobs import Blobs, Mark
-from ..store.attempts import Attempt
+from ..store.attempts import Attempt, Outcome
 from . import masked_round
 
 MAX_MODEL_BYTES = 64 << 30
@@ -45,6 +46,18 @@ class Start:
     bytes: int
     state: str | None = None
     plan: RoundPlan | None = None
+
+    def as_outcome(self) -> Outcome:
+        """Return it as the result of round 0. Nothing is summed, so there is no manifest."""
+        files = {"sha256": self.sha256, "bytes": self.bytes, "optimizer": self.state}
+        return Outcome(**files, metrics={}, facts={}, manifest="", plan=self.plan, recipe=self.recipe)
+
+
+def with_values(blobs: Blobs, sha256: str, values: str) -> str:
+    """Store a model with these shared values in its header, and return the new blob."""
+    with blobs.new() as path:
+        copy_with_values(blobs.path(sha256), path, values)
+        return blobs.adopt(path)
 
 
 def prepare(
@@ -117,11 +130,13 @@ def algorithm_file(recipe: Recipe, configured_files: Mapping[str, str]) -> str:
     return files[recipe.strategy.name]
 
 
-def preliminary_assignment(attempt: Attempt, client: str, fence: int, online: Sequence[str]) -> Assignment:
+def preliminary_assignment(
+    attempt: Attempt, client: str, fence: int, online: Sequence[str], preparation: Preparation | None = None
+) -> Assignment:
     """Return an assignment that asks a client to create a first model, or to approve a run.
 
     No cohort exists yet. So that the site can judge a masked run by its policy, the assignment has the terms that a
-    round would have among this client and the others that are `online`.
+    round would have among this client and the others that are `online`, or among the sites of a comparison.
     """
     recipe = attempt.recipe
     if not attempt.base:  # there is no version yet, so a model without tensors stands in
@@ -130,6 +145,7 @@ def preliminary_assignment(attempt: Attempt, client: str, fence: int, online: Se
 
     # With a threshold of 0, the assignment gets no terms of secure aggregation.
     plain_assignment = masked_round.assignment(replace(attempt, threshold=0), client, fence)
+    plain_assignment = plain_assignment.model_copy(update={"preparation": preparation})
     if not recipe.secure.on:
         return plain_assignment
 
@@ -137,5 +153,8 @@ def preliminary_assignment(attempt: Attempt, client: str, fence: int, online: Se
     cohort = [client, *others][: recipe.asked]
     group_size = len(cohort) // (recipe.secure.groups or 1)  # each group is summed separately
     sum_size = max(group_size, recipe.min_updates_per_sum)
+    if preparation and preparation.comparison:
+        cohort = [*preparation.comparison.keys]
+        sum_size = len(cohort)
     terms = terms_of(recipe, tuple(sorted(cohort[:sum_size])), recipe.mask_graph(sum_size))
     return plain_assignment.model_copy(update={"secure": terms})

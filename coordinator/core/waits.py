@@ -70,7 +70,7 @@ def before_round(
         if is_named and is_chosen and site.name not in held_out:
             obstacles[site.name] = unfit.get(site.name) or _obstacle(attempt, site)
 
-    if attempt.recipe.secure.on and attempt.kind != Kind.CREATE:
+    if attempt.recipe.secure.on:
         may_be_asked = {name for name, why in obstacles.items() if not why or why.code in LATER}
         for name, doubters in unconfirmed_keys(sites, may_be_asked).items():
             obstacles[name] = Why.KEY_UNCONFIRMED(clients=", ".join(doubters))

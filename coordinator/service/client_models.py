@@ -30,9 +30,10 @@ def run_request(service: Service, client: str, run_id: str, *, all_keys: bool = 
             others = [name for name in cohort if name != client]
             named = others[:MAX_NAMED_SITES]
             keys = service.public_keys(others if all_keys else named)
-            run_fields = run.model_dump(include={"description", "tags", "rounds"})
+            run_fields = run.model_dump(include={"description", "tags"})
             return RunRequest(
                 **run_fields,
+                rounds=run.rounds if run.known_rounds else 0,
                 requested_by=run.created_by,
                 sites=tuple(_site_label(sites_with_task[name]) for name in named),
                 site_count=len(others),

@@ -22,6 +22,9 @@ class Offering:
         self._store.offers.add(offer, by=by)
         return offer.sha256
 
+    def offered_code(self, sha256: str) -> Offer | None:
+        return self._store.offers.find(sha256)
+
     def offers_for(self, client: str) -> OfferList:
         """Return the offers of the open runs that may choose a site, and others that it has answered."""
         attempts = self._attempts_by_code(client)

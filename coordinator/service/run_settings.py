@@ -21,15 +21,12 @@ from murmur.protocol.recipes.resolve import Resolved
 from murmur.protocol.recipes.sites import codes_at_sites, kind_at_sites, resolve_for_sites, sites_with_task
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.site_code import is_same_code
+from murmur.protocol.task_references import names_script
 from murmur.protocol.views import ClientView, RunView
 
 from ..store import Store
 
 _NAME_THE_CODE = "name it, as in `murmur run start CODE --recipe FILE`"
-_NO_MODEL_OF_SCRIPT = (
-    "a site only creates a script's first model if its policy has create_models = true. Otherwise, choose an earlier "
-    "run's model, or use `murmur run start SCRIPT`"
-)
 
 
 def of_new_run(
@@ -49,24 +46,32 @@ def of_new_run(
     if profile is None and (earlier := original or _run_of_model(store, model)):
         profile = _inherited_profile(earlier, recipe, clients)
 
+    offer = store.offers.find(recipe.task_sha256)
+    if profile is None and offer and names_script(offer.reference):
+        profile = TaskProfile(kind=InputKind.SCRIPT)
+
     resolved = resolve_for_sites(recipe, clients, profile)
     if original:
         return Resolved(resolved.recipe, with_sources_of(original, resolved))
     if model:
         return resolved.with_warnings(*_gaps(resolved, clients))
-    if resolved.provenance.profile.kind is InputKind.SCRIPT:
-        return resolved.with_warnings(_NO_MODEL_OF_SCRIPT)
     return resolved
 
 
 def complete(store: Store, run_id: str, report: TaskReport, *, by: str) -> None:
-    """Resolve a run again with the report of the site `by`, unless its code was known at its start."""
+    """Resolve a run again with the report of the site `by`. If its code was known, only add its model's use."""
     run = store.runs.view(run_id)
-    if run.provenance is None or run.provenance.profile.is_loaded or run.recipe.run_kind is not RunKind.TRAINING:
+    if run.provenance is None or run.recipe.run_kind is not RunKind.TRAINING:
+        return
+    if run.provenance.profile.is_loaded:
+        profile = run.provenance.profile.model_copy(update={"use": report.use, "model_code": report.model_code})
+        store.runs.complete_recipe(run_id, run.recipe, run.provenance.model_copy(update={"profile": profile}), by=by)
         return
 
     clients = store.clients.all()
     kind = kind_at_sites(run.recipe.task, sites_with_task(run.recipe, clients))
+    if run.provenance.profile.kind is InputKind.SCRIPT:  # sites don't report the kind of an offer
+        kind = InputKind.SCRIPT
     has_own_training = {kind, report.kind} & {InputKind.SCRIPT, InputKind.FLOWER}
     if has_own_training and report.kind is not kind:  # the other sites have another kind of code
         return
@@ -82,7 +87,7 @@ def complete(store: Store, run_id: str, report: TaskReport, *, by: str) -> None:
         resolved = Resolved(run.recipe, run.provenance).with_warnings(f"{by} reports that {error.detail}")
     else:
         at_start = run.provenance
-        if resolved.recipe.strategy.name != run.recipe.strategy.name:  # auto has become FedAvg
+        if run.recipe.strategy.is_auto:  # it has other rounds now, or has become FedAvg
             at_start = at_start.model_copy(update={"notes": ()})
         resolved = Resolved(resolved.recipe, _merged(at_start, resolved.provenance))
         resolved = resolved.with_warnings(*_gaps(resolved, clients))
@@ -115,7 +120,8 @@ def _merged(at_start: Provenance, later: Provenance) -> Provenance:
         sources=later.sources | adopted,
         profile=later.profile,
         notes=at_start.notes or later.notes,
-        warnings=tuple(warning for warning in warnings if warning != _NO_MODEL_OF_SCRIPT),
+        preparation=at_start.preparation,
+        warnings=tuple(warnings),
     )
 
 

@@ -21,6 +21,7 @@ from .leases import Lease
 from .manifests import Manifests
 from .notifications import Notifications
 from .offers import Offers
+from .preparations import Preparations
 from .privacy import Ledger
 from .records import Records
 from .registry import Registry
@@ -72,6 +73,7 @@ class Store:
         self.assignments = Assignments(self.db)
         self.ledger = Ledger(self.db)
         self.runs = Runs(self.db)
+        self.preparations = Preparations(self.db)
         self.run_sites = RunSites(self.db)
         self.reopening = Reopening(self.db)
         self.manifests = Manifests(self.db)

@@ -171,6 +171,8 @@ class Deletion:
             assignments = select(tables.assignment.c.id).where(tables.assignment.c.run == run_id)
             transaction.execute(delete(tables.site_error).where(tables.site_error.c.assignment.in_(assignments)))
 
+            transaction.execute(delete(tables.preparation).where(tables.preparation.c.run == run_id))
+
             with_file = (version.c.run == run_id, version.c.deleted_at.is_(None))
             transaction.execute(update(version).where(*with_file).values(deleted_at=transaction.now))
             transaction.execute(update(run).where(run.c.id == run_id).values(deleted_at=transaction.now))

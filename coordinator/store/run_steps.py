@@ -9,6 +9,7 @@ from typing import Literal
 
 from sqlalchemy import (
     bindparam,
+    delete,
     insert,
     or_,
     select,
@@ -29,7 +30,7 @@ from .deletion import delete_intermediate_versions
 from .late_work import end_late_work
 from .results import add_version
 from .sql.database import Transaction
-from .tables import assignment, attempt, evaluation, lost_attempt, round_, run
+from .tables import assignment, attempt, evaluation, lost_attempt, preparation, round_, run
 
 
 def start_run(
@@ -102,6 +103,7 @@ def add_first_version(transaction: Transaction, run_id: str, outcome: Outcome, *
 
     files = {"sha256": outcome.sha256, "bytes": outcome.bytes, "optimizer": outcome.optimizer}
     add_version(transaction, {"run": run_id, "n": 0, "contributors": [], **files})
+    transaction.execute(delete(preparation).where(preparation.c.run == run_id))
     transaction.append_event("model", run_id, version=0, sha256=outcome.sha256, client=by)
     recipe_sha256 = sha256_hex(canonical_json(recipe))
     append_audit_entry(transaction, "first model created", run_id, by=by, recipe=recipe_sha256, model=outcome.sha256)

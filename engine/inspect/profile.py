@@ -44,7 +44,8 @@ def profile_of(
 
     profile = TaskProfile(kind=kind, is_loaded=True, has_read_data=True)
     if is_script(task):
-        profile = profile.model_copy(update={"loop": task.loop()})
+        use, model_code = task.describe_use()
+        profile = profile.model_copy(update={"loop": task.loop(), "use": use, "model_code": model_code})
     elif kind is InputKind.FLOWER:
         app = member(task, "app_run")(choices.decided.get("rounds"), choices.value("seed"))
         profile = profile.model_copy(update={"app": app, "messages": app.messages})

@@ -44,20 +44,28 @@ def for_all_sites(profile: TaskProfile, reference: str, options: Iterable[object
 
 def site_report(profile: TaskProfile, reference: str) -> TaskReport:
     """Return what a site may tell the coordinator about its task."""
-    profile = for_all_sites(profile, reference, options=())
     code = _Code(reference)
     written_metrics = {*DEFAULTS["metrics"], *code.metric_names()}
-    metrics = [name for name in profile.metrics if name in written_metrics]
+    metrics = tuple(name for name in profile.metrics if name in written_metrics)
 
     loop = profile.loop
     is_written_loop = loop is not None and loop.length in (None, *code.values_of("epochs"))
+    written = {"metrics": metrics, "loop": loop if is_written_loop else None, "use": None, "model_code": ""}
+    return whole_report(profile.model_copy(update=written), reference)
+
+
+def whole_report(profile: TaskProfile, reference: str) -> TaskReport:
+    """Return what a site may tell the coordinator if all sites have the same."""
+    profile = for_all_sites(profile, reference, options=())
     return TaskReport(
         kind=profile.kind,
         has_read_data=profile.has_read_data,
-        metrics=tuple(metrics[:MAX_REPORTED_METRICS]),
+        metrics=profile.metrics[:MAX_REPORTED_METRICS],
         optimizer=profile.optimizer and profile.optimizer.model_copy(update={"options": {}}),
         loader=profile.loader,
-        loop=loop if is_written_loop else None,
+        loop=profile.loop,
+        use=profile.use,
+        model_code=profile.model_code,
     )
 
 

@@ -21,6 +21,10 @@ MAX_EQUAL_SHARE = 0.05  # share of equal values that random tensors never reach;
 MAX_COMPARED_BYTES = 256 << 20
 
 
+class MayBePrivate(OperatorError):
+    """A first model is not known to be random, so it may describe its site."""
+
+
 def create_first_model(task: Task, seed: int, path: Path, *, random_only: bool) -> None:
     """Write the task's initial model to `path`.
 
@@ -29,10 +33,10 @@ def create_first_model(task: Task, seed: int, path: Path, *, random_only: bool) 
             part. Such a tensor may have been loaded from a private file or computed from the site's data.
 
     Raises:
-        OperatorError: The model is refused. Its file is then deleted.
+        MayBePrivate: The model is refused. Its file is then deleted.
     """
     if random_only and is_script(task):  # it has read its data before it names its model
-        raise OperatorError(
+        raise MayBePrivate(
             "this site can't tell whether a script puts data into its first model. Start the run with --task or "
             "--init, or ask the site to set create_models = true in its policy"
         ).without_data()
@@ -46,7 +50,7 @@ def create_first_model(task: Task, seed: int, path: Path, *, random_only: bool) 
         fixed_name = _find_fixed_tensor(path, other_path, adapters)
     if fixed_name is not None:
         path.unlink()
-        raise OperatorError(
+        raise MayBePrivate(
             f"the model's tensor {fixed_name!r} is not random, so it may be private. "
             "Start the run with --task or --init, or ask the site to set create_models = true in its policy"
         )

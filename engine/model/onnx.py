@@ -6,8 +6,8 @@ import importlib.util
 import logging
 import tempfile
 import warnings
-from collections.abc import Generator
-from contextlib import contextmanager
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -35,12 +35,14 @@ class OnnxFile:
         bytes: Its size, including separate weight files.
         difference: The largest difference between its outputs and the model's, relative to the largest output.
         rows: The number of rows on which they were compared.
+        inputs: The shape of each input by name, with None for a size that may vary.
     """
 
     file: Path
     bytes: int
     difference: float
     rows: int
+    inputs: dict[str, list[int | None]]
 
 
 def require_packages() -> None:
@@ -55,33 +57,44 @@ def export_module(model: nn.Module, inputs: Any, to: Path, facts: dict[str, str]
         # The file is compared with the model on the CPU, where onnxruntime runs it.
         model.cpu()
         inputs = move(inputs, CPU)
-        input_tensors = pytree.tree_leaves(inputs)
-
-        program = _export_program(model, inputs, len(input_tensors))
-        for name, value in facts.items():
-            program.model.metadata_props[name] = value
-        is_large = sum(tensor.nbytes for tensor in model.state_dict().values()) > PROTOBUF_BYTES
-
-        # Write into a temporary folder next to the target, and move the files only if the comparison passes.
-        with tempfile.TemporaryDirectory(dir=to.parent, prefix=f".{to.name}.") as folder:
-            file = Path(folder) / to.name
-            program.save(file, external_data=is_large)
-            difference = _compare_outputs(model, inputs, file)
-
-            parts = sorted(Path(folder).iterdir(), reverse=True)  # separate weight files first
-            total_bytes = sum(part.stat().st_size for part in parts)
-            for part in parts:
-                part.replace(to.with_name(part.name))
-    return OnnxFile(file=to, bytes=total_bytes, difference=difference, rows=len(input_tensors[0]))
+        most_dimensions = max(tensor.ndim for tensor in pytree.tree_leaves(inputs))
+        with suppress(OperatorError):  # some operators need fixed sizes
+            return _export(model, inputs, to, facts, free_dimensions=most_dimensions)
+        return _export(model, inputs, to, facts, free_dimensions=1)
 
 
-def _export_program(model: nn.Module, inputs: Any, tensor_count: int) -> torch.onnx.ONNXProgram:
-    """Trace the model in evaluation mode on example inputs, with the first dimension of each as a variable batch size.
+def _export(model: nn.Module, inputs: Any, to: Path, facts: dict[str, str], free_dimensions: int) -> OnnxFile:
+    input_tensors = pytree.tree_leaves(inputs)
+    program = _export_program(model, inputs, len(input_tensors), free_dimensions)
+    for name, value in facts.items():
+        program.model.metadata_props[name] = value
+    is_large = sum(tensor.nbytes for tensor in model.state_dict().values()) > PROTOBUF_BYTES
+    shapes = {
+        str(value.name): [size if isinstance(size, int) else None for size in value.shape or ()]
+        for value in program.model.graph.inputs
+    }
+
+    # Write into a temporary folder next to the target, and move the files only if the comparison passes.
+    with tempfile.TemporaryDirectory(dir=to.parent, prefix=f".{to.name}.") as folder:
+        file = Path(folder) / to.name
+        program.save(file, external_data=is_large)
+        difference = _compare_outputs(model, [*_test_batches(model, inputs, [*shapes.values()])], file)
+
+        parts = sorted(Path(folder).iterdir(), reverse=True)  # separate weight files first
+        total_bytes = sum(part.stat().st_size for part in parts)
+        for part in parts:
+            part.replace(to.with_name(part.name))
+    return OnnxFile(file=to, bytes=total_bytes, difference=difference, rows=len(input_tensors[0]), inputs=shapes)
+
+
+def _export_program(model: nn.Module, inputs: Any, tensor_count: int, free_dimensions: int) -> torch.onnx.ONNXProgram:
+    """Trace the model in evaluation mode on example inputs.
 
     Args:
         model: The module to export.
         inputs: Its one argument: a tensor, or a container of tensors.
         tensor_count: The number of tensors in `inputs`. If each key of a dict has one, the keys name the file's inputs.
+        free_dimensions: How many of each input's first dimensions may vary, as far as the model allows it.
 
     Raises:
         OperatorError: torch can't export the model.
@@ -89,14 +102,16 @@ def _export_program(model: nn.Module, inputs: Any, tensor_count: int) -> torch.o
     is_flat_dict = isinstance(inputs, dict) and len(inputs) == tensor_count
     input_names = [*inputs] if is_flat_dict else None
     arguments = (inputs, {}) if isinstance(inputs, dict) else (inputs,)  # a last dict would be taken for keywords
-    dynamic_batch = pytree.tree_map(lambda tensor: {0: torch.export.Dim.AUTO} if tensor.ndim else None, inputs)
+
+    def free_sizes(tensor: Tensor) -> dict[int, Any] | None:
+        return dict.fromkeys(range(min(tensor.ndim, free_dimensions)), torch.export.Dim.AUTO) or None
 
     try:
         program = torch.onnx.export(
             model.eval(),
             arguments,
             dynamo=True,
-            dynamic_shapes=(dynamic_batch,),
+            dynamic_shapes=(pytree.tree_map(free_sizes, inputs),),
             input_names=input_names,
             verbose=False,
         )
@@ -107,8 +122,27 @@ def _export_program(model: nn.Module, inputs: Any, tensor_count: int) -> torch.o
     return program
 
 
-def _compare_outputs(model: nn.Module, inputs: Any, file: Path) -> float:
-    """Run the model and its ONNX file on all example inputs and on the first alone, to test two batch sizes.
+def _test_batches(model: nn.Module, inputs: Any, shapes: Sequence[Sequence[int | None]]) -> Iterator[Any]:
+    """Yield the example inputs, the first alone, and all with half of each other free size if the model takes that."""
+    yield inputs
+    yield pytree.tree_map(lambda tensor: tensor[:1] if tensor.ndim else tensor, inputs)
+
+    tensors, structure = pytree.tree_flatten(inputs)
+    halves: list[Tensor] = []
+    for tensor, shape in zip(tensors, shapes, strict=True):
+        lengths = [fixed or (size + 1) // 2 for size, fixed in zip(tensor.shape, shape, strict=True)]
+        halves.append(tensor[(*map(slice, lengths),)].contiguous())
+    shorter = pytree.tree_unflatten(halves, structure)
+    try:
+        with torch.no_grad():
+            model(shorter)
+    except Exception:  # the model's own, whose class is unknown
+        return
+    yield shorter
+
+
+def _compare_outputs(model: nn.Module, batches: Sequence[Any], file: Path) -> float:
+    """Run the model and its ONNX file on some batches.
 
     Returns:
         The largest difference between their outputs, relative to the largest output.
@@ -120,11 +154,10 @@ def _compare_outputs(model: nn.Module, inputs: Any, file: Path) -> float:
 
     session = onnxruntime.InferenceSession(str(file), providers=["CPUExecutionProvider"])
     input_names = [node.name for node in session.get_inputs()]
-    row_count = len(pytree.tree_leaves(inputs)[0])
 
     largest = 0.0
-    for size in (row_count, 1):
-        batch = pytree.tree_map(lambda tensor, rows=size: tensor[:rows] if tensor.ndim else tensor, inputs)
+    for batch in batches:
+        size = len(pytree.tree_leaves(batch)[0])
         feeds = {name: tensor.numpy() for name, tensor in zip(input_names, pytree.tree_leaves(batch), strict=True)}
         try:
             with torch.no_grad():

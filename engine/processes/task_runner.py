@@ -6,11 +6,9 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
-from murmur.protocol.errors import OperatorError
+from murmur.protocol.errors import OperatorError, ValuesMissing
 from murmur.protocol.recipes.choices import DEFAULTS, Choices
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.run_kinds import RunKind
@@ -21,13 +19,13 @@ from ..compute.ranks import Ranks
 from ..compute.watchdog import watchdog
 from ..data.row_sketches import sketch_dataset
 from ..inspect.profile import profile_of
-from ..inspect.written_settings import site_report
-from ..model.first_model import create_first_model
+from ..inspect.written_settings import site_report, whole_report
+from ..model.first_model import MayBePrivate, create_first_model
 from ..session import Session
 from ..shared.tasks import sharer_of
 from ..task.job import Job, JobProgress, Result
 from ..task.kind import TaskKind, is_script, kind_of
-from ..task.task import load_task, sibling_files
+from ..task.task import load_task, sibling_files, task_imports
 from ..task.task_code import CODE_HAS_CHANGED, discard_bytecode, is_one_file, task_code
 from ..training.loop import run_job
 
@@ -103,29 +101,54 @@ class TaskRunner:
         return self._sketch
 
     def _create(self, job: Job) -> Result:
-        """Write the first model of a run. The other ranks only start a script too, whose DDP would wait for them."""
-        if sharer := sharer_of(self._task):
-            sharer.use_values("")  # those of the site's own data must not leave it in the model's file
-        weights_are_public = getattr(self._task, "public_weights", False) is True
-        random_only = job.random_only and not weights_are_public
-        create = partial(create_first_model, self._task, job.seed, random_only=random_only)
-        if self._rank == 0:
-            create(job.update)
-        elif is_script(self._task):
-            with TemporaryDirectory() as folder:
-                create(Path(folder) / "model")
-        return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0, task_report=self._report(job))
+        """Write the first model of a run, and say what the agent needs before it may send that."""
+        result = Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0)
+        try:
+            self._use_values(job)
+            needs_comparison = self._write_first_model(job)
+        except ValuesMissing:
+            if job.shared is None:
+                raise
+            return replace(result, update=None, lacks_values=True)
+        return self._with_reports(replace(result, needs_comparison=needs_comparison), job)
 
-    def _report(self, job: Job) -> str:
-        """Return the task's own settings as JSON, or "". All ranks do this, because its code may wait for them."""
+    def _use_values(self, job: Job) -> None:
+        """Give the code the run's shared values, so that those of the site's own data stay out of the model's file."""
+        if sharer := sharer_of(self._task, job.client):
+            sharer.use_values(job.shared or "")
+            with task_imports(self._task):
+                self._task.data("train")  # it asks for them
+
+    def _write_first_model(self, job: Job) -> bool:
+        """Return whether the model needs a comparison. Other ranks only start a script, whose DDP needs them."""
+        if self._rank != 0:
+            if is_script(self._task):
+                self._task.model()
+            return False
+
+        weights_are_public = getattr(self._task, "public_weights", False) is True
+        create = partial(create_first_model, self._task, job.seed, job.update)
+        try:
+            create(random_only=job.random_only and not weights_are_public)
+        except MayBePrivate:
+            if not job.may_compare:
+                raise
+            create(random_only=False)
+            return True
+        return False
+
+    def _with_reports(self, result: Result, job: Job) -> Result:
+        """Add the task's own settings, if they are known. All ranks do this, because its code may wait for them."""
         has_default_metrics = list(job.metrics) == DEFAULTS["metrics"]
         choices = Choices(chosen={} if has_default_metrics else {"metrics": job.metrics})
         try:
             profile = profile_of(self._task, choices.with_chosen({"seed": job.seed}))
-            return site_report(profile, self._reference).model_dump_json()
+            written = site_report(profile, self._reference)
+            whole = whole_report(profile, self._reference)
         except Exception as error:  # the first round reports it, if it matters
             log.info("the task's own settings are not known", extra={"why": type(error).__name__})
-            return ""
+            return result
+        return replace(result, task_report=written.model_dump_json(), whole_report=whole.model_dump_json())
 
 
 def _adds_training_data(job: Job, result: Result) -> bool:

@@ -146,7 +146,9 @@ class ScriptProcess:
         except MurmurError:
             raise
         except Exception as error:
-            raise OperatorError(f"the script has failed before its loop: {headline(error)}") from error
+            raise OperatorError(
+                f"the script has failed before its loop: {headline(error)}", before_loop=True
+            ) from error
 
         if waits_at == "loop":
             return AtLoop(*fields)

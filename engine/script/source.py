@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.murmur_calls import murmur_calls
 from murmur.protocol.system.syntax import parse_source
 
 from ..shared.pipelines import MODULES
 from ..task.check_result import CheckResult
-from ..task.murmur_calls import murmur_calls
 from ..task.task_code import code_files
 from .unshared import unshared_values
 

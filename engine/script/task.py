@@ -14,6 +14,7 @@ from torch import nn
 
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.metrics import Totals
+from murmur.protocol.recipes.model_use import ModelUse
 from murmur.protocol.recipes.own_settings import fit_loop
 from murmur.protocol.recipes.profile import OwnLoop
 from murmur.protocol.recipes.training import Train
@@ -106,6 +107,11 @@ class Script:
         loop = self._rounds.loop
         length = loop.length if loop.length < MAX_NUMBERS else None
         return OwnLoop.model_validate({"length": length, "unit": loop.unit, **loop.traits})
+
+    def describe_use(self) -> tuple[ModelUse | None, str]:
+        """Return how the script calls its model, and the code that builds that, as far as they are known."""
+        use, code = self._rounds.started().ask("describe_use")
+        return ModelUse.model_validate_json(use) if use else None, code
 
     def length(self) -> tuple[int, str]:
         """Return how many epochs or steps the script has, and which of the two."""

@@ -6,8 +6,9 @@ import ast
 from collections import defaultdict
 from collections.abc import Iterator
 
+from murmur.protocol.system.murmur_calls import murmur_calls
+
 from ..task.check_result import CheckResult, yellow
-from ..task.murmur_calls import murmur_calls
 
 _PER_EXAMPLE = ("__getitem__", "__call__", "forward")  # scaling an image by its own spread needs no sharing
 _NAMES_IN_DATA = {"set", "unique", "Counter", "value_counts", "listdir"}

@@ -21,7 +21,7 @@ T = TypeVar("T")
 current_values: ContextVar[Values | None] = ContextVar("current_values", default=None)
 
 
-def shared(value: T, name: str = "", *, mean_of: Any = None, sum_of: Any = None) -> T:
+def shared(value: T, name: str = "", *, mean_of: Any = None, sum_of: Any = None, derived: bool = False) -> T:
     """Return a value as it is for all sites' data together. Without Murmur, it returns `value`.
 
     Call it before a script's loop, or in a task's `data`. The result is stored with the model.
@@ -33,6 +33,8 @@ def shared(value: T, name: str = "", *, mean_of: Any = None, sum_of: Any = None)
         name: Its name for `load_shared`. By default, that of the variable which gets it.
         mean_of: The number of known values, if the numbers are means: `len(x)`, or `df.count()` for each column.
         sum_of: The same, if the numbers are sums or counts.
+        derived: The value follows from other shared values, as an index of words does from their counts. It is then
+            only stored with the model. The run fails unless all sites have the same.
     """
     if mean_of is not None and sum_of is not None:
         raise TypeError("give murmur.shared either mean_of or sum_of")
@@ -40,7 +42,7 @@ def shared(value: T, name: str = "", *, mean_of: Any = None, sum_of: Any = None)
     if values is None:
         return value
     caller = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]: documented
-    return values.share(value, caller, str(name), mean_of, sum_of)
+    return values.share(value, caller, str(name), mean_of, sum_of, derived)
 
 
 def load_shared(version: Path | str) -> dict[str, Any]:

@@ -19,12 +19,19 @@ def is_instance(value: object, module: str, name: str) -> bool:
     return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
 
 
+def is_gap(value: object) -> bool:
+    """Return whether a value is pandas' NA, which marks a gap in a nullable column."""
+    return "pandas" in sys.modules and value is sys.modules["pandas"].NA
+
+
 def encode(value: Any) -> Any:
     """Return a value for `json.dumps`. Raises TypeError if it has an object of another kind."""
     if isinstance(value, np.generic):
         return encode(value.item())
     if value is None or isinstance(value, bool | int | float | str):
         return value
+    if is_gap(value):
+        return {"gap": True}
     if isinstance(value, list):
         return [encode(member) for member in value]
     if isinstance(value, tuple):
@@ -53,6 +60,8 @@ def decode(encoded: Any) -> Any:
     match encoded:
         case list():
             return [decode(member) for member in encoded]
+        case {"gap": _}:
+            return import_module("pandas").NA
         case {"tuple": members}:
             return tuple(decode(members))
         case {"set": members}:

@@ -6,9 +6,10 @@ these again needs nothing private of scikit-learn, so sites may have different v
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from itertools import chain
 from numbers import Integral
@@ -18,13 +19,24 @@ import numpy as np
 
 from murmur.protocol.errors import OperatorError
 
-from .sums import Floats, Sums, count_names
+from .columns import Floats, columns_in
+from .encoding import is_gap
+from .rare_names import RARE_ATTRIBUTE, add_rare_names
+from .sums import Sums, count_names
 
 Fit = dict[str, Any]  # what `apply_fit` reads
 
 
-def _numbers(data: Any) -> Floats:
-    return np.asarray(data.toarray() if hasattr(data, "toarray") else data, np.float64)
+def _cells(data: Any, dtype: Any) -> Any:
+    """Convert a table as scikit-learn's estimators do. With the dtype None, it keeps its own."""
+    check_array = import_module("sklearn.utils").check_array
+    is_renamed = "ensure_all_finite" in inspect.signature(check_array).parameters  # since scikit-learn 1.6
+    with_gaps = {"ensure_all_finite" if is_renamed else "force_all_finite": False}
+    return check_array(data, accept_sparse="csc", dtype=dtype, **with_gaps)
+
+
+def _numbers(data: Any) -> Any:
+    return _cells(data, np.float64)
 
 
 def _counts_by_column(data: Any) -> list[Counter[Any]]:
@@ -59,39 +71,63 @@ def _robust(scaler: Any, data: Any, sums: Sums) -> Fit:
 
 def _imputer(imputer: Any, data: Any, sums: Sums) -> Fit:
     marker = imputer.missing_values
-    indicator = import_module("sklearn.impute").MissingIndicator(missing_values=marker, features="all")
-    is_missing: Any = np.asarray(indicator.fit_transform(data))
-    cells = np.asarray(data)
-    has_texts, *has_values = sums.anywhere([imputer.statistics_.dtype == object, *~is_missing.all(0)])
+    has_listed_texts = isinstance(data, list) and any(isinstance(cell, str) for row in data for cell in row)
+    own_dtype = object if has_listed_texts else None
+    cells = _cells(data, own_dtype if imputer.strategy in ("constant", "most_frequent") else np.float64)
+    if is_gap(marker) and cells.dtype.kind != "O":
+        marker = math.nan
+    indicator = import_module("sklearn.impute").MissingIndicator(missing_values=marker, features="all", sparse="auto")
+    is_missing: Any = indicator.fit_transform(cells)
+    gaps_C = np.ravel(is_missing.sum(0))
+    has_texts, *has_values = sums.anywhere([cells.dtype.kind == "O", *(gaps_C < cells.shape[0])])
 
     fills = _fills(imputer, cells, is_missing, has_texts, sums)
     table = [[fill if is_known else marker] for fill, is_known in zip(fills, has_values, strict=True)]
     if imputer.add_indicator:
-        for column, has_gaps in zip(table, sums.anywhere(is_missing.any(0)), strict=True):
+        for column, has_gaps in zip(table, sums.anywhere(gaps_C > 0), strict=True):
             column.append(marker if has_gaps else column[0])
-    return {"table": table, "dtype": "object" if has_texts else "float64"}
+    if has_texts:
+        return {"table": table, "dtype": "object"}
+
+    # An imputer that is fitted to whole numbers takes tables of any numbers, and keeps their dtype.
+    keeps_dtype = imputer.strategy in ("constant", "most_frequent") and isinstance(marker, Integral)
+    is_whole = keeps_dtype and not isinstance(imputer.fill_value, float) and all(fill % 1 == 0 for fill in fills)
+    return {"table": table, "dtype": "int64" if is_whole else "float64"}
 
 
 def _fills(imputer: Any, cells: Any, is_missing: Any, has_texts: bool, sums: Sums) -> list[Any]:
     """Return the value with which an imputer fills each column."""
     if imputer.strategy == "constant":  # it ignores the values
-        return ["any" if has_texts else math.pi] * cells.shape[1]
+        any_number = 31_415 if isinstance(imputer.missing_values, Integral) else math.pi
+        return ["any" if has_texts else any_number] * cells.shape[1]
     if imputer.strategy == "most_frequent":
-        own = [count_names(column[~gaps]) for column, gaps in zip(cells.T, is_missing.T, strict=True)]
+        own = [*_known_names(cells, is_missing)]
         counters = sums.counts(own)
         lacks_value = [bool(counts) and not counter for counts, counter in zip(own, counters, strict=True)]
         if any(lacks_value):
             raise OperatorError(
                 'a column has no value that is frequent at any site: impute it with strategy="median" or "constant"'
             ).without_data()
-        return [next(iter(counter), imputer.missing_values) for counter in counters]
+        return [next(iter(counter), math.nan) for counter in counters]
 
-    numbers = np.where(is_missing, np.nan, cells).astype(np.float64)
     if imputer.strategy == "mean":
-        return sums.moments(numbers).mean_C.tolist()
+        return sums.moments(_with_nan(cells, is_missing)).mean_C.tolist()
     if imputer.strategy == "median":
-        return sums.quantiles(numbers, [0.5])[0].tolist()
+        return sums.quantiles(_with_nan(cells, is_missing), [0.5])[0].tolist()
     raise OperatorError("murmur.shared can't pool an imputer's own function: use strategy=\"median\"").without_data()
+
+
+def _with_nan(cells: Any, is_missing: Any) -> Any:
+    numbers = cells.astype(np.float64)
+    numbers[is_missing.nonzero()] = np.nan  # in a sparse table, a gap is a stored value
+    return numbers
+
+
+def _known_names(cells: Any, is_missing: Any) -> Iterator[Counter[Any]]:
+    if hasattr(cells, "tocsc"):
+        columns = columns_in(_with_nan(cells, is_missing))
+        return (count_names(column.values) + Counter({0.0: column.repeats}) for column in columns)
+    return (count_names(column[~gaps]) for column, gaps in zip(cells.T, is_missing.T, strict=True))
 
 
 def _frequent_names(counts_by_column: list[Counter[Any]], sums: Sums) -> list[list[Any]]:
@@ -103,8 +139,12 @@ def _frequent_names(counts_by_column: list[Counter[Any]], sums: Sums) -> list[li
     return names_by_column
 
 
-def _labels(_: Any, labels: Any, sums: Sums) -> Fit:
-    return {"labels": _frequent_names([count_names(np.asarray(labels))], sums)[0]}
+def _labels(encoder: Any, labels: Any, sums: Sums) -> Fit:
+    counts = [count_names(np.asarray(labels))]
+    names = _frequent_names(counts, sums)
+    fails_on_unknown = type(encoder).__name__ == "LabelEncoder"
+    attributes = add_rare_names(names, counts, sums) if fails_on_unknown else {}
+    return {"labels": names[0]} | attributes
 
 
 def _label_sets(binarizer: Any, label_sets: Any, sums: Sums) -> Fit:
@@ -118,15 +158,20 @@ def _categories(encoder: Any, data: Any, sums: Sums) -> Fit:
         raise OperatorError(
             "murmur.shared leaves out rare categories itself: remove min_frequency and max_categories"
         ).without_data()
+    is_strict = encoder.handle_unknown == "error"
+    is_one_hot = type(encoder).__name__ == "OneHotEncoder"
+    attributes: Fit = {}
     if isinstance(encoder.categories, str):
-        categories = _frequent_names(_counts_by_column(data), sums)
+        counts = _counts_by_column(data)
+        categories = _frequent_names(counts, sums)
+        if is_strict and not is_one_hot:
+            attributes = add_rare_names(categories, counts, sums)
     else:
         categories = [[*names] for names in encoder.categories]
 
     rows = max(map(len, categories))
     table = [names + names[:1] * (rows - len(names)) for names in categories]
-    is_strict_one_hot = type(encoder).__name__ == "OneHotEncoder" and encoder.handle_unknown == "error"
-    return {"table": table, "ignores_unknown": is_strict_one_hot and sums.lacks_names}
+    return {"table": table, "ignores_unknown": is_strict and is_one_hot and sums.lacks_names} | attributes
 
 
 def _vocabulary(vectorizer: Any, texts: Any, sums: Sums) -> Fit:
@@ -205,6 +250,7 @@ def apply_fit(estimator: Any, fit: Fit, columns: list[Any] | None) -> None:
     """Give an estimator a stored fit. `columns` are those of its data, if that was a table of pandas."""
     if fit.get("ignores_unknown"):  # a rare category gets zeros
         estimator.handle_unknown = "ignore"
+    vars(estimator).pop(RARE_ATTRIBUTE, None)  # of an earlier fit
 
     if hasattr(estimator, "build_analyzer"):  # first, because its own `fit` may read the files that it is given
         _set_vocabulary(estimator, fit)

@@ -18,6 +18,7 @@ from ..task.replacing import replacing
 from .call_site import place_of
 from .estimators import KINDS
 from .pipelines import MODULES, class_named, simple_estimators
+from .rare_names import RARE_ATTRIBUTE, without_rare_names
 
 # They can't be shared, but the user must learn that each site has its own.
 _OTHERS = {"preprocessing": ("KBinsDiscretizer", "PowerTransformer", "TargetEncoder"), "impute": ("KNNImputer",)}
@@ -89,6 +90,7 @@ class Fits:
         if self._is_paused:
             return method(estimator, *arguments, **options)
 
+        vars(estimator).pop(RARE_ATTRIBUTE, None)
         arguments = tuple([*value] if isinstance(value, Iterator) else value for value in arguments)
         with self.paused():
             result = method(estimator, *arguments, **options)
@@ -113,6 +115,8 @@ class Fits:
             for owner, fit in self._fits.items():
                 steps = (step for _, step in getattr(owner, "steps", ()))
                 fit.was_used |= owner is estimator or any(step is estimator for step in steps)
+        if RARE_ATTRIBUTE in vars(estimator) and arguments:
+            arguments = (without_rare_names(estimator, arguments[0]), *arguments[1:])
         return method(estimator, *arguments, **options)
 
 

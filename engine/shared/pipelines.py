@@ -16,6 +16,7 @@ from murmur.protocol.errors import OperatorError
 
 from .encoding import encode
 from .estimators import KINDS, Kind, apply_fit, as_table
+from .rare_names import RARE_ATTRIBUTE, without_rare_names
 from .sums import Sums
 
 Stored = dict[str, Any]  # an estimator's class, settings and fit, as values for `encode`
@@ -84,9 +85,15 @@ def restore(stored: Stored | str | None, own: Any = None) -> Any:
         else:
             estimator = _create(stored) if own is None else own
             apply_fit(estimator, stored["fit"], stored["columns"])
+            if own is None and RARE_ATTRIBUTE in vars(estimator):  # in a run, `Fits` does this
+                estimator.transform = partial(_transform_rare, estimator)
         if stored["output"]:
             estimator.set_output(transform=stored["output"])
     return estimator
+
+
+def _transform_rare(encoder: Any, data: Any) -> Any:
+    return type(encoder).transform(encoder, without_rare_names(encoder, data))
 
 
 def _require_same(stored: object, own: object) -> None:

@@ -32,6 +32,12 @@ def pool_counter(counter: Counter[Any], sums: Sums) -> Counter[Any]:
     return sums.counts([{plain_name(name): count for name, count in counter.items()}])[0]
 
 
+def pool_derived(value: Any, sums: Sums) -> Any:
+    """Return a value that all sites have computed alike. The header of any sum shows whether they have."""
+    sums.add_counts([1])
+    return value
+
+
 def pool_numbers(value: Any, rows: Any, sums: Sums, *, is_mean: bool) -> Any:
     """Return the mean or the sum over all sites' rows, from that over this site's. A NaN counts as no rows."""
     own = as_array(value)

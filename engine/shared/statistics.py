@@ -7,9 +7,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from .columns import Floats
 from .encoding import is_instance
 from .plain_values import as_array, like
-from .sums import Floats, Sums
+from .sums import Sums
 
 MOMENTS = ("mean", "std", "var")
 FUNCTIONS = (*MOMENTS, "median", "quantile", "percentile", "min", "max")
@@ -44,7 +45,8 @@ class Statistic(NamedTuple):
         if hasattr(data, "columns") and hasattr(value, "iloc") and options.setdefault("axis", 0) == 0:
             data = data[value.index]
         try:
-            array = as_array(data).astype(np.float64)
+            is_pandas = hasattr(data, "iloc")  # whose nullable columns have another mark for gaps
+            array = data.to_numpy(np.float64, na_value=np.nan) if is_pandas else as_array(data).astype(np.float64)
         except (TypeError, ValueError):
             return None
         axis = options.get("axis", options.get("dim"))
@@ -55,7 +57,7 @@ class Statistic(NamedTuple):
 
         table = np.moveaxis(array, axes, range(len(axes))).reshape(cells, as_array(value).size)
         share = options.get("q", 0.5) / (100 if function == "percentile" else 1)
-        usual_ddof = hasattr(data, "iloc") or is_instance(data, "torch", "Tensor")
+        usual_ddof = is_pandas or is_instance(data, "torch", "Tensor")
         ddof = next((options[name] for name in ("ddof", "correction", "unbiased") if name in options), usual_ddof)
         return Statistic(function, table, array, share, int(ddof))
 

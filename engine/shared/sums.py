@@ -13,16 +13,15 @@ from fractions import Fraction
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from murmur.protocol.errors import OperatorError
 
-from .encoding import decode, encode
+from .columns import Column, Floats, columns_in
+from .encoding import decode, encode, is_gap
 from .name_table import Integers, NameTable
 
 # N = rows, C = columns, Q = quantiles
 
-Floats = NDArray[np.float64]
 Add = Callable[[Integers, str], Integers]  # waits for all sites' sum of numbers, which the text describes
 
 BITS = 40  # of each number that a site adds
@@ -52,6 +51,7 @@ class Sums:
     Attributes:
         notes: How the results differ from those of the pooled data.
         lacks_names: Whether a name is rare at every site that has it.
+        note_on_names: The note that says so.
     """
 
     def __init__(self, add: Add, min_people: int) -> None:
@@ -59,6 +59,7 @@ class Sums:
         self._min_people = min_people
         self.notes = set[str]()
         self.lacks_names = False
+        self.note_on_names = ""
 
     def anywhere(self, flags: Iterable[bool]) -> list[bool]:
         """Return for each flag whether any site has set it."""
@@ -77,15 +78,18 @@ class Sums:
         scaled = (sum(digit << BITS * place for place, digit in enumerate(number)) for number in summed)
         return [Fraction(number, 1 << FRACTION_BITS) for number in scaled]
 
-    def moments(self, table_NC: Floats) -> Moments:
-        """Return those of a table in which NaN is a missing value."""
+    def moments(self, table_NC: Any) -> Moments:
+        """Return those of an array or a sparse table, in which NaN is a missing value."""
+        return self._moments(columns_in(table_NC))
+
+    def _moments(self, columns: Iterable[Column]) -> Moments:
         site_sums: list[float | Fraction] = []
         withholds = False
-        for column in _known_values(table_NC):
+        for column in columns:
             count = len(column) if self.is_group(len(column)) else 0
             withholds |= count != len(column)
             mean = Fraction(column.mean()) if count else 0
-            variance = Fraction(column.var()) if count else 0
+            variance = Fraction(column.variance()) if count else 0
             site_sums += [count, count * mean, count * (variance + mean**2)]
 
         withholding_sites, *totals = self.totals([withholds, *site_sums])
@@ -105,33 +109,34 @@ class Sums:
         if some_are_withheld:
             self.notes.add(FEW_VALUES)
 
-    def extremes(self, table_NC: Floats) -> tuple[Floats, Floats]:
+    def extremes(self, table_NC: Any) -> tuple[Floats, Floats]:
         """Return the lowest and the highest value that a group of rows at one site reaches, rounded outwards.
 
         With groups of 5, the maximum is the largest of the sites' fifth largest values.
         """
         self.notes.add(INNER_RANGE)
-        inner_NC = self._without_extremes(table_NC)
-        both_signs = np.hstack([-inner_NC, inner_NC])
-        moments = self.moments(both_signs)
+        inner = [*map(self._without_extremes, columns_in(table_NC))]
+        both_signs = [*(-column for column in inner), *inner]
+        moments = self._moments(both_signs)
         (highest,) = self._search(both_signs, moments, moments.count_C[None], sums=3)
         negated_low_C, high_C = np.split(highest, 2)
 
         lacks_range_C = -negated_low_C == high_C
         if lacks_range_C.any():
-            is_far_NC = np.abs(table_NC - high_C) > 1
-            if self.anywhere([bool(is_far_NC[:, lacks_range_C].any())])[0]:
+            columns = zip(columns_in(table_NC), high_C, lacks_range_C, strict=True)
+            varies = any(lacks_range and _is_far_from(column, high) for column, high, lacks_range in columns)
+            if self.anywhere([varies])[0]:
                 self.notes.add(NO_RANGE)
         return 0.0 - negated_low_C, high_C
 
-    def quantiles(self, table_NC: Floats, shares: Sequence[float]) -> Floats:
+    def quantiles(self, table_NC: Any, shares: Sequence[float]) -> Floats:
         """Return (Q, C) quantiles, rounded up by at most 1/256 of a standard deviation."""
         if any(abs(share - 0.5) > 0.25 for share in shares):
             self.notes.add(INNER_RANGE)
-        table_NC = self._without_extremes(table_NC)
-        moments = self.moments(table_NC)
+        columns = [*map(self._without_extremes, columns_in(table_NC))]
+        moments = self._moments(columns)
         rank_QC = 1 + np.outer(shares, moments.count_C - 1)
-        neighbors = self._search(table_NC, moments, np.vstack([np.floor(rank_QC), np.ceil(rank_QC)]), sums=4)
+        neighbors = self._search(columns, moments, np.vstack([np.floor(rank_QC), np.ceil(rank_QC)]), sums=4)
         lower_QC, upper_QC = np.split(neighbors, 2)
         return lower_QC + rank_QC % 1 * (upper_QC - lower_QC)
 
@@ -169,7 +174,9 @@ class Sums:
 
         is_lacking = any(counts.keys() - names for counts, names in zip(counts_by_column, names_by_column, strict=True))
         if withholding_sites and self.anywhere([is_lacking])[0]:
-            self.notes.add(f"{len(pooled_names):,} names are kept, and those that are rare at every site are left out")
+            kept = len(pooled_names)
+            self.note_on_names = f"{kept:,} names are kept, and those that are rare at every site are left out"
+            self.notes.add(self.note_on_names)
             self.lacks_names = True
         return [sort_names(names) for names in names_by_column]
 
@@ -184,20 +191,20 @@ class Sums:
     def add_counts(self, counts: Iterable[int]) -> list[int]:
         return self._add(np.array([*counts], np.int64), "counts").tolist()
 
-    def _search(self, table_NC: Floats, moments: Moments, rank_QC: Floats | Integers, sums: int) -> Floats:
+    def _search(self, columns: Sequence[Column], moments: Moments, rank_QC: Floats | Integers, sums: int) -> Floats:
         """Return the lowest points of a grid at or below which each column has so many values.
 
         The grid's steps are powers of two, so it has the whole numbers unless a column's spread is large.
         """
         _, mean_C, sd_C = moments
-        columns = [np.sort(column) if self.is_group(len(column)) else column[:0] for column in _known_values(table_NC)]
+        columns = [column.sorted() if self.is_group(len(column)) else Column(np.empty(0)) for column in columns]
 
         _, exponent_C = np.frexp(sd_C * SEARCHED_SDS / BRANCHES)
         step_C = np.ldexp(0.5, exponent_C)
         low_QC = np.tile((np.round(mean_C / step_C) - BRANCHES // 2) * step_C, (len(rank_QC), 1))
         for _ in range(sums):
             points = low_QC[..., None] + step_C[:, None] * np.arange(1, BRANCHES)
-            site_below = np.stack([column.searchsorted(points[:, at], "right") for at, column in enumerate(columns)], 1)
+            site_below = np.stack([column.count_up_to(points[:, at]) for at, column in enumerate(columns)], 1)
             below = self._add(site_below.ravel(), "how many values are below thresholds").reshape(site_below.shape)
             low_QC = low_QC + step_C * (below < rank_QC[..., None]).sum(2)
             step_C = step_C / BRANCHES
@@ -205,17 +212,12 @@ class Sums:
         is_constant_C = sd_C <= 1e-12 * np.abs(mean_C)
         return np.where(is_constant_C, mean_C, low_QC + step_C * BRANCHES)
 
-    def _without_extremes(self, table_NC: Floats) -> Floats:
-        """Move each column's outermost values inwards, so that no threshold cuts off a small group."""
-        bounds: list[tuple[float, float]] = []
-        for column in map(np.sort, _known_values(table_NC)):
-            if self.is_group(len(column) // 2):
-                bounds.append((column[self._min_people - 1], column[-self._min_people]))
-            else:
-                mean = column.sum() / max(1, len(column))
-                bounds.append((mean, mean))
-        low_C, high_C = np.transpose(bounds)
-        return table_NC.clip(low_C, high_C)
+    def _without_extremes(self, column: Column) -> Column:
+        """Move a column's outermost values inwards, so that no threshold cuts off a small group."""
+        if not self.is_group(len(column) // 2):
+            return column.clipped(column.mean(), column.mean())
+        column = column.sorted()
+        return column.clipped(column.at(self._min_people - 1), column.at(len(column) - self._min_people))
 
 
 class OwnSums(Sums):
@@ -224,12 +226,12 @@ class OwnSums(Sums):
     def __init__(self) -> None:
         super().__init__(add=lambda numbers, _: numbers, min_people=1)
 
-    def extremes(self, table_NC: Floats) -> tuple[Floats, Floats]:
+    def extremes(self, table_NC: Any) -> tuple[Floats, Floats]:
         low_C, high_C = self.quantiles(table_NC, [0, 1])
         return low_C, high_C
 
-    def quantiles(self, table_NC: Floats, shares: Sequence[float]) -> Floats:
-        return np.stack([np.quantile(column if len(column) else 0.0, shares) for column in _known_values(table_NC)], 1)
+    def quantiles(self, table_NC: Any, shares: Sequence[float]) -> Floats:
+        return np.transpose([_exact_quantiles(column.sorted(), shares) for column in columns_in(table_NC)])
 
     def names(self, counts_by_column: Sequence[Mapping[Any, int]]) -> list[list[Any]]:
         return [sort_names(counts) for counts in counts_by_column]
@@ -246,6 +248,8 @@ def plain_name(name: Any) -> Any:
     """Return a name as a value of Python. Every NaN becomes the same object, which a dict can find."""
     if isinstance(name, np.generic):
         name = name.item()
+    if is_gap(name):
+        return math.nan
     return math.nan if isinstance(name, float) and math.isnan(name) else name
 
 
@@ -265,8 +269,18 @@ def _as_bytes(column: int, name: Any) -> bytes:
     return json.dumps([column, encode(name)], ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def _known_values(table_NC: Floats) -> Iterable[Floats]:
-    return (column[~np.isnan(column)] for column in table_NC.T)
+def _is_far_from(column: Column, value: float) -> bool:
+    has_far_repeats = column.repeats > 0 and abs(column.repeated - value) > 1
+    return has_far_repeats or bool((np.abs(column.values - value) > 1).any())
+
+
+def _exact_quantiles(column: Column, shares: Sequence[float]) -> list[float]:
+    """Return the quantiles of a sorted column as NumPy does, and zeros for an empty one."""
+    if not len(column):
+        return [0.0] * len(shares)
+    places = (share * (len(column) - 1) for share in shares)
+    neighbors = ((column.at(math.floor(place)), column.at(math.ceil(place)), place % 1) for place in places)
+    return [lower + fraction * (upper - lower) for lower, upper, fraction in neighbors]
 
 
 def _digits_of(value: float | Fraction) -> list[int]:

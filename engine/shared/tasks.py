@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.murmur_calls import murmur_calls
 from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.tensors import read_layout
 
@@ -19,7 +20,6 @@ from ..compute.devices import default_device
 from ..compute.randomness import seeded_for_data
 from ..task.check_result import log_finding, yellow
 from ..task.kind import is_script
-from ..task.murmur_calls import murmur_calls
 from ..task.task import task_imports
 from ..task.task_code import code_files
 from .calls import current_values

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import warnings
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
@@ -13,18 +14,22 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from murmur.protocol.errors import OperatorError
+from murmur.protocol.errors import OperatorError, ValuesMissing
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.shared_values import SharedValue, format_values, parse_values
 
 from ..task.check_result import CheckResult, yellow
 from . import pipelines
 from .call_site import CallSite
+from .columns import columns_in
 from .encoding import decode, encode, is_instance
 from .fits import Fits
 from .name_table import Integers
-from .plain_values import as_array, pool_counter, pool_names, pool_numbers
+from .odd_columns import Spread, odd_columns, spreads_of
+from .plain_values import as_array, pool_counter, pool_derived, pool_names, pool_numbers
+from .rare_names import RARE_ATTRIBUTE
 from .row_sketches import sketch_counts, sketch_names, sketch_number, sketch_table
+from .statistics import Statistic
 from .summands import Summand
 from .sums import OwnSums, Sums, count_names
 
@@ -36,12 +41,20 @@ class Sites(NamedTuple):
     min_people: int
 
 
+class Fitted(NamedTuple):
+    """A shared value with the site's data behind it. `function` is a statistic's, "transform" or "names"."""
+
+    function: str
+    value: Any
+    data: Any = None
+
+
 class Values:
     """The shared values of running code.
 
     Attributes:
         was_called: Whether the code has asked for any.
-        lacking: The values that lack a name of this site's data.
+        fitted: The values that may lead from raw rows to a prediction, by name.
     """
 
     def __init__(self, given: str | None, sites: Sites | None = None) -> None:
@@ -54,7 +67,8 @@ class Values:
         self._unfitted_lines = set[int]()
         self._calls = Counter[str]()
         self.was_called = False
-        self.lacking: list[str] = []
+        self.fitted: dict[str, Fitted] = {}
+        self._data_warnings: list[CheckResult] = []
 
     def __str__(self) -> str:
         return format_values(self._values)
@@ -77,14 +91,13 @@ class Values:
         for line in sorted(self._unfitted_lines):
             problem = f"the estimator in line {line} is not shared, because the code never calls its `fit`"
             yield yellow("data", problem, "use `fit` instead of `partial_fit`, or share the pipeline that has it")
-        yield from self.lacking_names()
+        yield from self.data_warnings()
 
-    def lacking_names(self) -> Iterator[CheckResult]:
-        for name in dict.fromkeys(self.lacking):
-            problem = f"this site has names that the shared {name} lacks, because they are rare, or not in the sample"
-            yield yellow("data", problem, "drop those rows, or write the full list into the code")
+    def data_warnings(self) -> list[CheckResult]:
+        """Return where this site's data doesn't fit the values."""
+        return [*dict.fromkeys(self._data_warnings)]
 
-    def share(self, value: Any, frame: FrameType, name: str, mean_of: Any, sum_of: Any) -> Any:
+    def share(self, value: Any, frame: FrameType, name: str, mean_of: Any, sum_of: Any, derived: bool) -> Any:
         """Do the work of `murmur.shared`, which this frame has called."""
         self.was_called = True
         call = CallSite(frame)
@@ -96,7 +109,12 @@ class Values:
         sketch: Callable[[], RowSketch] | None = None
         subject = ""
         own_names: set[Any] = set() if isinstance(value, Counter) else _texts_in(value)
-        if statistic := call.statistic(value):
+        statistic = None if derived else call.statistic(value)
+        if derived:
+            pool = partial(pool_derived, value)
+            sketch = partial(RowSketch, rows=0)
+            subject = json.dumps(_encoded(value))
+        elif statistic:
             pool = partial(statistic.pool, value)
             sketch = partial(sketch_table, statistic.data)
             subject = _layout_of(value)
@@ -125,7 +143,13 @@ class Values:
             self._store(name, pooled, sums, is_estimator=False, has_sums=pool is not None)
 
         shared = decode(self._values[name].encoded)
-        if own_names:
+        if not self._is_complete and statistic:
+            self.fitted[name] = Fitted(statistic.function, shared, statistic.data)
+        elif not self._is_complete and (isinstance(shared, list | tuple) or getattr(shared, "ndim", 0) == 1):
+            self.fitted[name] = Fitted("names", shared)
+        if statistic and statistic.function == "mean":
+            self._compare_means(name, statistic, value, shared)
+        if own_names and not derived:
             self._compare_names(name, own_names, set(count_names(shared)) if pool else _texts_in(shared))
         if is_instance(value, "torch", "Tensor"):
             return shared.to(cast(Any, value).device)
@@ -150,6 +174,7 @@ class Values:
 
         name = self._numbered(name)
         own_names = _strict_names(estimator)
+        own_spreads = [*spreads_of(estimator)]
         columns = pipelines.columns_of(fit.data)
         with self._fits.paused(), warnings.catch_warnings(action="ignore"):  # the site's own fit has shown them
             if name not in self._values:
@@ -162,9 +187,13 @@ class Values:
 
             stored = decode(self._values[name].encoded)
             if not self._values[name].is_estimator or stored["columns"] != columns:
-                raise OperatorError(f"the shared {name} is for other columns than {columns}: select them by one list")
+                raise ValuesMissing(f"the shared {name} is for other columns than {columns}: select them by one list")
             pipelines.restore(stored, estimator)
-        self._compare_names(name, own_names, _strict_names(estimator))
+        self._compare_names(name, own_names, _strict_names(estimator), has_code=RARE_ATTRIBUTE in vars(estimator))
+        for own, shared in zip(own_spreads, spreads_of(estimator), strict=False):
+            self._data_warnings += odd_columns(name, own, shared)
+        if not self._is_complete:
+            self.fitted[name] = Fitted("transform", estimator, fit.data)
         return estimator
 
     def _numbered(self, name: str) -> str:
@@ -182,10 +211,16 @@ class Values:
             ).without_data()
         if self._uses_own_data:
             return OwnSums()
-        if self._sites is None or sketch is None:
+        if sketch is None:
             raise OperatorError(
-                f"the run's model has no value for murmur.shared in line {line}: start the run with the same code "
-                "and a sample, as in `murmur run start train.py`"
+                f"sums can't give the value of murmur.shared in line {line}: if it follows from other shared values, "
+                "add derived=True. Otherwise write it as in docs/shared-values.md, or start the run with a sample, as "
+                "in `murmur run start train.py -- SAMPLE`"
+            ).without_data()
+        if self._sites is None:
+            raise ValuesMissing(
+                f"the run's model has no value for murmur.shared in line {line}: start from a new model, or name the "
+                "code too, as in `murmur run start train.py --init FILE`"
             ).without_data()
 
         @cache
@@ -200,18 +235,33 @@ class Values:
         return Sums(add_numbers, min_people)
 
     def _store(self, name: str, value: Any, sums: Sums, *, is_estimator: bool, has_sums: bool) -> None:
-        try:
-            encoded = encode(value)
-        except TypeError as error:
-            raise OperatorError(
-                f"murmur.shared can't store a {error}: share the Counter, list, dict or array that it is made from"
-            ) from None
         is_pooled = self._sites is not None
-        self._values[name] = SharedValue(encoded, is_estimator, has_sums, is_pooled, sorted(sums.notes))
+        self._values[name] = SharedValue(_encoded(value), is_estimator, has_sums, is_pooled, sorted(sums.notes))
 
-    def _compare_names(self, name: str, own: set[Any], shared: set[Any]) -> None:
-        if own - shared:
-            self.lacking.append(name)
+    def _compare_names(self, name: str, own: set[Any], shared: set[Any], *, has_code: bool = False) -> None:
+        if not own - shared:
+            return
+        problem = f"this site has names that the shared {name} lacks, because they are rare, or not in the sample"
+        remedy = "drop those rows, or write the full list into the code"
+        if has_code:
+            problem += ". They get one common code"
+            remedy = "to keep them apart, write the full list into the code"
+        self._data_warnings.append(yellow("data", problem, remedy))
+
+    def _compare_means(self, name: str, statistic: Statistic, own: Any, shared: Any) -> None:
+        own_mean_C, shared_mean_C = (as_array(mean).astype(np.float64).ravel() for mean in (own, shared))
+        own_sd_C = np.sqrt([column.variance() for column in columns_in(statistic.table)])
+        own_spread = Spread(own_mean_C, own_sd_C, [*own.index] if hasattr(own, "iloc") else ())
+        self._data_warnings += odd_columns(name, own_spread, Spread(shared_mean_C, sd_C=np.zeros_like(shared_mean_C)))
+
+
+def _encoded(value: Any) -> Any:
+    try:
+        return encode(value)
+    except TypeError as error:
+        raise OperatorError(
+            f"murmur.shared can't store a {error}: share the Counter, list, dict or array that it is made from"
+        ) from None
 
 
 def _require_unfitted(estimator: Any, line: int) -> None:

@@ -72,6 +72,8 @@ class Job:
         custom: The run's custom algorithm, if it runs at sites.
         code: That algorithm's object, or the path of the site's file for it.
         random_only: Whether "create" refuses a model with loaded or computed weights.
+        may_compare: Whether it marks such a model instead, because the sites can compare theirs.
+        shared: The values of `murmur.shared` for "create"; None if the coordinator is too old to provide any.
         run: The run's id, at a real site. The first job of each run loads the task and its data again.
         task_sha256: The recipe's, which selects the offer that an open task runs.
         task_options: The recipe's options, with which a trainer creates the task.
@@ -107,6 +109,8 @@ class Job:
     custom: CustomAlgorithm | None = None
     code: Any = None
     random_only: bool = True
+    may_compare: bool = False
+    shared: str | None = field(default=None, repr=False)
     run: str = ""
     task_sha256: str = ""
     task_options: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -181,7 +185,10 @@ class Result:
         scores: The site's own results of an evaluation, as JSON. They stay at the site.
         contents: What an update for `murmur.shared` has, in words, for the site's record.
         rows: In a masked round, the `RowSketch` of the data behind the update, as JSON. It stays at the site.
-        task_report: With a first model, the task's `TaskReport` as JSON.
+        task_report: With a first model, the task's `TaskReport` as JSON, with what its code states.
+        whole_report: The same with all that it computes. A part only leaves the site if all sites have the same.
+        needs_comparison: Whether that holds for the first model too.
+        lacks_values: Whether there is no first model, because the code needs further shared values.
         code: The task's code as the trainer loaded it, as in `task_code`; empty if it has no file.
         findings: What the trainer has found out about the task so far. They stay at the site.
         has_paused_script: Whether a script waits for the next round. To end it would cost its start and an epoch.
@@ -199,6 +206,9 @@ class Result:
     contents: str = ""
     rows: str = ""
     task_report: str = ""
+    whole_report: str = ""
+    needs_comparison: bool = False
+    lacks_values: bool = False
     code: str = ""
     findings: tuple[CheckResult, ...] = ()
     has_paused_script: bool = False

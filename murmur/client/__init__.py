@@ -34,6 +34,7 @@ from murmur.protocol.errors import (
 from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.offers import Offer
+from murmur.protocol.preparation import ValuesRequest
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.choices import request_values
 from murmur.protocol.recipes.clones import cloned_recipe
@@ -237,6 +238,7 @@ class Client(Transport):
         code: str = "",
         is_random: bool = False,
         profile: TaskProfile | None = None,
+        values: ValuesRequest | None = None,
     ) -> str:
         """Start a run and return its id.
 
@@ -248,9 +250,10 @@ class Client(Transport):
             is_random: Whether the model has only random weights. A site then creates others if an earlier run from
                 these had other sites, like for a run without a model.
             profile: The task's own settings. Commands pass them if they have loaded the task.
+            values: What is known about the values of `murmur.shared`, if `model` doesn't have them.
         """
         sha256 = model and send_model(self._request, model)
-        return start_recipe(self._request, recipe, sha256, code, is_random=is_random, profile=profile)
+        return start_recipe(self._request, recipe, sha256, code, is_random=is_random, profile=profile, values=values)
 
     def offer(self, offer: Offer) -> str:
         """Store a task's source files from `murmur.offering.make_offer`, and return their hash.

@@ -8,7 +8,8 @@ from typing import Any
 
 from murmur.client.model_upload import UNKNOWN_ROUTE_STATUSES, SendRequest, repeat_until_done
 from murmur.client.transport import parse_json
-from murmur.protocol.errors import BadRequest, MurmurError
+from murmur.protocol.errors import BadRequest, MurmurError, OperatorError
+from murmur.protocol.preparation import ValuesRequest
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.choices import request_values
 from murmur.protocol.recipes.profile import TaskProfile
@@ -27,6 +28,7 @@ def start_recipe(
     is_random: bool = False,
     profile: TaskProfile | None = None,
     clone_of: str = "",
+    values: ValuesRequest | None = None,
 ) -> str:
     """Start a run from the uploaded model with this hash, or without a first model, and return the run's id."""
     params = {name: value for name, value in (("code", code), ("is_random", is_random)) if value}
@@ -35,10 +37,14 @@ def start_recipe(
         body["profile"] = profile.model_dump(mode="json", exclude_defaults=True)
     if clone_of:
         body["clone_of"] = clone_of
+    if values:
+        body["values"] = values.model_dump(exclude_defaults=True)
 
     try:
         return _start(request, body, params)
-    except BadRequest:
+    except BadRequest as error:
+        if values:
+            raise OperatorError(f"shared values need a coordinator of release 0.6.0 or later: {error.detail}") from None
         return _start(request, {"recipe": _for_older_coordinator(request, recipe, profile), "model": sha256}, params)
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Generator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 from rich.console import Console
@@ -33,7 +33,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
-    from murmur.client import Client
+    from murmur.coordinator_trials import FirstModels
     from murmur.protocol.recipe import Recipe
     from murmur.simulation.search.search import Search, Trial
     from murmur.simulation.search.space import Value
@@ -117,7 +117,7 @@ def tune(
             access = federation if "://" in federation else find_access(Path(federation))
             client = stack.enter_context(Client(access))
             weights = stack.enter_context(initial_weights(init, client))
-            where_to_run = {"coordinator": client, "first_model": _first_models(client, code, options, weights)}
+            where_to_run = {"coordinator": client, "first_model": _first_models(code, options, weights)}
             if code:
                 where_to_run["profile"] = partial(load_profile, code, options)
                 warn_of_local_arguments(code, options)
@@ -156,22 +156,28 @@ def tune(
     raise typer.Exit(0 if search.best else FAILED)
 
 
-def _first_models(
-    client: Client, code: str, options: dict[str, Any], init: Path | None
-) -> Callable[[Recipe], AbstractContextManager[Path]]:
-    """Return what makes the first model of each trial. Trials that prepare their data alike share their values."""
-    from murmur.commands.run.first_model import first_model
-    from murmur.commands.run.shared_values import ask_sites, confirm_sample
+def _first_models(code: str, options: dict[str, Any], init: Path | None) -> FirstModels:
+    """Return what makes the first model of each trial. The user confirms the sample's values once."""
+    from murmur.commands.run.first_model import prepare_first_model
+    from murmur.commands.run.shared_values import confirmed_values
+    from murmur.coordinator_trials import WithoutValues
 
     known_values: dict[str, str] = {}
 
     def share(recipe: Recipe, own_values: str) -> str:
-        key = repr([own_values, recipe.task_options, recipe.dp.mode])
+        key = repr([own_values, recipe.dp.mode])
         if key not in known_values:
-            known_values[key] = ask_sites(client, recipe, own_values, before_upload=partial(confirm_sample, own_values))
+            known_values[key] = confirmed_values(recipe, own_values)
         return known_values[key]
 
-    return lambda recipe: first_model(code, options, recipe, init, share=partial(share, recipe))
+    @contextmanager
+    def first_model(recipe: Recipe) -> Generator[Path | WithoutValues]:
+        with prepare_first_model(
+            code, options, recipe, init, with_profile=False, share=partial(share, recipe)
+        ) as first:
+            yield WithoutValues(first.file, first.values) if first.values else cast(Path, first.file)
+
+    return first_model
 
 
 def _progress_bar(*, hidden: bool) -> Progress:

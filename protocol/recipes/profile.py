@@ -10,6 +10,7 @@ from pydantic import Field
 from ..flower_apps import AppRun
 from .base import Name, Section
 from .inputs import InputKind
+from .model_use import MAX_CODE_CHARS, ModelUse
 
 MAX_REPORTED_METRICS = 100
 
@@ -66,6 +67,8 @@ class TaskReport(Section):
     Attributes:
         has_read_data: Whether the training data was at hand. If not, the task may have an unknown `loader`.
         metrics: The names of what the code measures.
+        use: How a script calls its model.
+        model_code: Python that builds a script's model. Murmur only shows it, in the model's card.
     """
 
     kind: InputKind = InputKind.TASK
@@ -74,6 +77,8 @@ class TaskReport(Section):
     optimizer: OwnOptimizer | None = None
     loader: OwnLoader | None = None
     loop: OwnLoop | None = None
+    use: ModelUse | None = Field(default=None, exclude_if=lambda use: use is None)
+    model_code: str = Field(default="", max_length=MAX_CODE_CHARS, exclude_if=lambda code: not code)
 
 
 class TaskProfile(TaskReport):

@@ -6,6 +6,7 @@ from enum import StrEnum
 
 from pydantic import BaseModel
 
+from .inputs import InputKind
 from .profile import TaskProfile
 
 
@@ -25,10 +26,18 @@ class Provenance(BaseModel, frozen=True):
         sources: By dotted key, such as "train.lr".
         profile: What was known about the run's code.
         notes: Sentences about what the run has taken from that code.
+        preparation: Sentences about where its shared values came from, and about its first model.
         warnings: Sentences about what the user may not expect.
     """
 
     sources: dict[str, Source] = {}
     profile: TaskProfile = TaskProfile()
     notes: tuple[str, ...] = ()
+    preparation: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+
+    @property
+    def has_open_rounds(self) -> bool:
+        """Whether the rounds follow from a script's epochs, which no site has reported yet."""
+        is_unknown_script = self.profile.kind is InputKind.SCRIPT and not self.profile.is_loaded
+        return is_unknown_script and "rounds" not in self.sources

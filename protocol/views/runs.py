@@ -232,6 +232,12 @@ class RunView(Explained):
         return self.version
 
     @property
+    def known_rounds(self) -> int:
+        """Its rounds in all, or 0 until the sites have reported their script's epochs."""
+        is_open = not self.has_model and self.provenance is not None and self.provenance.has_open_rounds
+        return 0 if is_open else self.recipe.total_rounds
+
+    @property
     def over(self) -> bool:
         """Whether it has finished, failed or been stopped."""
         return self.state in OVER
@@ -250,6 +256,8 @@ class RunEstimate(View):
         asked: The number of clients per round; 0 for all that are online.
         online: The number of clients that are available now.
         creators: For a run without a model, how many of the available clients can create one. Bytes are then 0.
+        compares: Whether the clients would first compare their first models, as those of a script do.
+        has_open_rounds: Whether the script's epochs will replace `rounds`.
         worker_bytes: The memory of the coordinator's aggregation worker; 0 if it is unknown.
         privacy: The privacy spent after all rounds, if the run protects whole clients.
         flower_app: What the run would take from the sites' Flower app, in a few sentences.
@@ -262,6 +270,8 @@ class RunEstimate(View):
     asked: int
     online: int
     creators: int | None = None
+    compares: bool = False
+    has_open_rounds: bool = False
     worker_bytes: int = 0
     privacy: PrivacyView | None = None
     flower_app: tuple[str, ...] = ()

@@ -31,6 +31,7 @@ from murmur.protocol.views.run_lists import RunQuery
 from murmur.protocol.views.task_files import differing_tasks
 
 from ..console import Console
+from ..request_limits import MAX_BODY_BYTES
 from ..rights import authorize, is_allowed
 from ..security import MAX_FORM_BYTES, SESSION_S, SessionCookie, check_form, with_retry_after
 from ..text.language import _, current_language, use_language
@@ -57,6 +58,7 @@ PageNumber = Annotated[int, Query(ge=1, le=1 << 24)]
 Text = Annotated[str, Form(max_length=2000)]
 Line = Annotated[str, Form(max_length=200, pattern=r"^[^\x00-\x1f]*$")]
 CLIENT_NAME: TypeAdapter[str] = TypeAdapter(Name)
+_UPLOAD_BYTES = {"/studies": DICTIONARY_BYTES, "/runs/new": MAX_BODY_BYTES}  # these forms may have files
 
 
 def pages(console: Console, *, secure_cookies: bool, session_s: float = SESSION_S) -> APIRouter:
@@ -218,9 +220,7 @@ class Pages:
                     """Check a form, call the endpoint, and answer an error with the sign-in or an error page."""
                     try:
                         if request.method == "POST":
-                            # A study's data dictionary may be larger than other forms.
-                            uploads_dictionary = request.url.path == "/studies"
-                            check_form(request.headers, DICTIONARY_BYTES if uploads_dictionary else MAX_FORM_BYTES)
+                            check_form(request.headers, _UPLOAD_BYTES.get(request.url.path, MAX_FORM_BYTES))
                         response = await call_endpoint(request)
                     except NotAuthenticated:
                         response = await run_in_threadpool(site._ask_to_sign_in, request)

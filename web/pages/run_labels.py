@@ -15,6 +15,7 @@ LONGEST_VALUE = 24  # characters
 LONGEST_QUESTION = 64
 NOTES = ("name", "description", "tags")  # these settings don't change a result
 SEED = "seed"
+LARGEST_CHOSEN_SEED = 99_999  # a drawn one is almost never so small
 
 
 def run_labels(runs: Sequence[RunView]) -> dict[str, str]:
@@ -58,18 +59,28 @@ def labels_within_models(runs: Iterable[RunView]) -> dict[str, str]:
 def _differences(runs: Sequence[RunView]) -> dict[str, str]:
     """Return, by id, a run's values of the settings that differ. Of too many, it has those that are rarest."""
     differing = recipe_form.differing_texts([run.recipe for run in runs])
-    values_by_key = {key: values for key, values in differing.items() if key not in NOTES}
+    values_by_key = {key: values for key, values in differing.items() if key not in (*NOTES, SEED)}
     counts_by_key = {key: Counter(values) for key, values in values_by_key.items()}
-
     settings_by_run = [{key: values[index] for key, values in values_by_key.items()} for index in range(len(runs))]
-    unseeded_by_run = [{key: value for key, value in settings.items() if key != SEED} for settings in settings_by_run]
 
     differences: dict[str, str] = {}
-    for run, settings, unseeded in zip(runs, settings_by_run, unseeded_by_run, strict=True):
-        # The coordinator often chooses the seed, so it is only named if no other setting tells a run apart.
-        needs_seed = unseeded_by_run.count(unseeded) > 1
-        differences[run.id] = _describe(settings if needs_seed else unseeded, counts_by_key)
+    for run, settings in zip(runs, settings_by_run, strict=True):
+        parts = [_describe(settings, counts_by_key)]
+        twins = [other for other, others in zip(runs, settings_by_run, strict=True) if others == settings]
+        if len(twins) > 1:
+            parts.append(_tell_apart(run, twins))
+        differences[run.id] = ", ".join(filter(None, parts))
     return differences
+
+
+def _tell_apart(run: RunView, twins: Sequence[RunView]) -> str:
+    """Return what a person would call one of several runs with the same settings. Nobody knows a drawn seed."""
+    if run.description and sum(twin.description == run.description for twin in twins) == 1:
+        return _shortened(run.description, LONGEST_VALUE)
+    is_drawn = any(twin.recipe.seed > LARGEST_CHOSEN_SEED for twin in twins)
+    if not is_drawn and len({twin.recipe.seed for twin in twins}) > 1:
+        return f"{SEED} {run.recipe.seed}"
+    return _("started {time} UTC", time=f"{run.created_at:%Y-%m-%d %H:%M}")
 
 
 def _describe(settings: Mapping[str, str], counts_by_key: Mapping[str, Counter[str]]) -> str:

@@ -5,41 +5,65 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 from urllib.parse import quote, urlencode
 
 from fastapi import Depends
+from starlette.datastructures import UploadFile
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from murmur.protocol.encoding import DIGEST
-from murmur.protocol.errors import MurmurError, NotFound
+from murmur.protocol.errors import MurmurError, NotFound, TooLarge
 from murmur.protocol.mistakes import Mistake
+from murmur.protocol.offers import MAX_FILES, OPEN, Offer
 from murmur.protocol.recipe import Recipe, new_seed, parse_recipe
 from murmur.protocol.recipes.clones import values_to_repeat
-from murmur.protocol.recipes.sites import profile_at_sites, sites_with_task
+from murmur.protocol.recipes.sites import codes_at_sites, profile_at_sites, sites_with_task
 from murmur.protocol.views import RunEstimate, VersionView
 from murmur.protocol.views.roles import Account
 
 from ..console import Console
+from ..security import MAX_FORM_BYTES
 from ..text.language import _
 from . import recipe_form
+from .offered_script import offer_of_upload
 
 SITES_KEY = "cohort.clients"
+SCRIPT_KEY = "script"  # the field for uploads
 MAX_CHECKBOXES = 100  # with more clients, their names are typed
 MAX_MODELS = 60  # in the list of initial models; others are selected by hash
 
 
 async def read_fields(request: Request) -> dict[str, str]:
-    """Return the form data with one value per field. The chosen sites are joined by commas."""
-    async with request.form(max_files=0, max_fields=300 + MAX_CHECKBOXES) as form:
-        fields = {name: value for name, value in form.items() if isinstance(value, str)}
-        if SITES_KEY in fields:
-            fields[SITES_KEY] = ", ".join(map(str, form.getlist(SITES_KEY)))
-        return fields
+    """Return the data of a form without files, with one value per field."""
+    return (await read_form(request)).fields
 
 
 Fields = Annotated[dict[str, str], Depends(read_fields)]
+
+
+class Submitted(NamedTuple):
+    """The form's fields with one value each, and its uploaded files by name. The chosen sites are joined by commas."""
+
+    fields: dict[str, str]
+    files: dict[str, bytes]
+
+
+async def read_form(request: Request) -> Submitted:
+    async with request.form(max_files=MAX_FILES, max_fields=300 + MAX_CHECKBOXES) as form:
+        fields = {name: value for name, value in form.items() if isinstance(value, str)}
+        if SITES_KEY in fields:
+            fields[SITES_KEY] = ", ".join(map(str, form.getlist(SITES_KEY)))
+        if sum(map(len, fields.values())) > MAX_FORM_BYTES:
+            raise TooLarge(_("The form is too large."))
+
+        uploads = [file for file in form.getlist(SCRIPT_KEY) if isinstance(file, UploadFile)]
+        files = {file.filename: await file.read() for file in uploads if file.filename}
+        return Submitted(fields, files)
+
+
+Form = Annotated[Submitted, Depends(read_form)]
 
 
 @dataclass(kw_only=True, slots=True)
@@ -102,16 +126,25 @@ class Starting:
         draft = Draft(fields=fields, model=model, text=recipe_form.as_toml(values) if text else None)
         return self._render(request, draft)
 
-    def submit(self, request: Request, given: Fields) -> Response:
+    def submit(self, request: Request, form: Form) -> Response:
         """Check, estimate or start the run; or switch between form and text."""
+        given = form.fields
+        source = request.query_params.get("source", "")
+        account: Account = request.state.account
         draft, values = self._read_draft(given)
+        upload_errors = self._offer(draft, values, form.files, account) if values and form.files else {}
         action = given.get("action", "check")  # the button that was pressed: check, start, text or fields
 
         # Any values can be shown as text, but only a valid recipe can be shown as fields.
         if action == "text" and values is not None:
-            return self._render(request, Draft(fields=given, text=recipe_form.as_toml(values), model=draft.model))
+            return self._render(
+                request, Draft(fields=draft.fields, text=recipe_form.as_toml(values), model=draft.model)
+            )
         if values is not None:
-            self._check(draft, values)
+            self._check(draft, values, source)
+        if upload_errors:
+            draft.errors |= upload_errors
+            draft.estimate = None
         if action == "fields" and draft.recipe is not None:
             assert values is not None
             return self._render(request, Draft(fields=recipe_form.entered_texts(values), model=draft.model))
@@ -122,8 +155,6 @@ class Starting:
             return self._render(request, draft)
 
         try:
-            source = request.query_params.get("source", "")
-            account: Account = request.state.account
             run = self._console.start_run(
                 draft.recipe, draft.model or None, by=account.name, owner=account.id, clone_of=source
             )
@@ -150,7 +181,25 @@ class Starting:
             draft.errors = {"": [_("Invalid TOML: {why}.", why=error)]}
             return draft, None
 
-    def _check(self, draft: Draft, values: dict[str, Any]) -> None:
+    def _offer(
+        self, draft: Draft, values: dict[str, Any], files: Mapping[str, bytes], account: Account
+    ) -> dict[str, list[str]]:
+        """Store uploaded files as an offer, and let the draft and its values name that. Return any errors by field."""
+        task = values.get("task")
+        if not isinstance(task, str) or task not in self._open_tasks():
+            return {SCRIPT_KEY: [_("Choose a task whose sites accept offered code, and then the files again.")]}
+        try:
+            sha256 = self._console.offer_code(offer_of_upload(task, files), by=account.name)
+        except MurmurError as error:
+            return {SCRIPT_KEY: [error.detail]}
+
+        values["task_sha256"] = sha256
+        draft.fields = {**draft.fields, "task_sha256": sha256}
+        if draft.by_text:
+            draft.text = recipe_form.as_toml(values)
+        return {}
+
+    def _check(self, draft: Draft, values: dict[str, Any], source: str) -> None:
         """Validate a recipe's values and the draft's initial model, and store the recipe and any errors in the draft.
 
         Without errors, the draft also gets the run's estimate.
@@ -163,11 +212,13 @@ class Starting:
         # A study can be the task only with a custom algorithm. Its built-in analyses start from its own page.
         if draft.recipe and draft.recipe.task in self._study_names() and not draft.recipe.strategy.custom:
             draft.errors["task"] = [_("{task} is a study. Ask a question on its page.", task=draft.recipe.task)]
+        if draft.recipe and self._has_only_open_sites(draft.recipe) and not self._offered(draft):
+            draft.errors[SCRIPT_KEY] = [_("The sites of this task have no code of their own. Upload a script.")]
         if draft.recipe is None or draft.errors:
             return
 
         try:
-            draft.estimate = self._console.estimate(draft.recipe, draft.model or None)
+            draft.estimate = self._console.estimate(draft.recipe, draft.model or None, source)
         except NotFound:
             message = _("No model with this SHA-256 is stored here ({hash}…).", hash=draft.model[:12])
             draft.errors = {"model": [message]}
@@ -195,6 +246,8 @@ class Starting:
             # The text of the field for a SHA-256 that is not in the list.
             other="" if is_model_listed else draft.model,
             tasks=self._count_online_by_task(),
+            open_tasks=self._open_tasks(),
+            offer=self._offered(draft),
             chosen=chosen,
             boxes=clients if use_checkboxes else [],
             source=request.query_params.get("source", ""),
@@ -220,6 +273,18 @@ class Starting:
         for task in sorted(offered - self._study_names()):
             online_counts[task] = sum(client.online and task in client.info.get("tasks", ()) for client in clients)
         return online_counts
+
+    def _open_tasks(self) -> set[str]:
+        """Return the tasks for which any site accepts offered code."""
+        codes = (client.info.get("code", {}) for client in self._console.clients() if client.state == "active")
+        return {task for code_by_task in codes for task, code in code_by_task.items() if code == OPEN}
+
+    def _has_only_open_sites(self, recipe: Recipe) -> bool:
+        return codes_at_sites(recipe.task, sites_with_task(recipe, self._console.clients())) == {OPEN}
+
+    def _offered(self, draft: Draft) -> Offer | None:
+        sha256 = draft.recipe.task_sha256 if draft.recipe else draft.fields.get("task_sha256", "")
+        return self._console.offered_code(sha256) if DIGEST.fullmatch(sha256) else None
 
     def _study_names(self) -> set[str]:
         return {study for client in self._console.clients() for study in client.info.get("studies", ())}

@@ -92,7 +92,7 @@ def waiting(run: RunView, round: RoundView | None, now: datetime) -> Wait | None
 
 def _describe_consequence(round: RoundView, silent_count: int) -> str:
     """Say what happens if the silent clients do not come back, and what to do."""
-    if round.n == 0:
+    if round.n == 0 and len(round.assignments) == 1:
         return _("Another site is then asked for the first model.")
 
     count = summary.cohort(round)

@@ -11,8 +11,10 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.shared_values import value_names
 from murmur.protocol.site_code import digest_of, short_hash
+from murmur.protocol.tensors import Layout
 from murmur.protocol.views.registry import LineageView
 
 from ..paper.evaluation import evaluation_section, select_current_evaluations
@@ -20,6 +22,7 @@ from ..paper.parts import Figure
 from ..text import labels
 from ..text.language import ENGLISH, use_language
 from ..text.reasons import translate_reason
+from .model_use import use_section
 from .settings import RunSettings
 
 UNKNOWN_LICENCE = "unknown"  # model hubs' identifier for an unknown license
@@ -28,7 +31,7 @@ FIGURES = "\n<!-- figures -->\n"  # before the images, which end the card
 
 
 def model_card(
-    lineage: LineageView, *, licence: str = "", evaluations: Sequence[Evaluation] = (), shared_values: str = ""
+    lineage: LineageView, *, licence: str = "", evaluations: Sequence[Evaluation] = (), layout: Layout | None = None
 ) -> str:
     """Return the model card of a version, from the coordinator's data.
 
@@ -36,7 +39,7 @@ def model_card(
         lineage: The version with its run and its origin.
         licence: An identifier such as apache-2.0, chosen by whoever releases the model.
         evaluations: The evaluations of the version's file, newest first.
-        shared_values: Those of `murmur.shared` in that file.
+        layout: That of the file; None if it was deleted.
 
     Raises:
         OperatorError: `licence` is not an identifier.
@@ -45,15 +48,17 @@ def model_card(
         raise OperatorError(f"{licence[:80]!r} is not a licence identifier: give one such as apache-2.0")
 
     current_evaluations = select_current_evaluations(evaluations)
+    profile = lineage.run.provenance.profile if lineage.run.provenance else TaskProfile()
     images: list[str] = []  # filled while the lines about the evaluations are generated
     sections = [
         _yaml_header(lineage, licence),
         _introduction(lineage),
+        use_section(f"{lineage.run.name}-v{lineage.version.n}.safetensors", profile, layout),
         _lineage_section(lineage),
         _metrics_section(lineage, current_evaluations),
         _evaluation_sections(current_evaluations, images),
         _privacy_section(lineage),
-        _shared_values_note(shared_values, lineage.run.recipe),
+        _shared_values_note(layout.shared if layout else "", lineage.run.recipe),
         _limits_section(lineage, current_evaluations),
         _licence_section(licence),
     ]
@@ -153,7 +158,7 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         if lineage.origin:
             rows.append(("the run started from", f"`{lineage.origin}`"))
     if lineage.creator:
-        rows.append(("first model", "created by a site from its installed task and the recipe's seed"))
+        rows.append(("first model", "created at a site, by the run's code"))
     rows += [
         ("recipe", f"SHA-256 `{lineage.recipe}`"),
         ("code", _describe_code(lineage)),
@@ -213,7 +218,6 @@ def _metrics_section(lineage: LineageView, evaluations: Sequence[Evaluation]) ->
         yield from _markdown_table(("metric", "value", "weight" if is_script else "examples"), sorted(rows))
         if is_script:
             yield "Reported by each site's script. A site's own mean is weighted by its number of training examples."
-            yield "If the script shares a scaler or classes, `murmur.load_shared` reads them from the model's file."
         elif lineage.run.simulation:
             yield "Measured in the simulation; the mean over the test examples of all its clients."
         else:

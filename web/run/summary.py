@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from markupsafe import Markup
 
 from murmur.protocol.messages import OF_TRAINING
+from murmur.protocol.reasons import Why
 from murmur.protocol.views import AssignmentView, Best, MetricPoint, RoundView, RunDetail, RunView
 
 from .. import svg
@@ -129,7 +130,8 @@ def position(detail: RunDetail) -> tuple[str, str]:
     if run.over:
         return many(run.round, "round"), _("of {n}", n=run.rounds)
     if not run.has_model:
-        return _("First model"), _("before {rounds}", rounds=many(run.rounds, "round"))
+        step = _("Shared values") if current and current.why.code is Why.VALUES_AWAITED else _("First model")
+        return step, _("before {rounds}", rounds=many(run.rounds, "round")) if run.known_rounds else ""
     if current and current.kind == "evaluate" and not _measures_for_training(run):
         return _("Final evaluation"), _("after {rounds}", rounds=many(run.round, "round"))
     return _("Round {n}", n=min(run.round + 1, run.rounds)), _("of {n}", n=run.rounds)
@@ -139,6 +141,11 @@ def describe_creator(round: RoundView | None) -> str:
     """Return a sentence about who creates the run's first model."""
     if round is None or not round.assignments:
         return _("Choosing a site to create the first model.")
+    if len(round.assignments) > 1:
+        working = [assignment.client for assignment in round.assignments if assignment.state not in SENT_STATES]
+        return _(
+            "The sites build their first models to compare them. Not done: {clients}.", clients=refusals.names(working)
+        )
     return _("{client} is creating the first model.", client=round.assignments[0].client)
 
 
@@ -204,6 +211,8 @@ def describe_loss_margin(count: CohortCount, *, secure: bool) -> tuple[str, str]
 
     if spare < 0:
         return _("{clients} left, {n} needed: {end}.", clients=clients, n=count.needed, end=consequence), "bad"
+    if spare == 0 and not count.lost:
+        return _("All {n} sites are needed. If one is lost, {end}.", n=count.left, end=consequence), "mute"
     if spare == 0:
         sentence = _("All {n} remaining sites are needed. If one more is lost, {end}.", n=count.left, end=consequence)
         return sentence, "warn"

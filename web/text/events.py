@@ -65,10 +65,12 @@ EVENTS = {
     ("secure", "reveal"): ("mute", "{client} helped to unmask the sum of {round}"),
     ("privacy", ""): ("mute", "Privacy spent: epsilon {value} at delta {delta}, {level}, by {accountant}"),
     ("model", ""): ("ok", "Version {version} created from {contributors} updates"),
-    ("phase", "creating"): ("mute", "{where}: a site was asked to create it"),
+    ("phase", "creating"): ("mute", "{where}: asked {cohort} of the sites to create it"),
     ("phase", "checking"): ("mute", "{where}: checking it against the recipe"),
     ("client", "creating"): ("mute", "{client} is creating the first model"),
     ("client", "created"): ("ok", "{client} sent the first model"),
+    ("client", "prepared"): ("mute", "{client} has done its part before the first model"),
+    ("phase", "prepared"): ("mute", "{where}: the sites have answered"),
     ("model", "first"): ("ok", "Version 0 created by {client}"),
     ("model", "clipped"): (
         "warn",
@@ -200,7 +202,7 @@ def _round_heading(data: Mapping[str, Any], *, is_final_evaluation: bool) -> str
         name = _("First model")
 
     attempt = data.get("attempt", 1)
-    if attempt == 1:
+    if attempt == 1 or not round_number:  # round 0 takes an attempt for each of its steps
         return name
     return _("{where}, attempt {attempt}", where=name, attempt=attempt)
 
@@ -237,6 +239,8 @@ def _event_variant(view: EventView, *, is_final_evaluation: bool) -> str:
         if state == "collecting" and is_final_evaluation:
             return "measuring"
 
+    if "prepares" in data:  # in round 0, without a model
+        return "prepared"
     if data.get("round") == 0 and state in ROUND_0_VARIANTS:
         return ROUND_0_VARIANTS[state]
 

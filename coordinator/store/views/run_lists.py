@@ -21,6 +21,7 @@ from sqlalchemy import (
 )
 
 from murmur.protocol.metrics import lower_is_better
+from murmur.protocol.reasons import Why, read
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import OVER, Best, Missing, PrivacyView, RunView, SimulationView
 from murmur.protocol.views.registry import BestVersion
@@ -169,7 +170,7 @@ def read_views(connection: Connection, ids: Sequence[str], *, deleted: bool = Fa
         latest.setdefault(row.run, {})[row.name] = row.value
         best.setdefault(row.run, {})[row.name] = Best(version=row.best_version, value=row.best, sites=row.sites or ())
 
-    causes = {id: _failure_cause(connection, id) for id, row in rows.items() if row["state"] == "failed"}
+    causes = {id: _failure_cause(connection, _failed_run(row)) for id, row in rows.items() if row["state"] == "failed"}
     return [
         _run_view(rows[id], latest=latest.get(id, {}), best=best.get(id, {}), cause=causes.get(id))
         for id in ids
@@ -210,6 +211,12 @@ def _filter_conditions(query: RunQuery) -> list[ColumnElement[bool]]:
     if query.task:
         conditions.append(run.c.task == query.task)
     return conditions
+
+
+def _failed_run(row: RowMapping) -> str:
+    """Return the id of a failed run, or that of its run of values if it has failed there."""
+    why = read(row["reason"], row["reason_data"])
+    return str(why.values["run"]) if why.code is Why.VALUES_FAILED else row["id"]
 
 
 def _failure_cause(connection: Connection, run_id: str) -> Missing | None:

@@ -177,7 +177,7 @@ class Execution:
 
     def fail(self, error: BaseException) -> NoReturn:
         if isinstance(error, LookupError | ValueError):
-            for finding in self.values.lacking_names():
+            for finding in self.values.data_warnings():
                 error.add_note(str(finding))
         if isinstance(error, IndexError) and self.passes.begun > 1:
             error.add_note(

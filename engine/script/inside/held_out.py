@@ -47,6 +47,7 @@ LOSS_WORDS: dict[Any, set[str]] = {
         "huber_loss",
     },
 }
+ACTIVATIONS: dict[Any, str] = {F.cross_entropy: "softmax", F.binary_cross_entropy_with_logits: "sigmoid"}
 CHANGED_INPUTS = yellow(
     "metrics",
     "the script changes a batch before its model gets it, but Murmur passes test batches and ONNX inputs as they are",
@@ -63,7 +64,14 @@ class HeldOutData:
         self._model = _OneArgument(_network_of(script.model))
         losses = [function for function, names in LOSS_WORDS.items() if names & words]
         self._loss = KnownLoss(losses[0], (), (), {"reduction": "mean"}) if len(losses) == 1 else None
+        # What turns the outputs into probabilities. Softmax also undoes the logarithm that NLLLoss needs.
+        self.activation = ACTIVATIONS.get(losses[0], "") if len(losses) == 1 else ""
         self._must_compare = self._data is not None and "compile" not in words  # a hook would make it compile again
+
+    @property
+    def has_whole_model(self) -> bool:
+        """Whether `call` runs the script's model itself, and not a network in it."""
+        return self._model.model is self._script.model
 
     def count(self) -> int:
         """Return the number of examples, or 0 if only a pass over the data would show it."""
@@ -74,8 +82,8 @@ class HeldOutData:
         if self._data is None:
             raise OperatorError("the script names no test data: add test=test_loader to murmur.epochs").without_data()
         parts: list[Predictions] = []
-        for inputs, target in self._batches(self._data):
-            output = self._call(inputs)
+        for inputs, target in self.batches(self._data):
+            output = self.call(inputs)
             try:
                 kind, *values = infer_predictions(output, target, self._loss)
             except OperatorError:
@@ -95,10 +103,10 @@ class HeldOutData:
     def for_onnx(self) -> tuple[nn.Module, Any]:
         """Return the model with one argument, and a few inputs from the test data, or else from the training data."""
         data = self._script.loop.data if self._data is None else self._data
-        inputs, _ = next(self._batches(data))
+        inputs, _ = next(self.batches(data))
         inputs = change_tensors(inputs, lambda tensor: tensor[[0, 0]] if len(tensor) == 1 else tensor[:EXAMPLE_ROWS])
         self._model.eval()
-        self._call(inputs)
+        self.call(inputs)
         return self._model, inputs
 
     @contextmanager
@@ -132,7 +140,7 @@ class HeldOutData:
             hooks.enter_context(register_module_forward_pre_hook(compare))
             yield
 
-    def _call(self, inputs: Any) -> Any:
+    def call(self, inputs: Any) -> Any:
         try:
             return self._model(inputs)
         except (RuntimeError, TypeError, ValueError) as error:
@@ -142,7 +150,7 @@ class HeldOutData:
             )
             raise
 
-    def _batches(self, data: Any) -> Iterator[tuple[Any, Any]]:
+    def batches(self, data: Any) -> Iterator[tuple[Any, Any]]:
         """Yield inputs with the device and the precision of the model, and targets."""
         weights = (weight for weight in self._script.model.parameters() if weight.is_floating_point())
         weight = next(weights, torch.zeros(0, device=CPU))

@@ -83,7 +83,8 @@ def _run(interpreter: Interpreter, execution: Execution) -> None:
             interpreter.run()
     except SystemExit as exit_:
         if not execution.has_entered:
-            raise OperatorError(f"{name} has exited before its loop: {interpreter.why_exited(exit_)}") from None
+            why = interpreter.why_exited(exit_)
+            raise OperatorError(f"{name} has exited before its loop: {why}", before_loop=True) from None
         if exit_.code:
             raise OperatorError(f"{name} has exited: {interpreter.why_exited(exit_)}") from None
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from time import monotonic
@@ -37,6 +38,8 @@ from .dividing import NOT_DIVIDED
 from .execution import Execution
 from .held_out import HeldOutData
 from .loop_state import LoopState
+from .model_code import code_of_model
+from .model_use import describe_use
 from .own_loaders import has_batches
 from .own_steps import applying
 from .passes import PassPlan
@@ -112,6 +115,15 @@ class Requests:
         with self._fixed_seed(), self._evaluating():
             return [*map(metric_name, self._metrics())]
 
+    def describe_use(self) -> tuple[str, str]:
+        """Return the script's `ModelUse` as JSON and the code that builds its model, each "" if it is unknown."""
+        script = self._script
+        use = None
+        with self._fixed_seed(), script.own_model.paused():
+            with self._evaluating(), suppress(Exception):  # a card can do without
+                use = describe_use(script, self._test) if self._test.has_whole_model else None
+            return use.model_dump_json() if use else "", code_of_model(script.model)
+
     def try_epoch(self) -> Running[list[str]]:
         """Run the first epoch, and return the names that it reports."""
         self._script.course.begin_round(self._script.numbers[:1], whole_epochs=True)
@@ -163,6 +175,7 @@ class Requests:
     def train(self, turn: Turn, seconds: float | None) -> Running[Trained]:
         """Run a round's epochs."""
         script = self._script
+        script.values.fitted.clear()  # to free its data
         job = Job.from_json(turn[0])
         first, numbers = self._epochs_of_round(job)
         continues_epoch = script.passes.is_open and self._last_place == first
@@ -234,7 +247,7 @@ class Requests:
     def export(self, weights: Tensors, to: str, facts: dict[str, str]) -> dict[str, Any]:
         self._script.tensors.load(weights)
         exported = export_module(*self._test.for_onnx(), Path(to), facts)
-        return {"bytes": exported.bytes, "difference": exported.difference, "rows": exported.rows}
+        return {name: value for name, value in asdict(exported).items() if name != "file"}
 
     def _epochs_of_round(self, job: Job) -> tuple[int, Sequence[Any]]:
         """Return the place of a round's first epoch in the script's loop, and the numbers of the round's epochs."""

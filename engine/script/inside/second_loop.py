@@ -8,8 +8,9 @@ from itertools import pairwise
 from pathlib import Path
 from types import FrameType
 
+from murmur.protocol.system.murmur_calls import murmur_calls
+
 from ...task.check_result import Report, yellow
-from ...task.murmur_calls import murmur_calls
 from ..link import SecondLoop
 from .syntax import functions_in, name_of, statements_at, tree_of
 

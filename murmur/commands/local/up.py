@@ -7,8 +7,9 @@ The folder keeps them: the next `up` continues there. Plain HTTP on loopback is 
 from __future__ import annotations
 
 import operator
+import re
 from collections.abc import Iterator
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -35,7 +36,7 @@ from murmur.commands.output import FAILED, USAGE, exit_on_error, fail, out, plai
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.shared_values import NOT_IN_BUDGET, require_public_sample
 from murmur.protocol.site_files import EACH_OPTION, find_paths, options_by_site
-from murmur.protocol.task_references import SHARE_OPTION, names_script
+from murmur.protocol.task_references import SHARE_OPTION, names_script, split_reference
 
 if TYPE_CHECKING:
     from murmur.clients.settings import TaskEntry
@@ -101,7 +102,7 @@ def up(
     entry = task_entry(task, with_script_arguments(parse_values(option), task, arguments)) if task else None
     if entry and sites:
         InputKind.of(task).require(Feature.UP)
-        recipe = _load_recipe(recipe_file, changes, sites)
+        recipe = _load_recipe(recipe_file, changes, sites, _run_name(task))
         _train(
             folder,
             port,
@@ -200,7 +201,7 @@ def _start_run(
     """Check the task here, where errors are easiest to read. Then start the agents and a run, and return its id."""
     from murmur.commands.run.first_model import prepare_first_model, with_unused_seed
     from murmur.commands.run.report import print_notes
-    from murmur.commands.run.shared_values import announce_values, ask_sites
+    from murmur.commands.run.shared_values import announce_values, values_of_sample
     from murmur.commands.training_note import print_training
     from murmur.engine.task.task import load_task
     from murmur.engine.task.task_code import code_digest
@@ -221,20 +222,14 @@ def _start_run(
         create = partial(load_task, entry.reference, entry.options, recipe.task_options)
         check_shares(create, run=operator.call if is_script else federation.call)
 
-    @cache
-    def start_agents() -> None:
-        for name in names:
-            federation.start_agent(name, folder / name)
-
     def share(own_values: str) -> str:
-        if is_divided:
-            require_public_sample(own_values, recipe.dp)
-            return announce_values(own_values, "" if recipe.dp.mode == "off" else NOT_IN_BUDGET)
-        start_agents()
-        federation.wait_for_sites()
-        # The same folder may get other files each time.
-        return ask_sites(federation.client, recipe, own_values, sample=f"the data of {names[0]}", renew=True)
+        if not is_divided:
+            return values_of_sample(recipe, own_values, sample=f"the data of {names[0]}")
+        require_public_sample(own_values, recipe.dp)
+        return announce_values(own_values, "" if recipe.dp.mode == "off" else NOT_IN_BUDGET)
 
+    if is_script:
+        out.print(f"Starting {plain(Path(entry.reference).name)}, to find its model and its epochs.", soft_wrap=True)
     with prepare_first_model(entry.reference, options, recipe, init, share=share) as first:
         assert first.profile is not None
         settings = resolve(Choices.of(recipe), first.profile, sites=len(names))
@@ -248,7 +243,8 @@ def _start_run(
         for warning in provenance.warnings:
             print_warning(warning)
 
-        start_agents()
+        for name in names:
+            federation.start_agent(name, folder / name)
         masking = "masked" if recipe.secure.on else "not masked"
         divided = "the training data" if is_script else "the data at random"
         data = (
@@ -261,7 +257,8 @@ def _start_run(
 
         federation.wait_for_sites()
         code = code_digest(entry.reference)
-        return federation.client.start_run(recipe, first.file, code=code, profile=first.profile)
+        values = first.values and first.values.model_copy(update={"renew": True})  # the sites may have other files now
+        return federation.client.start_run(recipe, first.file, code=code, profile=first.profile, values=values)
 
 
 def _next_step(federation: LocalFederation, run_id: str, folder: Path) -> str:
@@ -297,7 +294,14 @@ def _review_task(task: Task, recipe: Recipe) -> tuple[str, int]:
     return optimizer, examples
 
 
-def _load_recipe(file: Path | None, changes: dict[str, Any], sites: int) -> Recipe:
+def _run_name(reference: str) -> str:
+    """Return "digits" for digits.py, and "heart" for task.py:Heart."""
+    source, class_name = split_reference(reference)
+    name = Path(source).stem if names_script(reference) else class_name
+    return re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")[:50] or TASK_NAME
+
+
+def _load_recipe(file: Path | None, changes: dict[str, Any], sites: int, name: str) -> Recipe:
     """Return the file's recipe, or else one in which all sites take part, with masks if there are enough of them."""
     from murmur.protocol.recipe import apply_changes, load_recipe
     from murmur.protocol.recipes.choices import parse_choices
@@ -306,7 +310,7 @@ def _load_recipe(file: Path | None, changes: dict[str, Any], sites: int) -> Reci
     if file is None:
         cohort_size = changes.get("cohort__size") or sites
         presets = {
-            "name": TASK_NAME,
+            "name": name,
             "task": TASK_NAME,
             "cohort.min": cohort_size,
             "cohort.attempts": 1,  # a mistake in the task would only be repeated
@@ -366,8 +370,8 @@ def _install(
     from murmur.commands.local.federation import admit
 
     if not (folder / "client.toml").exists():
-        # All sites are the user's own, so errors may be shown in full.
-        policy = SitePolicy(require_secure=False, share_errors=True)
+        # All sites are the user's own, so errors may be shown in full, and any may send the first model.
+        policy = SitePolicy(require_secure=False, share_errors=True, create_models=True)
         admit(federation.client, folder, name=name, tasks={}, policy=policy, processes=1)
 
     enrolled_url = load_settings(folder).coordinator

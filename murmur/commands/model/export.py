@@ -174,8 +174,13 @@ def _export_onnx(version: str, original: Path, to: Path, task: str, options: dic
         f"and the model's differ by {onnx_file.difference:.1g} of the largest one",
         soft_wrap=True,
     )
+    for name, shape in onnx_file.inputs.items():
+        sizes = ", ".join("any" if size is None else str(size) for size in shape)
+        out.print(plain(f"Input {name}: shape [{sizes}]."), soft_wrap=True)
+    preparation = "The file has only the model: prepare its inputs as the training did"
     if names := ", ".join(shared_values.parse_values(read_layout(original).shared)):
-        out.print(f"It also needs {plain(names)}, which murmur.load_shared reads from the file.", soft_wrap=True)
+        preparation += f". It also needs {names}, which murmur.load_shared reads from the file"
+    out.print(plain(f"{preparation}."), soft_wrap=True)
 
 
 def compress(

@@ -9,17 +9,19 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from murmur.client import Client
-from murmur.commands.output import USAGE, err, fail, print_warning
+from murmur.commands.output import USAGE, err, fail, plain, print_warning
 from murmur.commands.run.shared_values import announce_values
 from murmur.engine.model.initial_weights import as_model_file, shared_values_in
 from murmur.engine.task.kind import is_script
 from murmur.engine.task.task import Task, load_task, optional
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.preparation import ValuesRequest
 from murmur.protocol.recipe import Recipe, new_seed
 from murmur.protocol.recipes.choices import Choices
 from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.shared_values import value_names, without_sums
+from murmur.protocol.tensors import copy_with_values
 
 
 class FirstModel(NamedTuple):
@@ -30,20 +32,20 @@ class FirstModel(NamedTuple):
         profile: The task's own settings; None if it was not loaded.
         is_random: Whether the model is known to have only random weights.
         script_examples: The number of a script's training examples on this machine.
+        values: The request for the shared values that the sites must compute; None if the file has all.
     """
 
     file: Path | None
     profile: TaskProfile | None = None
     is_random: bool = False
     script_examples: int = 0
+    values: ValuesRequest | None = None
 
 
 @contextmanager
-def first_model(
-    task: str, options: dict[str, Any], recipe: Recipe, init: Path | None, share: Callable[[str], str] | None = None
-) -> Generator[Path]:
+def first_model(task: str, options: dict[str, Any], recipe: Recipe, init: Path | None) -> Generator[Path]:
     """Yield the initial model's file: `init`, or a new model of the task with the recipe's seed."""
-    with prepare_first_model(task, options, recipe, init, with_profile=False, share=share) as prepared:
+    with prepare_first_model(task, options, recipe, init, with_profile=False) as prepared:
         assert prepared.file
         yield prepared.file
 
@@ -68,7 +70,8 @@ def prepare_first_model(
         recipe: The user's recipe.
         init: A file with the first weights; None for a new model of the task, with the recipe's seed.
         with_profile: Whether the caller needs the task's settings, for which its data is read.
-        share: Gets the values of `murmur.shared` from the data on this machine, and returns those for the run.
+        share: Gets the values of `murmur.shared` from the data on this machine, and returns those that the run
+            takes from there. If it lacks any, the sites compute these, and create the model unless there is `init`.
     """
     if not task and not init:
         fail("name the first model: --task file.py:Class, or --init model.safetensors", USAGE)
@@ -84,13 +87,10 @@ def prepare_first_model(
     from murmur.engine.model.files import initial_model
     from murmur.engine.model.first_model import is_random
     from murmur.engine.model.layer_modes import log_mode_warnings
-    from murmur.engine.shared.tasks import sharer_of
 
     with tempfile.TemporaryDirectory() as folder, _loaded(task, options, recipe) as loaded_task:
         path = Path(folder) / "model.safetensors"
-        if sharer := sharer_of(loaded_task):
-            share = share or _without_sites
-            sharer.use_values(shared_values_in(init) or share(sharer.shared_values()))
+        request = _use_values(loaded_task, init, share or _without_sites)
         if app_run := optional(loaded_task, "app_run"):  # its ServerApp then starts once, for the model and the profile
             app_run(Choices.of(recipe).decided.get("rounds"), recipe.seed)
         if init is None:
@@ -98,17 +98,58 @@ def prepare_first_model(
         else:
             as_model_file(init, path, loaded_task)
         # Only a masked run may need another first model.
-        has_random_weights = init is None and recipe.secure.on and is_random(loaded_task, recipe.seed, path)
+        has_random_weights = not (init or request) and recipe.secure.on and is_random(loaded_task, recipe.seed, path)
+        file = _without_sample(path, init) if request else path
 
         # After the model, which must not depend on data that the task has read.
         profile = _profile(loaded_task, task, options, recipe) if with_profile else None
+        if profile and request and init is None:  # the model of the sites' values may have other sizes
+            profile = profile.model_copy(update={"use": None, "model_code": ""})
         examples = 0
         if is_script(loaded_task):
             for warning in loaded_task.warnings() if with_profile else ():
                 print_warning(str(warning))
             examples = len(cast(Sized, loaded_task.data("train")))
             loaded_task.close()  # the caller may follow the run for hours
-        yield FirstModel(path, profile, has_random_weights, examples)
+        yield FirstModel(file, profile, has_random_weights, examples, request)
+
+
+def _use_values(task: Task, init: Path | None, share: Callable[[str], str]) -> ValuesRequest | None:
+    """Give the task the run's shared values. If the sites must compute any, it keeps its own; return the request."""
+    from murmur.engine.shared.tasks import sharer_of
+
+    sharer = sharer_of(task)
+    if sharer is None:
+        return None
+    if trained_with := shared_values_in(init):
+        sharer.use_values(trained_with)
+        return None
+
+    own_values = sharer.shared_values()
+    given = share(own_values)
+    return None if given == own_values else ValuesRequest(given=given, is_needed=True)
+
+
+def _without_sample(model: Path, init: Path | None) -> Path | None:
+    """Return the file of the weights from `init`, without the sample's values. New weights may follow from these."""
+    if init is None:
+        return None
+    stripped = model.with_name("weights.safetensors")
+    copy_with_values(model, stripped, "")
+    return stripped
+
+
+@contextmanager
+def needing_no_sample(code: str, *, is_sample_named: bool, is_offer: bool) -> Generator[None]:
+    """Leave the first model to the sites if a script doesn't reach its loop here, and the user has named no data."""
+    try:
+        yield
+    except OperatorError as error:
+        lacks_module = is_offer and isinstance(error.__cause__, ImportError)  # the sites may lack it too
+        if is_sample_named or lacks_module or not error.facts.get("before_loop"):
+            raise
+        err.print(plain(f"The sites will prepare the run, because {Path(code).name} doesn't run here."), soft_wrap=True)
+        err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)
 
 
 def with_unused_seed(recipe: Recipe, client: Client) -> Recipe:

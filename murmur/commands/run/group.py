@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -81,14 +82,21 @@ def start_run(
     ] = False,
     arguments: ScriptArguments = None,
 ) -> None:
-    """Start a run. Its first model comes from the code that you name, or from --init, or else from one site."""
-    from murmur.commands.run.first_model import FirstModel, initial_weights, prepare_first_model, with_unused_seed
+    """Start a run. Its first model comes from the code that you name if that runs here, from --init, or the sites."""
+    from murmur.commands.run.first_model import (
+        FirstModel,
+        initial_weights,
+        needing_no_sample,
+        prepare_first_model,
+        with_unused_seed,
+    )
     from murmur.commands.run.new_recipe import presets_for_code, warn_of_local_arguments
     from murmur.commands.run.offer import offered_copy, report_offer
     from murmur.commands.run.other_start import suggesting_other_start
     from murmur.commands.run.report import warn_of_memory
-    from murmur.commands.run.shared_values import ask_sites, confirm_sample
+    from murmur.commands.run.shared_values import confirmed_values
     from murmur.engine.task.task_code import code_digest
+    from murmur.protocol.preparation import ValuesRequest
     from murmur.protocol.recipe import load_recipe
     from murmur.protocol.recipes.choices import as_changes, nested, parse_choices
     from murmur.protocol.recipes.inputs import Feature, InputKind
@@ -138,24 +146,21 @@ def start_run(
             code = offered.reference
             run_recipe = run_recipe.model_copy(update={"task_sha256": offered.offer.sha256})
 
-        def share(own_values: str) -> str:
-            def before_upload() -> None:
-                confirm_sample(own_values)
-                if offered:  # the sites accept the code before they compute anything with it
-                    client.offer(offered.offer)
-
-            return ask_sites(client, run_recipe, own_values, renew=renew_shared, before_upload=before_upload)
-
-        first = FirstModel(file=None)  # a site creates the model
+        first = FirstModel(file=None)  # the sites create the model
         if code or weights_file:
-            first = stack.enter_context(prepare_first_model(code, options, run_recipe, weights_file, share=share))
+            share = partial(confirmed_values, run_recipe)
+            with needing_no_sample(code, is_sample_named=bool(options or weights_file), is_offer=bool(offer)):
+                first = stack.enter_context(prepare_first_model(code, options, run_recipe, weights_file, share=share))
+        values = first.values
+        if renew_shared and (values or not first.file):
+            values = (values or ValuesRequest()).model_copy(update={"renew": True})
 
         warn_of_memory(run_recipe, first.file)  # if the coordinator will need much memory to aggregate
         # The hash of the task's code goes into the versions' lineage. It is empty without the code.
         digest = client.offer(offered.offer) if offered else code_digest(code)
         with suggesting_other_start(context):
             run_id = client.start_run(
-                run_recipe, first.file, code=digest, is_random=first.is_random, profile=first.profile
+                run_recipe, first.file, code=digest, is_random=first.is_random, profile=first.profile, values=values
             )
         if offered and not json_:
             report_offer(offered.offer)
@@ -177,18 +182,17 @@ def _report_new_run(
     # With `rounds=0`, the run is fetched without its list of rounds.
     at_start = client.run(run_id, rounds=0)
     print_notes(at_start.run.provenance)
-    if not json_ and at_start.run.provenance:
+    if not json_ and at_start.run.provenance and at_start.run.known_rounds:
         print_settings(RunSettings.of(at_start.run), err)
     printed_warnings = warn(at_start)
 
     if watch_:
-        exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=True, data=data)
+        exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=True, data=data, seen=at_start.run)
         if exit_code == 0:
             # These are the warnings that arose during the run. Its last rounds show whether a site is too slow.
             at_end = client.run(run_id, rounds=WARNING_ROUNDS)
-            if not json_ and at_end.run.provenance != at_start.run.provenance:  # a site has reported the task's own
-                print_settings(RunSettings.of(at_end.run), err)
-            warn(at_end, already_printed=printed_warnings)
+            followed = at_end.run.provenance.warnings if at_end.run.provenance and not json_ else ()
+            warn(at_end, already_printed=[*printed_warnings, *followed])
         raise typer.Exit(exit_code)
 
 

@@ -110,6 +110,8 @@ def show(detail: RunDetail, newest: VersionView | None, data: Path | None = None
     out.print(f"[bold]{run.id}[/]  {summary}, {plain(describe_run_state(run))}", soft_wrap=True)
     if run.provenance:
         print_settings(RunSettings.of(run), out)
+        for note in run.provenance.preparation:
+            out.print(plain(note), soft_wrap=True)
     warn(detail)
     for line in outlook_lines(detail, with_cause=newest is not None):  # otherwise it follows below
         out.print(plain(line), soft_wrap=True)

@@ -19,6 +19,7 @@ from rich.table import Table
 from murmur.client import Client
 from murmur.commands.output import FAILED, out, plain, print_json
 from murmur.commands.run.other_start import instead_of_waiting
+from murmur.commands.run.remarks import NewRemarks
 from murmur.commands.run.round_lines import RoundLines
 from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.recipes.privacy import CLIPPED, clipped_tensors, coarse_tensors
@@ -27,9 +28,10 @@ from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
 from murmur.run_waits import outlook_lines
 from murmur.web.run.attention import REASONS_NAMING_STATE, describe_failure, describe_run_state
 from murmur.web.run.site_warnings import name_warning
+from murmur.web.run.summary import describe_creator
 from murmur.web.text.events import describe_event
 from murmur.web.text.reasons import translate_reason
-from murmur.web.text.refusals import client_reason_text
+from murmur.web.text.refusals import client_reason_text, names
 
 REFRESH_INTERVAL_S = (
     1.0  # between two updates of the clients' progress, and between two attempts to reach the coordinator
@@ -49,6 +51,7 @@ def watch(
     timeout_s: float | None = None,
     started: bool = False,
     data: Path | None = None,
+    seen: RunView | None = None,
 ) -> int:
     """Follow a run to its end, and print its progress and its outcome.
 
@@ -59,6 +62,7 @@ def watch(
         timeout_s: How long to follow the run; None for no limit.
         started: This command has started the run. A coordinator that does not answer at first is then waited for.
         data: The option --data, for the commands that are suggested.
+        seen: The run when its notes were printed, if that was earlier.
 
     Returns:
         The exit code: 0 if the run finished, and 1 if it ended in another way.
@@ -74,14 +78,19 @@ def watch(
             print_json(event.model_dump(mode="json"))
             state = _state_after(event, state)
     else:
-        for _event, new_state in follow(client, detail, timeout_s=timeout_s, data=data):
+        remarks = NewRemarks(seen or detail.run)
+        for event, new_state in follow(client, detail, timeout_s=timeout_s, data=data):
             state = new_state
+            if event.kind == "model" and event.data["version"] <= 1:  # later rounds change no setting
+                remarks.print(_fetch_run_when_available(client, run_id).run)
         detail = _fetch_run_when_available(client, run_id)
-        latest_metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(detail.run.latest.items()))
-        out.print(f"{plain(describe_state(detail.run))}  {latest_metrics}".rstrip(), soft_wrap=True)
-        # For a failed run, name the first client that was lost, and why.
+        remarks.print(detail.run)
+
+        # A site's error comes first, because the run's own reason is only its consequence.
         if cause := describe_failure(detail.run):
             out.print(plain(cause), soft_wrap=True)
+        latest_metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(detail.run.latest.items()))
+        out.print(f"{plain(describe_state(detail.run))}  {latest_metrics}".rstrip(), soft_wrap=True)
         if suggestion := instead_of_waiting(detail, data):
             out.print(plain(suggestion), soft_wrap=True)
     return 0 if state == "finished" else FAILED
@@ -170,7 +179,9 @@ def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
             round_name = f"round {round_n}"
         else:
             round_name = "first model"
-        if data["state"] in ("selecting", "revealing") and data.get("reason"):
+        if data["state"] == "collecting" and not round_n:
+            yield f"first model: waiting for {plain(names(data.get('cohort', ())))} to load the code and its data"
+        elif data["state"] in ("selecting", "revealing") and data.get("reason"):
             yield f"{round_name} waits: {plain(translate_reason(event.why))}"
         elif data["state"] == "keys" and data.get("reason"):
             yield f"{round_name}: {plain(translate_reason(event.why))}"
@@ -324,7 +335,7 @@ def _describe_phase(current: RoundView) -> str:
     is_waiting = current.state in ("selecting", "collecting") and current.reason
     phase = translate_reason(current.why) if is_waiting else current.state
     if current.n == 0:
-        return f"first model: {plain(phase)}"
+        return f"first model: {plain(phase if is_waiting else describe_creator(current))}"
     if current.kind == "evaluate":
         return f"final evaluation: {plain(phase)}"
     return plain(phase)

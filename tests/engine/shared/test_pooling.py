@@ -1,12 +1,15 @@
 """`murmur.shared` gives the value of the pooled data, keeps small groups at their sites, and is stored with a model."""
 
 import pickle  # noqa: TID251 (scripts pickle their scalers; nothing is loaded)
+import tracemalloc
 from collections import Counter
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
+from scipy import sparse
 from sklearn import preprocessing as pre
 from sklearn.base import clone
 from sklearn.compose import ColumnTransformer
@@ -16,11 +19,13 @@ from sklearn.impute import SimpleImputer
 from sklearn.pipeline import make_pipeline
 
 import murmur
+from murmur.engine.shared.calls import current_values
 from murmur.engine.shared.name_table import NameTable
 from murmur.engine.shared.tasks import sharer_of
+from murmur.engine.shared.values import Values
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.shared_values import without_sums
-from murmur.protocol.tensors import Layout, write_file
+from murmur.protocol.shared_values import parse_values, without_sums
+from murmur.protocol.tensors import Layout, read_layout, write_file
 from murmur.simulation.shared_values import pool
 
 RANDOM = np.random.default_rng(0)
@@ -210,7 +215,7 @@ def test_what_sums_cannot_give_comes_from_the_sample_and_never_from_a_site(poole
 
     _, stored = pooled(share, CODES)
     np.testing.assert_allclose(stored["pca"].transform(CODES[2]), PCA(1).fit(CODES[0]).transform(CODES[2]))
-    with pytest.raises(OperatorError, match=r"has no value for murmur\.shared"):
+    with pytest.raises(OperatorError, match=r"sums can't give the value"):
         sent_by_one_site(share, CODES[0])
 
 
@@ -276,3 +281,133 @@ def shares_too_late(rows):
 def test_a_mistake_is_explained(share, tables, message: str, pooled):
     with pytest.raises(OperatorError, match=message):
         pooled(share, tables)
+
+
+NULLABLE = [pd.DataFrame({"n": pd.array([site, 7, None] * 6, "Int64"), "x": [1.0, 2.0, site] * 6}) for site in range(3)]
+SPARSE = [sparse.csr_array(np.repeat([[0, -site, 0], [3, 0, 0], [0, 2, 0]], 6, 0), dtype="f4") for site in range(3)]
+SPARSE_GAPS = [sparse.csr_array(np.where(table.toarray() == 2, np.nan, table.toarray())) for table in SPARSE]
+
+
+@pytest.mark.parametrize(
+    ("estimator", "tables"),
+    [
+        (SimpleImputer(strategy="constant"), GAPS),
+        (SimpleImputer(strategy="constant", missing_values=-4), CODES),
+        (SimpleImputer(missing_values=pd.NA), NULLABLE),
+        (SimpleImputer(strategy="most_frequent"), SPARSE_GAPS),
+        (SimpleImputer(strategy="median"), SPARSE_GAPS),
+        (pre.StandardScaler(), NULLABLE),
+        (pre.MinMaxScaler(), NULLABLE),
+        (pre.OrdinalEncoder(), NULLABLE),
+        (pre.OneHotEncoder(), NULLABLE),
+        (pre.StandardScaler(with_mean=False), SPARSE),
+        (pre.MaxAbsScaler(), SPARSE),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_table_is_converted_as_scikit_learn_does(estimator, tables, pooled):
+    def share(rows):
+        return murmur.shared(clone(estimator).fit(rows), "fitted")
+
+    own, stored = pooled(share, tables)
+    join = {pd.DataFrame: pd.concat, sparse.csr_array: sparse.vstack, np.ndarray: np.concatenate}[type(tables[0])]
+    expected = clone(estimator).fit(join(tables)).transform(join(tables))
+    for shared in (own, stored["fitted"]):
+        actual = shared.transform(join(tables))
+        assert (actual.dtype, sparse.issparse(actual)) == (expected.dtype, sparse.issparse(expected))
+        np.testing.assert_allclose(dense(actual), dense(expected), atol=1e-6)
+
+
+def test_a_sparse_table_stays_small(pooled):
+    def share(rows):
+        return murmur.shared(pre.MaxAbsScaler().fit(rows))
+
+    tracemalloc.start()
+    pooled(share, [sparse.eye(200_000, 30, format="csr")])  # 48 MB if it were dense
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 30e6
+
+
+@pytest.mark.parametrize(
+    ("names", "rare", "classes"), [(["copd", "flu"], "x", ["copd", "flu", "~rare"]), ([0, 1], 2, [0, 1, 99])]
+)
+def test_labels_that_are_rare_at_every_site_get_one_code(names, rare, classes, pooled, tmp_path: Path):
+    def share(labels):
+        encoder = murmur.shared(pre.LabelEncoder())
+        return encoder.fit_transform(labels)
+
+    codes, stored = pooled(share, [names * 5 + [rare] * 3, names * 5 + [rare * 2] * 4, names * 5])
+    assert codes.tolist() == [0, 1] * 5 + [2] * 3
+    assert stored["encoder"].classes_.tolist() == classes
+    assert stored["encoder"].transform([rare * 2]).tolist() == [2]
+    (note,) = parse_values(read_layout(tmp_path / "model").shared)["encoder"].notes
+    assert note.startswith("7 rows have names that are rare")
+
+
+def test_only_the_columns_with_rare_categories_get_a_further_one(pooled):
+    def share(table):
+        encoder = murmur.shared(
+            make_pipeline(pre.OrdinalEncoder(), pre.StandardScaler(with_mean=False, with_std=False))
+        )
+        return encoder.fit_transform(table)
+
+    table = pd.DataFrame({"sex": ["f", "m"] * 6, "job": ["cook"] * 11 + ["bishop"]})
+    codes, stored = pooled(share, [table, table[:10]])
+    assert codes[-2:].tolist() == [[0, 0], [1, 1]]
+    assert [names.tolist() for names in stored["encoder"][0].categories_] == [["f", "m"], ["cook", "~rare"]]
+
+
+def test_a_derived_value_is_stored_if_all_sites_have_the_same(pooled):
+    def share(words):
+        counts = murmur.shared(Counter(words))
+        index = murmur.shared({word: number for number, word in enumerate(counts, 1)}, derived=True)
+        return index
+
+    def share_own(words):
+        return murmur.shared(len(words), derived=True)
+
+    words = [["arm"] * 5, ["leg"] * 6]
+    own, stored = pooled(share, words)
+    assert own == stored["index"] == {"leg": 1, "arm": 2}
+    with pytest.raises(OperatorError, match="must follow from shared ones"):
+        pooled(share_own, words)
+
+
+def warnings_by_site(share, tables) -> list[str]:
+    values = pool({site: sharer_of(Site(share, rows)) for site, rows in enumerate(tables)})
+    texts = []
+    for rows in tables:
+        at_site = Values(values)
+        token = current_values.set(at_site)
+        with at_site.watching_fits():
+            share(rows)
+        current_values.reset(token)
+        texts.append(" ".join(map(str, at_site.warnings())))
+    return texts
+
+
+def patients(age: float = 60, share_of_men: float = 0.5) -> pd.DataFrame:
+    columns = {"age": RANDOM.normal(age, 10, 200), "pressure": RANDOM.normal(130, 17, 200)}
+    return pd.DataFrame(columns | {"is_man": 1.0 * (RANDOM.random(200) < share_of_men)})
+
+
+@pytest.mark.parametrize("scaler", [pre.StandardScaler(), pre.RobustScaler(), pre.MinMaxScaler()], ids=repr)
+def test_a_site_warns_of_swapped_columns_and_other_units_but_not_of_other_patients(scaler):
+    def share(table):
+        return murmur.shared(make_pipeline(SimpleImputer(), clone(scaler)).fit(table), "scaler")
+
+    healthy = [patients(50, share_of_men=0.2), patients(65, share_of_men=1)]
+    assert warnings_by_site(share, [*healthy, patients()]) == ["", "", ""]
+    in_kilopascals = patients().assign(pressure=lambda table: table.pressure / 7.5)
+    assert "column 'pressure' is around 1" in warnings_by_site(share, [*healthy, in_kilopascals])[2]
+    swapped = patients().to_numpy()[:, [1, 0, 2]]
+    assert "column 2 is around" in warnings_by_site(share, [*(table.to_numpy() for table in healthy), swapped])[2]
+
+
+def test_a_shared_mean_shows_an_odd_column_too():
+    def share(table):
+        return murmur.shared(table.mean(), "mean")
+
+    in_months = patients().assign(age=lambda table: table.age * 12)
+    assert "column 'age'" in warnings_by_site(share, [patients(), patients(), in_months])[2]

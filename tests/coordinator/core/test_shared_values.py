@@ -6,34 +6,29 @@ from types import SimpleNamespace
 import pytest
 from sqlalchemy import update
 
+from murmur.coordinator.core.shared_values import why_no_sums
 from murmur.coordinator.store import tables
-from murmur.protocol.errors import NotFound, OperatorError
+from murmur.protocol.errors import NotFound
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.run_kinds import SHARED
-from murmur.shared_values import start_sums, why_no_sums
 
-from ..coordinator.harness import World, new_site, service
-from ..coordinator.members import Member, attempt
+from ..harness import World, new_site, service
+from ..members import Member, attempt
 
 NAMED = {"name": "t", "task": "t"}
 EARLIER = parse_recipe(NAMED | {"strategy": {"name": SHARED}, "cohort": {"clients": [*"abc"]}})
-COORDINATOR = SimpleNamespace(runs=lambda task: [SimpleNamespace(recipe=EARLIER, version=4)])
+STORE = SimpleNamespace(runs=SimpleNamespace(of_values=lambda task: [SimpleNamespace(recipe=EARLIER, version=4)]))
 
 
 def test_other_sites_may_add_sums_only_if_enough_differ():
     recipe = parse_recipe(NAMED)
-    assert why_no_sums(COORDINATOR, recipe, "abc") == why_no_sums(COORDINATOR, recipe, "abcdef") == ""
-    assert why_no_sums(COORDINATOR, recipe, "abcd").endswith("would show the sums of d")
+    assert why_no_sums(STORE, recipe, "abc") == why_no_sums(STORE, recipe, "abcdef") == ""
+    assert why_no_sums(STORE, recipe, "abcd").endswith("would show the sums of d")
 
 
 def test_a_run_with_noise_asks_for_no_sums():
     recipe = parse_recipe(NAMED | {"dp": {"mode": "local"}})
-    assert "privacy budget" in why_no_sums(COORDINATOR, recipe, "abc")
-
-
-def test_the_sites_must_be_known_at_the_start():
-    with pytest.raises(OperatorError, match="start their agents first"):
-        start_sums(COORDINATOR, parse_recipe(NAMED), ["a"], given="")
+    assert "privacy budget" in why_no_sums(STORE, recipe, "abc")
 
 
 @pytest.mark.slow

@@ -1,0 +1,85 @@
+"""How far each run without a version has come with its shared values and its first model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import StrEnum
+
+from pydantic import BaseModel
+from sqlalchemy import insert, select, update
+
+from murmur.protocol.preparation import Preparation, ValuesRequest, run_of_values
+from murmur.protocol.recipes.provenance import Provenance
+
+from .run_steps import record_provenance
+from .sql.database import Database, Transaction
+from .tables import preparation, run
+
+
+class Stage(StrEnum):
+    """Where the shared values of a run stand."""
+
+    NEW = "new"
+    TRIED = "tried"  # the sites get those of an earlier run, if any, and say if they lack one
+    NEEDED = "needed"  # a run of values must start
+    COMPUTING = "computing"
+    FINAL = "final"
+
+
+class Progress(BaseModel, frozen=True):
+    """The state of a run's preparation.
+
+    Attributes:
+        model: The blob with the starter's own first weights, which only lack the values.
+        compares: Whether the sites are known to need a comparison of their models.
+        runs_of_values: How many were started.
+        why_no_sums: Why the final values are those of an earlier run.
+        terms: What the sites get in the current attempt.
+    """
+
+    request: ValuesRequest = ValuesRequest()
+    model: str = ""
+    compares: bool = False
+    stage: Stage = Stage.NEW
+    runs_of_values: int = 0
+    why_no_sums: str = ""
+    terms: Preparation = Preparation()
+
+    def with_changes(self, **fields: object) -> Progress:
+        return self.model_copy(update=fields)
+
+    def with_terms(self, **fields: object) -> Progress:
+        return self.with_changes(terms=self.terms.model_copy(update=fields))
+
+    def computing_run(self, prepared: str) -> str:
+        """Return the id of the run of values that the run `prepared` waits for, or ""."""
+        return run_of_values(prepared, self.runs_of_values) if self.stage is Stage.COMPUTING else ""
+
+
+class Preparations:
+    """The table of preparations. The conductor changes it through `Rounds`, which checks its lease."""
+
+    def __init__(self, db: Database) -> None:
+        self._db = db
+
+    def of(self, run_id: str) -> Progress:
+        """Return a run's progress. One that an earlier release has started has no row until it makes some."""
+        with self._db.read() as connection:
+            stored = connection.scalar(select(preparation.c.progress).where(preparation.c.run == run_id))
+        return Progress.model_validate(stored or {})
+
+
+def store_progress(transaction: Transaction, run_id: str, progress: Progress) -> None:
+    values = {"model": progress.model or None, "progress": progress.model_dump(mode="json", exclude_defaults=True)}
+    if not transaction.execute(update(preparation).where(preparation.c.run == run_id).values(values)).rowcount:
+        transaction.execute(insert(preparation).values(run=run_id, **values))
+
+
+def add_remarks(transaction: Transaction, run_id: str, notes: Sequence[str], warnings: Sequence[str]) -> None:
+    """Add to what a run says about its preparation."""
+    stored = Provenance.model_validate(transaction.scalar(select(run.c.provenance).where(run.c.id == run_id)) or {})
+    remarks = {
+        "preparation": tuple(dict.fromkeys((*stored.preparation, *notes))),
+        "warnings": tuple(dict.fromkeys((*stored.warnings, *warnings))),
+    }
+    record_provenance(transaction, run_id, stored.model_copy(update=remarks))

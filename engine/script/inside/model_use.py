@@ -1,0 +1,112 @@
+"""Describes how a script calls its model, from a few of its training examples. It contains none of their values."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from murmur.protocol.recipes.model_use import MAX_NAMES, ModelInput, ModelUse
+
+from ...compute.trees import change_tensors, tensors_of
+from ...data.names import name_lists
+from ...data.sources import is_map_style
+from ...shared.values import Fitted
+from .execution import Execution
+from .held_out import HeldOutData
+from .raw_rows import Way, names_of_columns, way_to_inputs
+from .training_data import first_dataset, parts_of
+
+BATCH_SIZE = 4
+BATCHES = 4  # enough to see that a size varies
+_NAME_OF_CLASSES = re.compile(r"class|label|target|^(le|enc|encoder)$", re.IGNORECASE)
+
+
+def describe_use(script: Execution, test: HeldOutData) -> ModelUse | None:
+    """Return None if the script's data has no batches that its model takes. The model must be in evaluation mode."""
+    batches = [inputs for inputs, _ in islice(test.batches(_ordered(script.loop.data)), BATCHES)]
+    if not batches:
+        return None
+    inputs = batches[0]
+    output = next(iter(tensors_of(test.call(inputs))))
+    has_any_length = _takes_shorter(test, inputs)
+
+    dataset = first_dataset(script.loop.data)
+    outputs = output.shape[1] if output.ndim == 2 else 0
+    output_shape: list[int | None] = [*output.shape[1:]]
+    if has_any_length and output.ndim > 2:
+        output_shape[0] = None
+    classes = 2 if test.activation == "sigmoid" and outputs < 2 else outputs
+    fields: dict[str, Any] = {
+        "inputs": [*_inputs_of(batches, has_any_length=has_any_length)],
+        "outputs": output_shape,
+        "activation": test.activation if output.ndim <= 2 else "",
+        "columns": _listed(max(name_lists(dataset, "columns"), key=len, default=())),
+        "classes": _listed(next((names for names in name_lists(dataset, "classes") if len(names) == outputs), ())),
+        "shared_classes": _shared_classes(script.values.fitted, classes),
+    }
+    is_table = isinstance(inputs, Tensor) and inputs.ndim == 2
+    if is_table and (way := way_to_inputs(script.values.fitted, inputs.double().numpy(force=True))):
+        fields |= _describe_way(way)
+    return ModelUse(**fields)
+
+
+def _ordered(data: Any) -> Any:
+    """Return the training data without its loader, whose order and state must stay as they are."""
+    first = parts_of(data)[0]
+    if not isinstance(first, DataLoader):
+        return data if isinstance(first, Tensor) or is_map_style(first) else []
+    has_batches = is_map_style(first.dataset) and first.batch_sampler is not None
+    return DataLoader(first.dataset, BATCH_SIZE, collate_fn=first.collate_fn) if has_batches else []
+
+
+def _takes_shorter(test: HeldOutData, inputs: Any) -> bool:
+    """Return whether the inputs are sequences of tokens, of which the model also takes shorter ones."""
+    if all(tensor.is_floating_point() or tensor.ndim < 2 for tensor in tensors_of(inputs)):
+        return False
+    with suppress(RuntimeError, ValueError, IndexError):
+        test.call(change_tensors(inputs, lambda tensor: tensor[:, :-1] if tensor.ndim > 1 else tensor))
+        return True
+    return False
+
+
+def _inputs_of(batches: Sequence[Any], *, has_any_length: bool) -> Iterator[ModelInput]:
+    names = [*batches[0]] if isinstance(batches[0], Mapping) else []
+    for place, tensors in enumerate(zip(*map(tensors_of, batches), strict=True)):
+        sizes_by_dimension = zip(*(tensor.shape for tensor in tensors), strict=True)
+        shape = [sizes[0] if len({*sizes}) == 1 else None for sizes in sizes_by_dimension]
+        free_dimensions = len(shape[: 2 if has_any_length else 1])
+        shape[:free_dimensions] = [None] * free_dimensions
+        dtype = str(tensors[0].dtype).removeprefix("torch.")
+        yield ModelInput(name=names[place] if names else "", shape=(*shape,), dtype=dtype)
+
+
+def _shared_classes(fitted: Mapping[str, Fitted], classes: int) -> str:
+    """Return the only shared value that the script calls its classes or labels, and that has so many names."""
+    candidates = [
+        name
+        for name, entry in fitted.items()
+        if _NAME_OF_CLASSES.search(name)
+        and len(entry.value if entry.function == "names" else getattr(entry.value, "classes_", ())) == classes > 1
+    ]
+    return candidates[0] if len(candidates) == 1 else ""
+
+
+def _describe_way(way: Way) -> dict[str, Any]:
+    if hasattr(way.raw, "columns"):
+        raw_form, columns = "frame", [*way.raw.columns]
+    elif isinstance(next(iter(way.raw)), str):
+        raw_form, columns = "texts", []
+    else:
+        raw_form, columns = "array", names_of_columns(way.raw)
+    steps = {"estimators": way.estimators, "mean_and_sd": way.mean_and_sd}
+    return steps | {"raw_form": raw_form, "columns": _listed(columns)}
+
+
+def _listed(names: Sequence[Any]) -> list[str]:
+    return [*names] if len(names) <= MAX_NAMES and all(isinstance(name, str) for name in names) else []

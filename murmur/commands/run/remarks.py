@@ -1,0 +1,45 @@
+"""Prints what a run learns about itself after its start: its shared values, its settings and its rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from murmur.commands.output import err, plain, print_warning
+from murmur.protocol.views import RunView
+from murmur.web.run.settings import RunSettings
+
+
+class NewRemarks:
+    """Remembers what was said about a run."""
+
+    def __init__(self, seen: RunView) -> None:
+        self._said = {*_notes_of(seen), *_warnings_of(seen)}
+        self._rounds = seen.known_rounds
+        self._was_loaded = seen.provenance is None or seen.provenance.profile.is_loaded
+
+    def print(self, run: RunView) -> None:
+        for note in _notes_of(run):
+            if note not in self._said:
+                err.print(plain(note), soft_wrap=True)
+        for warning in _warnings_of(run):
+            if warning not in self._said:
+                print_warning(warning)
+        self._said |= {*_notes_of(run), *_warnings_of(run)}
+
+        if not self._was_loaded and run.provenance and run.provenance.profile.is_loaded:
+            self._was_loaded = True
+            err.print(plain(f"Settings: {RunSettings.of(run).summary()}."), soft_wrap=True)
+        elif run.recipe.strategy.is_auto and run.round and run.known_rounds < self._rounds:
+            err.print(
+                f"The sites have little data, so auto trains {run.known_rounds} rounds instead of {self._rounds}."
+            )
+        self._rounds = run.known_rounds
+
+
+def _notes_of(run: RunView) -> Iterator[str]:
+    if run.provenance:
+        yield from (*run.provenance.preparation, *run.provenance.notes)
+
+
+def _warnings_of(run: RunView) -> tuple[str, ...]:
+    return run.provenance.warnings if run.provenance else ()
