@@ -41,6 +41,7 @@ class EqualityTest:
         """Bind the test to its sites' checked `keys`, and to a `subject` that no other test has."""
         self._seed = key.private_bytes_raw()
         self._peers = {name: public for name, public in keys.items() if name != me}
+        self._me = me
         self._is_judge = me == judge
         named_keys = {name: b64(public) for name, public in keys.items()}
         self._terms = canonical_json(["murmur equality 1", subject, judge, named_keys])
@@ -48,19 +49,26 @@ class EqualityTest:
     def share(self, values: Sequence[bytes]) -> bytes:
         """Return what this site sends for up to `VALUES` values. Raises PrivacyRefusal for an invalid key."""
         own_key = X25519PrivateKey.from_private_bytes(hashlib.sha512(self._seed).digest()[:32])
-        secrets = [_pair_secret(own_key, name, public) for name, public in self._peers.items()]
+        # The names are part of a pair's key. Otherwise, an invented site with a real one's key would cancel that one.
+        tags = [
+            self._tags(_pair_secret(own_key, name, public), sorted([self._me, name]), values)
+            for name, public in self._peers.items()
+        ]
         if self._is_judge:
-            secrets.append(self._seed)
-        return combine(self._tags(secret, values) for secret in secrets)
+            tags.append(self._pad(values))
+        return combine(tags)
 
     def verdict(self, values: Sequence[bytes], result: bytes) -> list[bool]:
         """Return for each of the judge's values whether all sites have it."""
-        pad = self._tags(self._seed, values)
+        pad = self._pad(values)
         tags = (slice(place * TAG_BYTES, (place + 1) * TAG_BYTES) for place in range(len(values)))
         return [hmac.compare_digest(pad[tag], result[tag]) for tag in tags]
 
-    def _tags(self, secret: bytes, values: Sequence[bytes]) -> bytes:
-        key = hmac.digest(secret, self._terms, "sha256")
+    def _pad(self, values: Sequence[bytes]) -> bytes:
+        return self._tags(self._seed, [self._me], values)
+
+    def _tags(self, secret: bytes, owners: list[str], values: Sequence[bytes]) -> bytes:
+        key = hmac.digest(secret, self._terms + canonical_json(owners), "sha256")
         padded = [*values, *[b""] * (VALUES - len(values))]
         messages = (place.to_bytes(2) + value for place, value in enumerate(padded))
         return b"".join(hmac.digest(key, message, "sha256")[:TAG_BYTES] for message in messages)

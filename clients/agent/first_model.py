@@ -84,8 +84,9 @@ class FirstModel:
             self._site.journal.keys.check(peers, settings.policy)
 
     def _test(self, comparison: Comparison) -> EqualityTest:
-        values = sha256_hex(self._preparation.values.encode())
-        subject = f"first model {self._assignment.run} {comparison.attempt} {values}"
+        # With other inputs under the same subject, two shares would show which tensors depend on them.
+        inputs = self._assignment.model_dump(include={"run", "task", "task_sha256", "task_options", "seed", "metrics"})
+        subject = sha256_hex(canonical_json(["first model", inputs, comparison.attempt, self._preparation.values]))
         keys = {name: unb64(key) for name, key in comparison.keys.items()}
         return EqualityTest(self._site.identity.key, self._site.settings.name, keys, comparison.judge, subject)
 
@@ -105,7 +106,7 @@ class FirstModel:
         contents = {
             "model": layout.header() + b"".join(of_tensors),
             "names": canonical_json([*arrays]),
-            **{field: canonical_json([report[field]]) for field in _REPORT_FIELDS},
+            **{field: canonical_json([report.get(field)]) for field in _REPORT_FIELDS},
         }
         of_subjects = {subject: hashlib.sha256(contents[subject]).digest() for subject in _SUBJECTS}
         return {**of_subjects, **dict(enumerate(of_tensors))}

@@ -110,9 +110,15 @@ def terms_of(
     if not with_script:
         settings.pop("metrics")
         settings["train"].pop("epochs")
+        settings["task_sha256"] = assignment.task_sha256
     max_weight = NARROW_MAX_WEIGHT if assignment.max_weight == MAX_WEIGHT else assignment.max_weight
     terms = {**settings, "task": assignment.task, "max_weight": max_weight, "masked": is_masked}
     return sha256_hex(canonical_json(terms))
+
+
+def _terms_of_preparation(request: Assignment) -> str:
+    """Return the terms of a request in round 0, whose approval also covers the run's shared values."""
+    return terms_of(request, with_optimizer=request.train.sets("optimizer"), with_script=False)
 
 
 class Record:
@@ -196,20 +202,25 @@ class Record:
         """Return the decision about this run with these settings. The first call records that one is needed."""
         whole_terms = terms_of(assignment)
         early_terms = terms_of(assignment, with_optimizer=False)
-        open_terms = terms_of(assignment, with_optimizer=False, with_script=False)
         older_terms = terms_of(assignment, with_lr=True)
+        prepared_terms = [terms_of(assignment, with_optimizer=has, with_script=False) for has in (False, True)]
         terms = whole_terms
-        if assignment.kind is Kind.CREATE and not assignment.train.sets("optimizer"):
-            terms = open_terms if assignment.preparation else early_terms
+        if assignment.preparation:
+            terms = _terms_of_preparation(assignment)
+        elif assignment.kind is Kind.CREATE and not assignment.train.sets("optimizer"):
+            terms = early_terms
 
         inherited = self._consent_of_prepared_run(assignment)
         if inherited == "denied":
             return inherited
         with self.file.write() as sql:
-            query = "SELECT state FROM consent WHERE run = ? AND terms IN (?, ?, ?, ?) ORDER BY rowid DESC LIMIT 1"
-            if row := sql.execute(
-                query, (assignment.run, whole_terms, early_terms, open_terms, older_terms)
-            ).fetchone():
+            # A request that mentions shared values is never answered in place of one that doesn't.
+            query = (
+                "SELECT state FROM consent WHERE run = ? AND (terms IN (?, ?, ?, ?) OR terms IN (?, ?) AND state != "
+                "'waiting') ORDER BY rowid DESC LIMIT 1"
+            )
+            matching = (assignment.run, terms, whole_terms, early_terms, older_terms, *prepared_terms)
+            if row := sql.execute(query, matching).fetchone():
                 return row[0]
             now = utc_now()
             sql.execute(
@@ -221,10 +232,11 @@ class Record:
     def _consent_of_prepared_run(self, assignment: Assignment) -> Decision:
         """Return the decision about the training whose shared values an assignment computes; "waiting" for any other.
 
-        It only counts if the staff were told about such values, and for the same code, options and masks.
+        It only counts until that training begins, for the same code, options and masks, and if its request has
+        mentioned such values.
         """
         prepared = prepared_run(assignment.run) if assignment.run_kind is RunKind.SHARED else ""
-        rows = self.file.read("SELECT about FROM asked WHERE run = ? ORDER BY rowid LIMIT 1", prepared)
+        rows = self.file.read("SELECT about FROM asked WHERE run = ? ORDER BY rowid DESC LIMIT 1", prepared)
         request = self.file.parse_assignment(rows[0][0]) if rows else None
         if request is None or request.preparation is None or request.dp.mode != "off":
             return "waiting"
@@ -232,7 +244,9 @@ class Record:
         same_fields = {"task", "task_sha256", "task_options"}
         has_same_code = request.model_dump(include=same_fields) == assignment.model_dump(include=same_fields)
         has_masks = assignment.secure is not None or request.secure is None
-        return self.consent(request) if has_same_code and has_masks else "waiting"
+        query = "SELECT state FROM consent WHERE run = ? AND terms = ? ORDER BY rowid DESC LIMIT 1"
+        decisions = self.file.read(query, prepared, _terms_of_preparation(request))
+        return decisions[0][0] if decisions and has_same_code and has_masks else "waiting"
 
     def decide(self, run: str, decision: Literal["approved", "denied"], terms: str = "") -> None:
         """Approve or deny a run, or change an earlier decision. A denial also holds for the run's later requests.

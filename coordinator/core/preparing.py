@@ -76,9 +76,11 @@ class Preparer:
         comparison = progress.terms.comparison
 
         if any(answer.lacks_values for answer in answers):
-            if progress.stage is Stage.FINAL:
-                raise OperatorError(_why_values_lack(progress))
-            progress = progress.with_changes(stage=Stage.NEEDED).with_terms(comparison=None)
+            why = _why_values_lack(progress) if progress.stage is Stage.FINAL else ""
+            progress = progress.with_changes(stage=Stage.NEEDED, why_no_sums="").with_terms(comparison=None)
+            if why:
+                self._store.rounds.store_progress(attempt.key, progress)  # for a resumed run
+                raise OperatorError(why)
         elif comparison and not comparison.result:
             result = b64(combine(map(_share_of, answers)))
             progress = progress.with_terms(comparison=comparison.model_copy(update={"result": result}))

@@ -6,7 +6,7 @@ import importlib.util
 import logging
 import tempfile
 import warnings
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +24,8 @@ REQUIRED_PACKAGES = ("onnx", "onnxscript", "onnxruntime")
 EXAMPLE_ROWS = 4  # rows of data for tracing the model; other batch sizes are compared, too
 TOLERANCE = 1e-4  # relative to the largest output: float32 results of two libraries differ slightly
 PROTOBUF_BYTES = 1 << 30  # above, weights are stored in separate files, because protobuf's limit is 2 GiB
+
+Size = tuple[int, int]  # a dimension and its length, which several inputs may have in common
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -57,15 +59,37 @@ def export_module(model: nn.Module, inputs: Any, to: Path, facts: dict[str, str]
         # The file is compared with the model on the CPU, where onnxruntime runs it.
         model.cpu()
         inputs = move(inputs, CPU)
-        most_dimensions = max(tensor.ndim for tensor in pytree.tree_leaves(inputs))
-        with suppress(OperatorError):  # some operators need fixed sizes
-            return _export(model, inputs, to, facts, free_dimensions=most_dimensions)
-        return _export(model, inputs, to, facts, free_dimensions=1)
+        if free_sizes := _free_sizes(model.eval(), inputs):
+            with suppress(OperatorError):  # some operators need fixed sizes
+                return _export(model, inputs, to, facts, free_sizes)
+        return _export(model, inputs, to, facts, free_sizes=set())
 
 
-def _export(model: nn.Module, inputs: Any, to: Path, facts: dict[str, str], free_dimensions: int) -> OnnxFile:
+def _free_sizes(model: nn.Module, inputs: Any) -> set[Size]:
+    """Return the sizes, other than that of the batch, of which the model also takes less."""
+    shapes = (tensor.shape for tensor in pytree.tree_leaves(inputs))
+    sizes = {(dimension, length) for shape in shapes for dimension, length in enumerate(shape[1:], 1) if length > 1}
+    free_sizes = set[Size]()
+    for size in sizes:
+        with suppress(Exception), torch.no_grad():  # the model's own, whose class is unknown
+            model(_halved(inputs, size))
+            free_sizes.add(size)
+    return free_sizes
+
+
+def _halved(inputs: Any, size: Size) -> Any:
+    dimension, length = size
+
+    def halve(tensor: Tensor) -> Tensor:
+        has_size = size in enumerate(tensor.shape)
+        return tensor.narrow(dimension, 0, (length + 1) // 2).contiguous() if has_size else tensor
+
+    return pytree.tree_map(halve, inputs)
+
+
+def _export(model: nn.Module, inputs: Any, to: Path, facts: dict[str, str], free_sizes: set[Size]) -> OnnxFile:
     input_tensors = pytree.tree_leaves(inputs)
-    program = _export_program(model, inputs, len(input_tensors), free_dimensions)
+    program = _export_program(model, inputs, len(input_tensors), free_sizes)
     for name, value in facts.items():
         program.model.metadata_props[name] = value
     is_large = sum(tensor.nbytes for tensor in model.state_dict().values()) > PROTOBUF_BYTES
@@ -78,7 +102,9 @@ def _export(model: nn.Module, inputs: Any, to: Path, facts: dict[str, str], free
     with tempfile.TemporaryDirectory(dir=to.parent, prefix=f".{to.name}.") as folder:
         file = Path(folder) / to.name
         program.save(file, external_data=is_large)
-        difference = _compare_outputs(model, [*_test_batches(model, inputs, [*shapes.values()])], file)
+        first_row = pytree.tree_map(lambda tensor: tensor[:1] if tensor.ndim else tensor, inputs)
+        shorter = [_halved(inputs, size) for size in free_sizes]
+        difference = _compare_outputs(model, [inputs, first_row, *shorter], file)
 
         parts = sorted(Path(folder).iterdir(), reverse=True)  # separate weight files first
         total_bytes = sum(part.stat().st_size for part in parts)
@@ -87,14 +113,14 @@ def _export(model: nn.Module, inputs: Any, to: Path, facts: dict[str, str], free
     return OnnxFile(file=to, bytes=total_bytes, difference=difference, rows=len(input_tensors[0]), inputs=shapes)
 
 
-def _export_program(model: nn.Module, inputs: Any, tensor_count: int, free_dimensions: int) -> torch.onnx.ONNXProgram:
+def _export_program(model: nn.Module, inputs: Any, tensor_count: int, free_sizes: set[Size]) -> torch.onnx.ONNXProgram:
     """Trace the model in evaluation mode on example inputs.
 
     Args:
         model: The module to export.
         inputs: Its one argument: a tensor, or a container of tensors.
         tensor_count: The number of tensors in `inputs`. If each key of a dict has one, the keys name the file's inputs.
-        free_dimensions: How many of each input's first dimensions may vary, as far as the model allows it.
+        free_sizes: Those that may vary besides the batch size.
 
     Raises:
         OperatorError: torch can't export the model.
@@ -103,15 +129,16 @@ def _export_program(model: nn.Module, inputs: Any, tensor_count: int, free_dimen
     input_names = [*inputs] if is_flat_dict else None
     arguments = (inputs, {}) if isinstance(inputs, dict) else (inputs,)  # a last dict would be taken for keywords
 
-    def free_sizes(tensor: Tensor) -> dict[int, Any] | None:
-        return dict.fromkeys(range(min(tensor.ndim, free_dimensions)), torch.export.Dim.AUTO) or None
+    def dynamic_shape(tensor: Tensor) -> dict[int, Any] | None:
+        free = [place for place, length in enumerate(tensor.shape) if not place or (place, length) in free_sizes]
+        return dict.fromkeys(free, torch.export.Dim.AUTO) or None
 
     try:
         program = torch.onnx.export(
             model.eval(),
             arguments,
             dynamo=True,
-            dynamic_shapes=(pytree.tree_map(free_sizes, inputs),),
+            dynamic_shapes=(pytree.tree_map(dynamic_shape, inputs),),
             input_names=input_names,
             verbose=False,
         )
@@ -120,25 +147,6 @@ def _export_program(model: nn.Module, inputs: Any, tensor_count: int, free_dimen
         raise OperatorError(f"the model cannot be exported as ONNX: {type(error).__name__}: {first_line}") from error
     assert program is not None  # None only for the old exporter
     return program
-
-
-def _test_batches(model: nn.Module, inputs: Any, shapes: Sequence[Sequence[int | None]]) -> Iterator[Any]:
-    """Yield the example inputs, the first alone, and all with half of each other free size if the model takes that."""
-    yield inputs
-    yield pytree.tree_map(lambda tensor: tensor[:1] if tensor.ndim else tensor, inputs)
-
-    tensors, structure = pytree.tree_flatten(inputs)
-    halves: list[Tensor] = []
-    for tensor, shape in zip(tensors, shapes, strict=True):
-        lengths = [fixed or (size + 1) // 2 for size, fixed in zip(tensor.shape, shape, strict=True)]
-        halves.append(tensor[(*map(slice, lengths),)].contiguous())
-    shorter = pytree.tree_unflatten(halves, structure)
-    try:
-        with torch.no_grad():
-            model(shorter)
-    except Exception:  # the model's own, whose class is unknown
-        return
-    yield shorter
 
 
 def _compare_outputs(model: nn.Module, batches: Sequence[Any], file: Path) -> float:

@@ -3,6 +3,7 @@
 import re
 import shutil
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from safetensors.torch import save_file
 
 from murmur import Client, load_shared
 from murmur.client import find_access
+from murmur.clients.site.record import FILE, Record
 from murmur.protocol.reasons import Why
 
 from ..bubblewrap import needs_bubblewrap
@@ -78,8 +80,9 @@ def test_a_first_model_that_describes_its_site_stays_there_and_each_remedy_works
     )
     assert not federation.api.runs()[0].has_model
     for name in NAMES:
-        sent = murmur("client", "sent", "--dir", federation.sites.folder / name, "--json").out
-        assert '"preparation"' in sent and '"kind": "model"' not in sent
+        with closing(Record(federation.sites.folder / name / FILE)) as record:
+            kinds = {kind for (kind,) in record.file.read("SELECT kind FROM sent")}
+        assert "preparation" in kinds and "model" not in kinds
 
     weights = federation.sites.folder / "weights.safetensors"
     save_file({"weight": torch.zeros(3, 1), "bias": torch.zeros(3)}, weights)

@@ -41,6 +41,12 @@ def test_the_coordinator_cannot_fake_a_result():
         assert part("a").verdict(VALUES, faked) == [False, False]
 
 
+def test_an_invented_site_with_a_real_ones_key_does_not_cancel_it():
+    key = PRIVATE_KEYS["b"].public_key().public_bytes_raw()
+    judge = EqualityTest(PRIVATE_KEYS["a"], "a", {"b": key, "twin": key}, judge="a", subject="")
+    assert judge.verdict(VALUES, judge.share(VALUES)) == [False, False]
+
+
 def test_a_result_only_holds_for_its_subject_and_the_judges_values():
     assert part("a", subject="run 2").verdict(VALUES, result()) == [False, False]
     assert part("a").verdict([b"weight", b"changed since"], result()) == [True, False]

@@ -65,7 +65,7 @@ def _describe_shape(sizes: Sequence[int | None]) -> str:
 
 def _describe_value(value: SharedValue) -> str:
     """Say what a value is. `engine.shared.encoding` defines how it is stored."""
-    notes = "".join(f"; {note}" for note in value.notes)
+    notes = "".join(f"; {_as_text(str(note))}" for note in value.notes)
     match value.encoded:
         case {"dict": pairs} if value.is_estimator:
             return _describe_estimator(dict(pairs)) + notes
@@ -106,7 +106,7 @@ def _predicting_code(file: str, use: ModelUse, model_code: str, layout: Layout) 
         yield "shared = murmur.load_shared(FILE)"
     if use.columns and use.raw_form != "unknown":
         yield f"COLUMNS = {[*use.columns]!r}"
-    yield from ("", "", "@torch.no_grad()")
+    yield from ("", "")
     yield from _predict_function(use, has_values=bool(layout.shared))
 
 
@@ -114,11 +114,15 @@ def _predict_function(use: ModelUse, *, has_values: bool) -> Iterator[str]:
     if use.raw_form == "unknown":
         parameters = ", ".join(map(_parameter_of, range(len(use.inputs)), use.inputs))
         preparation = "the script's data set prepares them" + (", with the shared values" if has_values else "")
+        yield "@torch.no_grad()"
         yield f"def predict({parameters}):"
         yield f'    """Takes a batch of tensors as {preparation}."""'
         arguments = ", ".join(f"{name}={name}" if given.name == name else name for name, given in _named(use.inputs))
         yield f"    output = model({arguments})"
     else:
+        first_step = next(iter(use.estimators or use.mean_and_sd or ()), "")
+        yield f"# Rows are as the script passes them to {first_step!r}. Repeat any change that it makes before that."
+        yield "@torch.no_grad()"
         yield "def predict(rows):"
         yield from (f"    {line}" for line in _preparation(use))
         yield f"    output = model(torch.tensor(x, dtype=torch.{use.inputs[0].dtype}))"
@@ -142,13 +146,13 @@ def _predict_function(use: ModelUse, *, has_values: bool) -> Iterator[str]:
 def _preparation(use: ModelUse) -> Iterator[str]:
     """Yield the lines that turn `rows` into the array `x`."""
     if use.raw_form == "texts":
-        yield '"""Takes a list of raw texts."""'
+        yield '"""Takes a list of texts."""'
         yield "x = rows"
     elif not use.columns:
-        yield '"""Takes a list of raw rows, each with the values in the order of the script\'s table."""'
+        yield '"""Takes a list of rows, each with the values in the order of the script\'s table."""'
         yield "x = pandas.DataFrame(rows)" if use.raw_form == "frame" else "x = rows"
     else:
-        yield '"""Takes a list of raw rows, each as a dict with all COLUMNS."""'
+        yield '"""Takes a list of rows, each as a dict with all COLUMNS."""'
         if use.raw_form == "frame":
             yield "x = pandas.DataFrame(rows)[COLUMNS]"
         else:
@@ -181,6 +185,10 @@ def _as_code(text: str) -> str:
     text = " ".join(text.splitlines()) or " "
     fence = "`" * (1 + _longest_backticks(text))
     return f"{fence} {text} {fence}" if "`" in text else f"`{text}`"
+
+
+def _as_text(text: str) -> str:
+    return re.sub(r"([\\`*_~<>\[\]&!])", r"\\\1", " ".join(text.split()))
 
 
 def _longest_backticks(text: str) -> int:

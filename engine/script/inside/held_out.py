@@ -61,7 +61,7 @@ class HeldOutData:
     def __init__(self, script: Execution, words: frozenset[str]) -> None:
         self._script = script
         self._data = script.loop.test
-        self._model = _OneArgument(_network_of(script.model))
+        self._model = OneArgument(_network_of(script.model))
         losses = [function for function, names in LOSS_WORDS.items() if names & words]
         self._loss = KnownLoss(losses[0], (), (), {"reduction": "mean"}) if len(losses) == 1 else None
         # What turns the outputs into probabilities. Softmax also undoes the logarithm that NLLLoss needs.
@@ -169,7 +169,7 @@ class HeldOutData:
         raise OperatorError("a batch of the script has no inputs and target: give murmur.epochs such data as `test`")
 
 
-class _OneArgument(nn.Module):
+class OneArgument(nn.Module):
     """A model whose arguments are one tensor, tuple or dict."""
 
     def __init__(self, model: nn.Module) -> None:

@@ -5,7 +5,7 @@ It takes the statements that assign the model, and all that they use. A variable
     model = Net(args.hidden, len(classes)).to(device)      class Net(nn.Module): …
                                                            model = Net(64, 3)
 
-The code only counts if running it gives the same layers.
+The code only counts if its model has the same layers, and gives the same outputs with the weights of a version.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import io
 import linecache
 import sys
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import redirect_stderr, redirect_stdout, suppress
 from copy import deepcopy
 from pathlib import Path
@@ -44,14 +44,17 @@ class _NotWritable(Exception):
     """A statement needs something that code can't state, such as a tensor from the data."""
 
 
-def code_of_model(model: nn.Module) -> str:
+def code_of_model(model: nn.Module, behaves_alike: Callable[[nn.Module], bool]) -> str:
     """Return statements that leave a model like this one in the variable `model`, or "". The script must be paused."""
     if sum(tensor.numel() for tensor in model.parameters()) > MAX_BUILT_VALUES:
         return ""
     for frame, variable in _variables_with(model):
         with suppress(Exception):  # the script's own code runs here
             code = _Writer(frame).code_for(variable)
-            if len(code) <= MAX_CODE_CHARS and _builds(code, model):
+            if len(code) > MAX_CODE_CHARS:
+                continue
+            built = _built_by(code)
+            if repr(built) == repr(model) and behaves_alike(built):
                 return code
     return ""
 
@@ -245,13 +248,8 @@ def _public_module(value: Any) -> str:
     return next(name for name in names if getattr(sys.modules[name], value.__name__, None) is value)
 
 
-def _builds(code: str, model: nn.Module) -> bool:
+def _built_by(code: str) -> nn.Module:
     variables: dict[str, Any] = {"__name__": "__main__"}
     with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
         exec(compile(code, "<model card>", "exec"), variables)
-    built = variables["model"]
-    return repr(built) == repr(model) and _shapes_of(built) == _shapes_of(model)
-
-
-def _shapes_of(model: nn.Module) -> dict[str, torch.Size]:
-    return {name: tensor.shape for name, tensor in model.state_dict().items()}
+    return variables["model"]

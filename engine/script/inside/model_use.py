@@ -5,30 +5,34 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from murmur.protocol.recipes.model_use import MAX_NAMES, ModelInput, ModelUse
 
+from ...compute.devices import CPU, move
 from ...compute.trees import change_tensors, tensors_of
 from ...data.names import name_lists
 from ...data.sources import is_map_style
 from ...shared.values import Fitted
 from .execution import Execution
-from .held_out import HeldOutData
+from .held_out import HeldOutData, OneArgument
+from .model_code import code_of_model
 from .raw_rows import Way, names_of_columns, way_to_inputs
 from .training_data import first_dataset, parts_of
 
 BATCH_SIZE = 4
 BATCHES = 4  # enough to see that a size varies
+TOLERANCE = 0.01  # of the largest output, for a GPU's rounding
 _NAME_OF_CLASSES = re.compile(r"class|label|target|^(le|enc|encoder)$", re.IGNORECASE)
 
 
-def describe_use(script: Execution, test: HeldOutData) -> ModelUse | None:
-    """Return None if the script's data has no batches that its model takes. The model must be in evaluation mode."""
+def describe_use(script: Execution, test: HeldOutData) -> tuple[ModelUse, str] | None:
+    """Return the model's use, and its code or "". It must be in evaluation mode. None if the data has no batches."""
     batches = [inputs for inputs, _ in islice(test.batches(_ordered(script.loop.data)), BATCHES)]
     if not batches:
         return None
@@ -53,7 +57,16 @@ def describe_use(script: Execution, test: HeldOutData) -> ModelUse | None:
     is_table = isinstance(inputs, Tensor) and inputs.ndim == 2
     if is_table and (way := way_to_inputs(script.values.fitted, inputs.double().numpy(force=True))):
         fields |= _describe_way(way)
-    return ModelUse(**fields)
+    return ModelUse(**fields), code_of_model(script.model, partial(_gives, output, inputs, script.tensors.current()))
+
+
+def _gives(expected: Tensor, inputs: Any, version: Mapping[str, Tensor], built: nn.Module) -> bool:
+    """Return whether a model that was built on the CPU has this output, once it has the weights of a version."""
+    if built.load_state_dict(version, strict=False).unexpected_keys:
+        return False
+    output = next(iter(tensors_of(OneArgument(built.eval())(move(inputs, CPU)))))
+    difference = (output - expected.cpu()).abs().max()
+    return bool(difference <= TOLERANCE * expected.abs().max().cpu())
 
 
 def _ordered(data: Any) -> Any:

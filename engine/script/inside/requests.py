@@ -38,7 +38,6 @@ from .dividing import NOT_DIVIDED
 from .execution import Execution
 from .held_out import HeldOutData
 from .loop_state import LoopState
-from .model_code import code_of_model
 from .model_use import describe_use
 from .own_loaders import has_batches
 from .own_steps import applying
@@ -118,11 +117,12 @@ class Requests:
     def describe_use(self) -> tuple[str, str]:
         """Return the script's `ModelUse` as JSON and the code that builds its model, each "" if it is unknown."""
         script = self._script
-        use = None
-        with self._fixed_seed(), script.own_model.paused():
-            with self._evaluating(), suppress(Exception):  # a card can do without
-                use = describe_use(script, self._test) if self._test.has_whole_model else None
-            return use.model_dump_json() if use else "", code_of_model(script.model)
+        with self._fixed_seed(), script.own_model.paused(), self._evaluating():
+            with suppress(Exception):  # a card can do without
+                if self._test.has_whole_model and (described := describe_use(script, self._test)):
+                    use, code = described
+                    return use.model_dump_json(), code
+            return "", ""
 
     def try_epoch(self) -> Running[list[str]]:
         """Run the first epoch, and return the names that it reports."""

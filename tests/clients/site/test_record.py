@@ -19,7 +19,8 @@ from murmur.clients.site.record import FILE, Record, terms_of
 from murmur.clients.site.run_requests import FOLDER, request_in_words
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotFound, OperatorError, Unavailable
-from murmur.protocol.messages import Accepted
+from murmur.protocol.messages import Accepted, Kind
+from murmur.protocol.preparation import Preparation
 from murmur.protocol.recipes.privacy import Dp
 
 from ...waiting import wait_until
@@ -185,6 +186,33 @@ def test_consent_is_to_what_was_shown_and_other_terms_are_asked_again(open_recor
     with pytest.raises(NotFound):
         record.decide("r", "approved", "of no question")
     assert open_record().consent(changed) == "waiting"  # after a restart
+
+
+ROUND_0 = A.model_copy(update={"run": "r-0123abcd", "round": 0, "kind": Kind.CREATE, "preparation": Preparation()})
+SHARING = CustomAlgorithm.model_construct(name="model.shared", sha256="0" * 64, options={}, sends=())
+VALUES = A.model_copy(update={"id": "values", "run": "r-0123abcd.1", "custom": SHARING})
+
+
+def test_one_approval_covers_the_shared_values_and_the_settings_of_the_script(open_record):
+    record = open_record()
+    record.request(ROUND_0)
+    record.decide(ROUND_0.run, "approved")
+    assert record.consent(VALUES) == "approved"
+    assert record.consent(VALUES.model_copy(update={"run": "r-0123abcd.2", "task_sha256": "other"})) == "waiting"
+
+    train = A.train.model_copy(update={"epochs": 3})
+    round_1 = A.model_copy(update={"id": "1", "run": ROUND_0.run, "train": train, "metrics": ("f1",)})
+    record.add_assignment(round_1)
+    assert record.consent(round_1) == "approved"
+    assert record.consent(VALUES.model_copy(update={"run": "r-0123abcd.3"})) == "waiting"
+
+
+def test_an_approval_that_has_not_mentioned_shared_values_does_not_cover_them(open_record):
+    record = open_record()
+    record.request(ROUND_0.model_copy(update={"preparation": None}))
+    record.decide(ROUND_0.run, "approved")
+    record.add_assignment(ROUND_0)
+    assert record.consent(VALUES) == "waiting"
 
 
 @pytest.mark.parametrize("decision", ["approved", "denied"])

@@ -52,33 +52,33 @@ def test_little_data_lowers_the_rounds_under_the_same_approval(world: World, sit
     answers = dict(request_in_words(first, settings, Record(tmp_path / "record")))
     assert "Up to 16 rounds" in answers["How long"] and "downloads about" in answers["What it costs"]
 
-    play(world, sites, 0.5, 0.4, 0.3)
-    assert sites[0].assignment.rounds == 4
+    play(world, sites, 0.5, 0.4, 0.3, 0.3, 0.3)
+    assert sites[0].assignment.rounds == 6
     assert terms_of(sites[0].assignment) == terms_of(first)
     play(world, sites, 0.3)
     detail = world.store.runs.detail(run)
-    assert (detail.run.state, detail.run.round, detail.run.rounds) == ("finished", 4, 4)
+    assert (detail.run.state, detail.run.round, detail.run.rounds) == ("finished", 6, 6)
     assert not [*site_warnings(detail)]
 
 
 def test_a_finished_run_names_its_best_version_and_continues_by_whole_epochs(world: World, sites: list[Agent]):
     run = start(world, **AUTO)
-    play(world, sites, 1.0, 0.5, 0.4, 0.5, 0.6)
+    play(world, sites, 1.0, 0.5, 0.4, 0.5, 0.5, 0.5, 0.6)
     (warning,) = site_warnings(world.store.runs.detail(run))
     assert f"clearly worse than {run}@2: its loss is 0.6, and was 0.4" in warning
 
     with pytest.raises(Conflict, match="name a multiple"):
-        service(world).resume_run(run, "ada", 5)
-    service(world).resume_run(run, "ada", 6)
+        service(world).resume_run(run, "ada", 7)
+    service(world).resume_run(run, "ada", 9)
     continued = world.store.runs.view(run)
-    assert (continued.recipe.rounds_per_epoch, continued.recipe.train.total_epochs) == (2, 3)
+    assert (continued.recipe.rounds_per_epoch, continued.recipe.train.total_epochs) == (3, 3)
 
     def rounds_of_clone(**changes) -> tuple[int, int]:
         recipe = service(world).preview(cloned_recipe(continued, changes), None).recipe
         return recipe.rounds, recipe.rounds_per_epoch
 
-    assert rounds_of_clone() == (6, 2)
-    assert rounds_of_clone(rounds=6) == (6, 1)
+    assert rounds_of_clone() == (9, 3)
+    assert rounds_of_clone(rounds=9) == (9, 1)
     assert rounds_of_clone(train__total_epochs=8) == (16, 2)
     assert rounds_of_clone(strategy__name="fedavg") == (3, 1)
 

@@ -25,6 +25,7 @@ from ..harness import (
     PLAIN,
     SQLITE_IN_CI,
     Agent,
+    Inline,
     World,
     masked_round,
     masked_up_to,
@@ -384,7 +385,7 @@ def test_an_hour_of_downtime_drops_no_client(world: World, agents: list[Agent]):
     assert current and (current.attempt, current.state) == (1, "collecting")
 
 
-class Slow:
+class Slow(Inline):
     """A sum that never finishes: the round stays frozen."""
 
     def submit(self, attempt: Attempt, identities: Mapping[str, bytes]) -> Future[Outcome]:
@@ -398,7 +399,7 @@ def test_an_update_that_comes_after_the_freeze_is_refused_and_not_counted(world:
         agent.poll()
     for agent in agents[:3]:
         agent.upload_plain(1.0, 1)
-    world.conductor = Conductor(world.store, world.blobs, world.hub, Slow(), clock=lambda: world.now)
+    world.conductor = Conductor(world.store, world.blobs, world.hub, Slow(world.blobs), clock=lambda: world.now)
     key = Key(run, 1, 1)
     world.store.rounds.move(key, State.COLLECTING, State.AGGREGATING)  # frozen while an upload is still being checked
     world.tick()

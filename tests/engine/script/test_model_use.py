@@ -129,7 +129,7 @@ def test_the_card_predicts_a_raw_row(source: str, columns: str, tmp_path: Path):
 @pytest.mark.release
 def test_a_step_that_murmur_has_not_seen_is_not_left_out(tmp_path: Path):
     card = card_of(MEAN.replace("x = (raw - mean) / sd", "x = np.tanh((raw - mean) / sd)"), tmp_path)
-    assert "raw row" not in card and "as the script's data set prepares them, with the shared values" in card
+    assert "predict(rows)" not in card and "as the script's data set prepares them, with the shared values" in card
 
 
 @pytest.mark.release
@@ -141,10 +141,13 @@ def test_a_model_of_tokens_takes_any_length(tmp_path: Path):
 
 
 @pytest.mark.release
-def test_a_model_that_needs_data_to_be_built_is_left_to_the_reader(tmp_path: Path):
-    source = TOKENS.replace(
-        "net = Bag()", "net = Bag()\nnet.words = nn.Embedding(int(torch.as_tensor(x).max()) + 1, 3)"
-    )
-    assert "model = ...  # build it as the script does" in card_of(
-        source.replace("x = np", "x, _ = np").replace("% 30", "% 30, 0"), tmp_path
-    )
+@pytest.mark.parametrize(
+    "building",
+    [
+        "net = Bag()\nfor row in x:\n    net.words = nn.Embedding(30 + row.ndim * row.sum() % 1, 3)",
+        "net = Bag()\nnet.words.register_forward_hook(lambda layer, inputs, output: 2 * output)",
+    ],
+    ids=["needs data", "changed by a call"],
+)
+def test_a_model_that_its_assignments_do_not_give_is_left_to_the_reader(building: str, tmp_path: Path):
+    assert "model = ...  # build it as the script does" in card_of(TOKENS.replace("net = Bag()", building), tmp_path)

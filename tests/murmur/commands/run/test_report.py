@@ -334,7 +334,7 @@ def test_watching_and_listing_a_failed_run_name_its_first_cause(
     client = Mock(Client, run=Mock(return_value=detail), watch=Mock(return_value=()))
     client.run_page.return_value = Mock(runs=[detail.run], after="")
     assert watching.watch(client, "r", as_json=False) == 1
-    assert capsys.readouterr().out.endswith("First failure at va: out of memory.\n")
+    assert capsys.readouterr().out.startswith("First failure at va: out of memory.\n")
     monkeypatch.setattr("murmur.commands.run.group.connected", lambda data: nullcontext(client))
     assert murmur("run", "list").out.endswith("r: First failure at va: out of memory.\n")
 
