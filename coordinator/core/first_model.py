@@ -49,8 +49,16 @@ class Start:
 
     def as_outcome(self) -> Outcome:
         """Return it as the result of round 0. Nothing is summed, so there is no manifest."""
-        files = {"sha256": self.sha256, "bytes": self.bytes, "optimizer": self.state}
-        return Outcome(**files, metrics={}, facts={}, manifest="", plan=self.plan, recipe=self.recipe)
+        return Outcome(
+            sha256=self.sha256,
+            bytes=self.bytes,
+            optimizer=self.state,
+            metrics={},
+            facts={},
+            manifest="",
+            plan=self.plan,
+            recipe=self.recipe,
+        )
 
 
 def with_values(blobs: Blobs, sha256: str, values: str) -> str:

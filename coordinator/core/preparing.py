@@ -131,8 +131,7 @@ class Preparer:
 
         progress = progress.with_changes(stage=Stage.COMPUTING, runs_of_values=progress.runs_of_values + 1)
         run = run_of_values(attempt.key.run, progress.runs_of_values)
-        version = {"sha256": start.sha256, "size": start.bytes, "state": start.state, "plan": start.plan}
-        if self._store.rounds.start_run_of_values(attempt.key, progress, run, start.recipe, **version):
+        if self._store.rounds.start_run_of_values(attempt.key, progress, run, start.as_outcome()):
             self._store.run_sites.review(run, start.recipe)
             self._hub.wake_conductor()
         return True

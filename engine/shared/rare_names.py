@@ -45,7 +45,7 @@ def without_rare_names(encoder: Any, data: Any) -> Any:
         return _replaced(np.ravel(data), encoder.classes_, stand_ins[0])
 
     is_frame = hasattr(data, "iloc")
-    table = data.copy() if is_frame else np.array(data, object)
+    table: Any = data.copy() if is_frame else np.array(data, object)
     if table.shape[1:] != (len(stand_ins),):  # the encoder explains it
         return data
     for place, (known, stand_in) in enumerate(zip(encoder.categories_, stand_ins, strict=True)):

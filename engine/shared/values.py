@@ -152,7 +152,7 @@ class Values:
         if own_names and not derived:
             self._compare_names(name, own_names, set(count_names(shared)) if pool else _texts_in(shared))
         if is_instance(value, "torch", "Tensor"):
-            return shared.to(cast(Any, value).device)
+            return cast(Any, shared).to(cast(Any, value).device)
         if isinstance(value, defaultdict):
             return defaultdict(value.default_factory, shared)
         return shared

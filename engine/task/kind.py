@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeGuard
 
 from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.recipes.model_use import ModelUse
 from murmur.protocol.recipes.profile import OwnLoop
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.task_references import GROUP
@@ -29,6 +30,8 @@ class TaskKind(StrEnum):
 
 class ScriptTask(Task, Protocol):
     """The custom loop of a training script, which loads its data and builds its model itself. See `murmur.Script`."""
+
+    def describe_use(self) -> tuple[ModelUse | None, str]: ...
 
     def loop(self) -> OwnLoop: ...
     def length(self) -> tuple[int, str]: ...

@@ -207,7 +207,7 @@ class Runs:
     def runs(self, **_: Any) -> list[Any]:
         return [self.run(run).run for run in self.started]
 
-    def start_run(self, recipe: Recipe, model: Path, profile: TaskProfile) -> str:
+    def start_run(self, recipe: Recipe, model: Path, profile: TaskProfile, values: None) -> str:
         run = f"run-{len(self.started) + 1}"
         self.started[run] = resolve_for_sites(recipe, [], profile).recipe
         self._cut("started")

@@ -141,12 +141,13 @@ def describe_creator(round: RoundView | None) -> str:
     """Return a sentence about who creates the run's first model."""
     if round is None or not round.assignments:
         return _("Choosing a site to create the first model.")
-    if len(round.assignments) > 1:
+    first, *others = round.assignments
+    if others:
         working = [assignment.client for assignment in round.assignments if assignment.state not in SENT_STATES]
         return _(
             "The sites build their first models to compare them. Not done: {clients}.", clients=refusals.names(working)
         )
-    return _("{client} is creating the first model.", client=round.assignments[0].client)
+    return _("{client} is creating the first model.", client=first.client)
 
 
 def cohort(round: RoundView) -> CohortCount:

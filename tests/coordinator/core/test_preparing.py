@@ -116,7 +116,7 @@ def test_a_site_that_fails_is_left_out_of_the_next_comparison(world, sites, run)
     sites[3].fail("no data")
     world.tick()
     world.tick()
-    play(world, sites[:3], 2)
+    play(world, sites[:3], 3)
     assert world.store.runs.view(run).has_model
 
 

@@ -20,11 +20,13 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from sqlalchemy import delete, event, insert, select, text, update
 
+from murmur.coordinator.core.first_model import Start
 from murmur.coordinator.core.rounds import State
 from murmur.coordinator.store import Store, tables
 from murmur.coordinator.store.access.accounts import Identity
 from murmur.coordinator.store.attempts import Key, Outcome
 from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat, HeartbeatStore
+from murmur.coordinator.store.preparations import Progress as Prepared
 from murmur.coordinator.store.results import add_version
 from murmur.coordinator.store.simulations import StoredVersion
 from murmur.protocol.algorithms import RoundPlan
@@ -116,6 +118,8 @@ def progress(store: Store) -> object:
 
 OFFER = Offer(task="t", reference="task.py:Task", files={"task.py": ""})
 NAMES = FoundNames(columns=Fingerprint.of("columns", ["age", "sex"]))
+NEW = Key("new", 0, 1)
+FIRST = Start(recipe=PLAIN, sha256="0" * 64, bytes=1).as_outcome()
 OPERATIONS: dict[str, Callable[[Store], object]] = {
     "accounts.add": lambda s: s.accounts.add("zoe", "admin", None, by="ada"),
     "accounts.set_role ada": lambda s: s.accounts.set_role("ada", "viewer", by="bob"),
@@ -184,6 +188,10 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "rounds.fail": lambda s: s.rounds.fail(WORKING, State.COLLECTING, "too few", retry=True),
     "rounds.skip_final_evaluation": lambda s: s.rounds.skip_final_evaluation(OPEN, "refused"),
     "rounds.publish": lambda s: s.rounds.publish(READY, "0" * 64, ["a"], MADE),
+    "rounds.store_progress": lambda s: s.rounds.store_progress(NEW, Prepared(compares=True), ["A note."]),
+    "rounds.conclude_preparing": lambda s: s.rounds.conclude_preparing(READY, Prepared(compares=True)),
+    "rounds.start_run_of_values": lambda s: s.rounds.start_run_of_values(NEW, Prepared(), "new.1", FIRST),
+    "rounds.begin_with": lambda s: s.rounds.begin_with(NEW, FIRST),
     "runs.start": lambda s: s.runs.start("later", PLAIN, sha256="0" * 64, size=1, by="ada"),
     "runs.complete_recipe": lambda s: s.runs.complete_recipe("new", PLAIN, Provenance(), by="north"),
     "runs.stop ready": lambda s: s.runs.stop("ready", by="ada"),
