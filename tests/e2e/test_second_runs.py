@@ -106,7 +106,7 @@ def test_each_remedy_for_changed_rows_works(hospitals: Hospitals):
     hospitals.add_patients("b", 1)
 
     rerun = hospitals.start()
-    assert rerun.code == 0 and "keeps the shared values of risk-shared-" in rerun.err and "warning" not in rerun.err
+    assert rerun.code == 0 and f"keeps the shared values of {first}.1" in rerun.err and "warning" not in rerun.err
     assert (hospitals.shared_mean() == first_mean).all()
 
     clone = hospitals.run("clone", first)
@@ -116,7 +116,7 @@ def test_each_remedy_for_changed_rows_works(hospitals: Hospitals):
 
     (shared_run,) = (run.id for run in hospitals.client.runs() if run.name == "risk-shared")
     hospitals.client.delete_run(shared_run)
-    assert "ask b to undo the change or to change more rows" in " ".join(hospitals.start().err.split())
+    assert "ask b to undo the change or to change more rows" in " ".join(hospitals.start().out.split())
 
     hospitals.add_patients("b", 4)
     hospitals.sites.end("b")
@@ -132,7 +132,7 @@ def test_a_sample_stands_in_only_if_it_is_declared_public(hospitals: Hospitals):
     noise = ("--set", "dp.mode=central", "--set", "strategy.weighting=uniform", "--set", "cohort.size=3")
     hospitals.join("abcd")
     refused = hospitals.start(*noise)
-    assert "dp.public_sample = true" in " ".join(refused.err.split()) and not hospitals.client.runs()
+    assert refused.code and "dp.public_sample = true" in refused.out and len(hospitals.client.runs()) == 1
 
     assert hospitals.start(*noise, "--set", "dp.public_sample=true").code == 0
     assert hospitals.shared_mean() == pytest.approx(hospitals.rows["a"][:, :2].mean(0))

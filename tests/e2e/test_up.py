@@ -111,7 +111,7 @@ def test_sites_train_on_shares_with_one_warning_and_the_next_up_uses_the_changed
 
     def assert_trained(done: subprocess.CompletedProcess[str], folder: str, weight: float) -> None:
         assert done.returncode == 0, done.stdout + done.stderr
-        assert "Updates are masked" in done.stdout and "&next=/runs/my-task-" in done.stdout and "error" in done.stdout
+        assert "Updates are masked" in done.stdout and "&next=/runs/slope-" in done.stdout and "error" in done.stdout
         trained = load_file(tmp_path / folder / "model.safetensors")["weight"]
         torch.testing.assert_close(trained, torch.tensor([[weight]]), atol=1e-4, rtol=0)
 

@@ -223,7 +223,8 @@ def rehearsal(given: Input) -> Trained:
 
 
 def deciding(recipe: dict[str, Any]) -> tuple[Any, ...]:
-    train = {name: value for name, value in recipe["train"].items() if name not in ("overrides", "flower")}
+    carriers = ("overrides", "flower", "first_passes")  # a new recipe has auto, which at one site is FedAvg
+    train = {name: value for name, value in recipe["train"].items() if name not in carriers}
     return recipe["rounds"], recipe["metrics"], train
 
 

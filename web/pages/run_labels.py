@@ -66,7 +66,8 @@ def _differences(runs: Sequence[RunView]) -> dict[str, str]:
     differences: dict[str, str] = {}
     for run, settings in zip(runs, settings_by_run, strict=True):
         parts = [_describe(settings, counts_by_key)]
-        twins = [other for other, others in zip(runs, settings_by_run, strict=True) if others == settings]
+        namesakes = (pair for pair in zip(runs, settings_by_run, strict=True) if pair[0].name == run.name)
+        twins = [other for other, other_settings in namesakes if other_settings == settings]
         if len(twins) > 1:
             parts.append(_tell_apart(run, twins))
         differences[run.id] = ", ".join(filter(None, parts))
@@ -80,7 +81,9 @@ def _tell_apart(run: RunView, twins: Sequence[RunView]) -> str:
     is_drawn = any(twin.recipe.seed > LARGEST_CHOSEN_SEED for twin in twins)
     if not is_drawn and len({twin.recipe.seed for twin in twins}) > 1:
         return f"{SEED} {run.recipe.seed}"
-    return _("started {time} UTC", time=f"{run.created_at:%Y-%m-%d %H:%M}")
+    minutes = {twin.id: f"{twin.created_at:%Y-%m-%d %H:%M}" for twin in twins}
+    is_only_one = [*minutes.values()].count(minutes[run.id]) == 1
+    return _("started {time} UTC", time=minutes[run.id]) if is_only_one else ""
 
 
 def _describe(settings: Mapping[str, str], counts_by_key: Mapping[str, Counter[str]]) -> str:

@@ -63,6 +63,15 @@ def test_runs_are_labelled_by_the_settings_that_differ(
     assert list(run_labels(views).values()) == labels
 
 
+def test_runs_that_differ_only_in_a_drawn_seed_are_labelled_by_their_purpose_or_their_start(console: Service) -> None:
+    pilot = console.run("heart-pilot", rounds=0).run
+    first = pilot.model_copy(update={"id": "first", "description": "before the audit"})
+    changes = {"recipe": pilot.recipe.model_copy(update={"seed": 876837353}), "description": ""}
+    second = pilot.model_copy(update=changes | {"id": "second", "created_at": pilot.created_at.replace(year=2030)})
+    labels = run_labels([first, second])
+    assert labels["first"] == "before the audit" and labels["second"].startswith("started 2030-")
+
+
 def test_list_comparison_and_overview_name_the_best_run_by_its_setting(viewer: TestClient, federation: Federation):
     add_sweep(federation, 2, 5)
     for path in ("/", "/runs", "/runs/compare?id=sweep-1&id=sweep-2"):
