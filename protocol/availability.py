@@ -11,6 +11,7 @@ from typing import Literal
 from pydantic import Field
 
 from .messages import Assignment, Message, Ref, Text
+from .preparation import prepared_run
 from .reasons import Reason, Why, read
 from .recipes.base import Name
 
@@ -85,7 +86,9 @@ class Availability(Message):
         if self.site and self.takes_no_work:
             return self.site.why
 
-        decision = "approved" if self.decisions is None else self.decisions.get(run, "waiting")
+        decision = "approved"
+        if self.decisions is not None:  # a site has no decision of its own about a run of values until it hears of that
+            decision = self.decisions.get(run) or self.decisions.get(prepared_run(run), "waiting")
         if decision != "approved":
             return _UNAPPROVED[decision]()
 

@@ -163,7 +163,7 @@ class Why(Enum):
     VALUES_FAILED = "the sites could not compute the shared values in run {run}: {why}"
     MODELS_DIFFER = (
         "the sites' first models differ in {what}, so none may leave its site. Compute it from values of "
-        "murmur.shared, or give its random generator a seed. Or start from a stored model, or ask a site to set "
+        "murmur.shared, or seed its random generator just before. Or start from a stored model, or ask a site to set "
         "create_models = true in its policy"
     )
     TENSOR = "the tensor {name}"

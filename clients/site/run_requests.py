@@ -12,6 +12,7 @@ from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.recipes.pace import MAX_PASSES
 from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.site_code import short_hash
 from murmur.protocol.studies import question_in_words
 from murmur.protocol.views.run_request import RunRequest
 from murmur.web.text import labels
@@ -47,6 +48,7 @@ def request_in_words(assignment: Assignment, settings: Settings, record: Record)
         (_("Who asks"), request.requested_by or unknown),
         (_("Why"), purpose),
         (_("What"), describe_work(assignment)),
+        *([(_("Code"), short_hash(assignment.task_sha256))] if assignment.task in settings.open_tasks else ()),
         (_("With"), _describe_sites(assignment, request) or unknown),
         *(_describe_keys(request, settings) if assignment.secure else ()),
         (_("How long"), _describe_duration(assignment, request.rounds or assignment.rounds, record) or unknown),

@@ -77,6 +77,7 @@ class TaskRunner:
         imported_before = sibling_files(self._reference)
         if is_script(self._task):
             self._task.rehearse(job.run_kind is not RunKind.TRAINING)
+            self._task.compare_weights(job.kind == "create" and job.may_compare)
         if job.kind == "create":
             result = self._create(job)
         else:

@@ -41,6 +41,7 @@ class Command:
         gpu: The number of its GPU; None for that of the engine's process, if it has one.
         code: The hash that its files must have whenever it starts, if any.
         min_people: The site's smallest group, if further values are computed with the other sites; otherwise 0.
+        compares_weights: Whether its first weights should equal those of other sites.
     """
 
     file: Path
@@ -56,6 +57,7 @@ class Command:
     gpu: int | None = None
     code: str = ""
     min_people: int = 0
+    compares_weights: bool = False
 
 
 class SecondLoop(OperatorError):
@@ -74,6 +76,7 @@ class AtLoop(NamedTuple):
         is_idle: Whether it has no DDP, and this is not the site's first process.
         plan: Where it has its training data.
         fits_plan: Whether this start has divided that data in time.
+        has_reseeded: As in `FirstWeights`.
     """
 
     length: int
@@ -89,6 +92,7 @@ class AtLoop(NamedTuple):
     plan: tuple[Any, ...] | None
     fits_plan: bool
     values: str
+    has_reseeded: bool
 
 
 class Trained(NamedTuple):

@@ -146,6 +146,14 @@ class Script:
             self.close()
             self._change(is_rehearsal=is_rehearsal)
 
+    def compare_weights(self, compares: bool) -> None:
+        """Let the script draw its first weights as other sites do, or again as it is written."""
+        process = self._rounds.process
+        has_reseeded = process is not None and isinstance(process.state, AtLoop) and process.state.has_reseeded
+        if compares != self._rounds.command.compares_weights and (compares or has_reseeded):
+            self.close()
+        self._change(compares_weights=compares)
+
     def end(self, context: TrainContext) -> None:
         """Run the code after the loop, with the final model."""
         self._rounds.end(context)

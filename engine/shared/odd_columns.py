@@ -43,7 +43,8 @@ def spreads_of(estimator: Any, names: Sequence[Any] = ()) -> Iterator[Spread]:
     elif fields.get("center_") is not None and fields.get("scale_") is not None:
         yield Spread(estimator.center_, estimator.scale_, names)
     elif "data_range_" in fields:
-        yield Spread(estimator.data_min_ + estimator.data_range_ / 2, estimator.data_range_ / 4, names)
+        range_C = np.where(estimator.data_range_ > 0, estimator.data_range_, np.nan)  # a site may have one code only
+        yield Spread(estimator.data_min_ + range_C / 2, range_C / 4, names)
 
 
 def odd_columns(value: str, own: Spread, shared: Spread) -> Iterator[CheckResult]:

@@ -141,6 +141,16 @@ def _used_parts(transformer: Any, columns: list[Any] | None) -> Iterator[tuple[s
             yield name, part, places
 
 
+def read_columns(estimator: Any, columns: list[Any]) -> list[Any]:
+    """Return those of a table's columns that a fitted estimator reads. A ColumnTransformer may drop the target."""
+    while hasattr(estimator, "steps"):
+        estimator = estimator[0]
+    if not hasattr(estimator, "transformers_"):
+        return columns
+    places = {place for *_, part_places in _used_parts(estimator, columns) for place in np.ravel(part_places)}
+    return [columns[place] for place in sorted(places)]
+
+
 def _pool_columns(transformer: Any, data: Any, target: Any, sums: Sums) -> Stored:
     parts: list[Stored] = []
     has_sparse_part = False

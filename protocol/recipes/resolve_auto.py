@@ -59,7 +59,8 @@ def _with_pace(recipe: Recipe, choices: Choices, profile: TaskProfile, sites: in
     counts_rounds = recipe.stop.patience or recipe.train.lr_decay != 1
     is_one_epoch = recipe.train.epochs == 1 and not recipe.train.steps
     may_divide = is_open and is_one_epoch and not counts_rounds and _can_end_within_epoch(profile)
-    if may_divide and recipe.rounds and sites != 1:  # a single site has no drift, and would only repeat its data
+    has_one_site = sites == recipe.cohort.min == 1  # it has no drift, and would only repeat its data
+    if may_divide and recipe.rounds and not has_one_site:
         return with_divided_epochs(recipe, choices.decided.get("rounds"))
     return recipe
 

@@ -76,6 +76,11 @@ class ClientView(View):
         """The name of its organization, or else its id."""
         return self.display_name or self.id
 
+    @property
+    def full_name(self) -> str:
+        """Its title with its id, by which rounds and events name it."""
+        return f"{self.display_name} ({self.id})" if self.display_name else self.id
+
 
 class InvitationView(View):
     """An invitation to enroll. Its join string, `join`, is only set in the response that creates it."""

@@ -82,8 +82,8 @@ def alerts(
 
 def _offline_alert(offline: Sequence[ClientView]) -> Alert:
     """Return one alert about all offline clients, with whom to contact at up to three of them."""
-    text = _("Offline: {clients}", clients=refusals.names([client.title for client in offline]))
-    contacts = tuple(f"{client.title}: {client.contact}" for client in offline if client.contact)
+    text = _("Offline: {clients}", clients=refusals.names([client.full_name for client in offline]))
+    contacts = tuple(f"{client.full_name}: {client.contact}" for client in offline if client.contact)
     return Alert(text=text, tone="warn", more=contacts[:3])
 
 

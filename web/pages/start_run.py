@@ -261,7 +261,9 @@ class Starting:
         for values in (names | recipe_form.values_of(draft.fields), names):
             with suppress(MurmurError):
                 resolved = self._console.preview(parse_recipe(values), draft.model or None)
-                return recipe_form.effective_texts(*resolved) | dict.fromkeys(names, "")
+                texts = recipe_form.effective_texts(*resolved) | dict.fromkeys(names, "")
+                has_open_rounds = resolved.provenance.has_open_rounds and not draft.model
+                return texts | {"rounds": _("the script's own")} if has_open_rounds else texts
         return recipe_form.field_texts({})
 
     def _count_online_by_task(self) -> dict[str, int]:

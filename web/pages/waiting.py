@@ -42,7 +42,7 @@ def waiting(running: Sequence[RunDetail], clients: Sequence[ClientView], studies
 
 
 def _new_clients(clients: Sequence[ClientView]) -> Iterator[Waiting]:
-    if names := [client.title for client in clients if client.state == "pending"]:
+    if names := [client.full_name for client in clients if client.state == "pending"]:
         text = _("New sites wait for an admin to approve their keys: {names}", names=refusals.names(names))
         yield Waiting(text=text, address="/clients")
 

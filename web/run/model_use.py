@@ -83,7 +83,7 @@ def _describe_estimator(stored: dict[str, Any]) -> str:
     if labels := dict(stored.get("fit", {}).get("dict", ())).get("labels"):
         return f"{description} with the classes {_listed(labels)}"
     columns = [column for column in stored.get("columns") or () if column is not None]
-    return f"{description} for the columns {_listed(columns)}" if columns else description
+    return f"{description}, fitted to the columns {_listed(columns)}" if columns else description
 
 
 def _predicting_code(file: str, use: ModelUse, model_code: str, layout: Layout) -> Iterator[str]:
@@ -114,6 +114,7 @@ def _predict_function(use: ModelUse, *, has_values: bool) -> Iterator[str]:
     if use.raw_form == "unknown":
         parameters = ", ".join(map(_parameter_of, range(len(use.inputs)), use.inputs))
         preparation = "the script's data set prepares them" + (", with the shared values" if has_values else "")
+        yield "# This lacks the steps from raw data to tensors, such as a tokenizer. Copy them exactly from the script."
         yield "@torch.no_grad()"
         yield f"def predict({parameters}):"
         yield f'    """Takes a batch of tensors as {preparation}."""'

@@ -54,6 +54,8 @@ class RunSettings:
         self._profile = provenance.profile if provenance else TaskProfile()
         self._warnings = provenance.warnings if provenance else ()
         self._sources = provenance.sources if provenance else {}
+        if provenance and provenance.has_open_rounds and not has_model:
+            self._sources = self._sources | {"rounds": Source.CODE}
 
     @classmethod
     def of(cls, run: RunView) -> RunSettings:

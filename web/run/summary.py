@@ -128,7 +128,7 @@ def position(detail: RunDetail) -> tuple[str, str]:
         return progress, ""
 
     if run.over:
-        return many(run.round, "round"), _("of {n}", n=run.rounds)
+        return many(run.round, "round"), _("of {n}", n=run.rounds) if run.known_rounds or run.has_model else ""
     if not run.has_model:
         step = _("Shared values") if current and current.why.code is Why.VALUES_AWAITED else _("First model")
         return step, _("before {rounds}", rounds=many(run.rounds, "round")) if run.known_rounds else ""
@@ -145,7 +145,8 @@ def describe_creator(round: RoundView | None) -> str:
     if others:
         working = [assignment.client for assignment in round.assignments if assignment.state not in SENT_STATES]
         return _(
-            "The sites build their first models to compare them. Not done: {clients}.", clients=refusals.names(working)
+            "The sites start the code, and prepare the first model. Not done: {clients}.",
+            clients=refusals.names(working),
         )
     return _("{client} is creating the first model.", client=first.client)
 

@@ -24,6 +24,7 @@ from ..weights import ModelTensors, as_module
 from .channel import Channel
 from .course import Course, Event, Position
 from .dividing import Dividing, Plan
+from .first_weights import FirstWeights
 from .frames import is_leaving_loop, script_frames
 from .interpreter import exit_with_children, run_exit_handlers
 from .late_steps import LateSteps
@@ -75,6 +76,9 @@ class Execution:
         )
         plan = None if command.plan is None else Plan.from_tuple(command.plan)
         self.at_loop = ExitStack()
+        self.first_weights = FirstWeights()
+        if command.compares_weights:
+            self.first_weights.watch(until=self.at_loop)
         self.dividing = Dividing(command.share, plan, self.at_loop) if command.share else None
 
         self.has_entered = False

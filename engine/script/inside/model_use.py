@@ -18,6 +18,7 @@ from ...compute.devices import CPU, move
 from ...compute.trees import change_tensors, tensors_of
 from ...data.names import name_lists
 from ...data.sources import is_map_style
+from ...shared.pipelines import read_columns
 from ...shared.values import Fitted
 from .execution import Execution
 from .held_out import HeldOutData, OneArgument
@@ -56,7 +57,7 @@ def describe_use(script: Execution, test: HeldOutData) -> tuple[ModelUse, str] |
     }
     is_table = isinstance(inputs, Tensor) and inputs.ndim == 2
     if is_table and (way := way_to_inputs(script.values.fitted, inputs.double().numpy(force=True))):
-        fields |= _describe_way(way)
+        fields |= _describe_way(way, script.values.fitted)
     return ModelUse(**fields), code_of_model(script.model, partial(_gives, output, inputs, script.tensors.current()))
 
 
@@ -110,15 +111,23 @@ def _shared_classes(fitted: Mapping[str, Fitted], classes: int) -> str:
     return candidates[0] if len(candidates) == 1 else ""
 
 
-def _describe_way(way: Way) -> dict[str, Any]:
+def _describe_way(way: Way, fitted: Mapping[str, Fitted]) -> dict[str, Any]:
     if hasattr(way.raw, "columns"):
-        raw_form, columns = "frame", [*way.raw.columns]
+        raw_form, columns = "frame", _needed_columns(fitted[way.estimators[0]].value, way.raw)
     elif isinstance(next(iter(way.raw)), str):
         raw_form, columns = "texts", []
     else:
         raw_form, columns = "array", names_of_columns(way.raw)
     steps = {"estimators": way.estimators, "mean_and_sd": way.mean_and_sd}
     return steps | {"raw_form": raw_form, "columns": _listed(columns)}
+
+
+def _needed_columns(estimator: Any, table: Any) -> list[Any]:
+    with suppress(ValueError, IndexError, KeyError):  # it selects by position, and needs them all
+        columns = read_columns(estimator, [*table.columns])
+        estimator.transform(table[columns][:1])
+        return columns
+    return [*table.columns]
 
 
 def _listed(names: Sequence[Any]) -> list[str]:

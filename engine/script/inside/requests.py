@@ -337,6 +337,7 @@ class Requests:
             plan=plan.as_tuple() if plan else script.command.plan,
             fits_plan=fits_plan,
             values=str(script.values),
+            has_reseeded=script.first_weights.has_reseeded,
         )
 
     def _traits(self) -> dict[str, Any]:

@@ -74,7 +74,10 @@ def show_policy(directory: Path, *, as_json: bool) -> None:
     rows: list[tuple[str, str, str, str | None]] = []
     for name, field in SitePolicy.model_fields.items():
         origin = "" if name in policy.model_fields_set else "default"
-        rows.append((name, _format_setting(getattr(policy, name)), origin, field.description))
+        value = getattr(settings if name in ("share_results", "compare_metrics") else policy, name)
+        if value != getattr(policy, name):
+            origin = "by your answer about totals"
+        rows.append((name, _format_setting(value), origin, field.description))
     print_table(f"Policy of {directory / FILE}", ("setting", "value", "", "meaning"), rows)
     out.print(f"\n{plain(describe_answer(settings.share_totals))}", soft_wrap=True)
 

@@ -68,7 +68,7 @@ net = Net(args.hidden, len(encoder.classes_)).to(device)
 FRAME = """
 parts = [("numbers", StandardScaler(), ["age"]), ("sex", OneHotEncoder(), ["sex"])]
 columns = murmur.shared(ColumnTransformer(parts))
-x = columns.fit_transform(table[["age", "sex"]]).astype("float32")
+x = columns.fit_transform(table).astype("float32")
 classes = murmur.shared(sorted(set(table["outcome"])))
 y = [classes.index(name) for name in table["outcome"]]
 net = nn.Sequential(nn.Linear(x.shape[1], 4), nn.Tanh(), nn.Linear(4, 1))
@@ -121,7 +121,7 @@ def expected_in(folder: Path) -> list[float]:
 def test_the_card_predicts_a_raw_row(source: str, columns: str, tmp_path: Path):
     card = card_of(source, tmp_path)
     assert f"Columns, in this order: {columns}." in card
-    (probabilities,) = predict_function(card, tmp_path)([FIRST_ROW])
+    (probabilities,) = predict_function(card, tmp_path)([FIRST_ROW])  # without its outcome
     assert [*probabilities] == ["gone", "ill", "well"]
     assert [*probabilities.values()] == pytest.approx(expected_in(tmp_path), abs=1e-5)
 

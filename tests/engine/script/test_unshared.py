@@ -71,3 +71,28 @@ def test_a_site_creates_no_first_model_with_its_own_values(tmp_path: Path):
     with pytest.raises(OperatorError, match="has no value for murmur"):
         runner.run(job, report=None, stop=None)
     assert not job.update.exists()
+
+
+SPLIT_FIRST = """
+import sys, torch, murmur
+torch.manual_seed(7)
+rows = torch.utils.data.random_split(torch.ones(int(sys.argv[1]), 2), [0.5, 0.5])[0]
+model = torch.nn.Linear(2, 1)
+print(torch.rand(1).item(), file=open(__file__ + ".draws", "a"))
+for epoch in murmur.epochs(range(1), model, rows):
+    pass
+"""
+
+
+@pytest.mark.slow
+def test_sites_of_different_sizes_compare_the_same_weights_and_train_with_their_own_draws(tmp_path: Path):
+    file = write(tmp_path, SPLIT_FIRST)
+    with closing(Script(file, "10")) as small, closing(Script(file, "30")) as large:
+        for script in (small, large):
+            script.compare_weights(True)
+        assert next(small.model().parameters()).equal(next(large.model().parameters()))
+
+        small.compare_weights(False)
+        small.model()
+    compared, _, trained = Path(f"{file}.draws").read_text().split()
+    assert compared != trained
