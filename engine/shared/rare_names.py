@@ -34,7 +34,10 @@ def add_rare_names(
             names.append(stand_in)
             number = f"{rows:,}" if rows >= MIN_PEOPLE else f"fewer than {MIN_PEOPLE}"
             column = f" in column {place}" if len(stand_ins) > 1 else ""
-            sums.notes.add(f"{number} rows have names{column} that are rare at every site, and count as {stand_in!r}")
+            sums.notes.add(
+                f"{number} rows have names{column} that are rare at every site, and count as {stand_in!r}. To keep "
+                "such names, write the full list into the code"
+            )
     return {"attributes": {RARE_ATTRIBUTE: stand_ins}}
 
 

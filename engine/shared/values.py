@@ -140,6 +140,8 @@ class Values:
         if name not in self._values:
             sums = self._sums_for(name, frame.f_lineno, subject, sketch)
             pooled = pool(sums) if pool and self._sites else value
+            if statistic and name.startswith("line_"):  # such a name doesn't say what it is
+                sums.notes.add(f"it is a {statistic.function}")
             self._store(name, pooled, sums, is_estimator=False, has_sums=pool is not None)
 
         shared = decode(self._values[name].encoded)

@@ -18,5 +18,5 @@ def traffic_notes(recipe: Recipe, model: Layout | None) -> tuple[str, ...]:
     uploaded = recipe.rounds * sent_layout(method, model).update(wire).file_bytes
     downloaded = recipe.rounds * download_bytes(method, model)
     return (
-        f"Traffic for all {recipe.rounds} rounds: a site uploads {size(uploaded)}, and downloads {size(downloaded)}.",
+        f"Traffic for up to {recipe.rounds} rounds: a site uploads {size(uploaded)}, and downloads {size(downloaded)}.",
     )

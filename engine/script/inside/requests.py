@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import asdict
@@ -118,7 +119,7 @@ class Requests:
         """Return the script's `ModelUse` as JSON and the code that builds its model, each "" if it is unknown."""
         script = self._script
         with self._fixed_seed(), script.own_model.paused(), self._evaluating():
-            with suppress(Exception):  # a card can do without
+            with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a card can do without
                 if self._test.has_whole_model and (described := describe_use(script, self._test)):
                     use, code = described
                     return use.model_dump_json(), code

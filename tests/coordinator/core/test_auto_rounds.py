@@ -44,7 +44,7 @@ def play(world: World, sites: list[Agent], *losses: float) -> None:
 def test_little_data_lowers_the_rounds_under_the_same_approval(world: World, sites: list[Agent], tmp_path):
     run = start(world, **AUTO)
     notes = " ".join(world.store.runs.view(run).provenance.notes)
-    assert "up to 16 for 2 epochs" in notes and "Traffic for all 16 rounds: a site uploads" in notes
+    assert "up to 16 for 2 epochs" in notes and "Traffic for up to 16 rounds: a site uploads" in notes
 
     play(world, sites, 1.0)
     first = sites[0].assignment

@@ -93,7 +93,7 @@ def test_equal_models_give_the_run_its_model_and_the_scripts_settings_across_res
     view = world.store.runs.view(run)
     assert view.has_model and (view.rounds, view.recipe.metrics) == (16, ("loss", "f1"))
     assert "up to 16 for 2 epochs" in " ".join(view.provenance.notes)
-    assert "Traffic for all 16 rounds" in view.provenance.preparation[0]
+    assert "Traffic for up to 16 rounds" in view.provenance.preparation[0]
 
 
 def test_a_setting_that_differs_stays_at_its_site(world, sites, run):
