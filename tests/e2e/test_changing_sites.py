@@ -22,7 +22,7 @@ from murmur.protocol.views import RunDetail
 from ..command import Done, murmur
 from .sites import Sites, begun
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 TASK = """
 import torch
@@ -193,7 +193,6 @@ def test_only_actions_that_would_reveal_an_update_are_stopped(week: Week, caplog
     assert all("subtract" in reason for reason in week.stopped)
 
 
-@pytest.mark.release
 def test_a_site_changes_its_answer_and_the_others_follow(week: Week, caplog: pytest.LogCaptureFixture):
     def evaluate(run: str) -> Done:
         return murmur("model", "evaluate", run, "--data", week.sites.data)
@@ -232,7 +231,6 @@ def test_a_site_changes_its_answer_and_the_others_follow(week: Week, caplog: pyt
     assert "AUC" in evaluate(week.run(*shlex.split(command))).out
 
 
-@pytest.mark.release
 def test_an_evaluation_continues_without_a_site_that_hangs(week: Week):
     for name in "abcd":
         week.add(name)

@@ -15,7 +15,7 @@ from murmur.web.run.model_use import use_section
 from tests.cards import predict_function
 from tests.scripts import write
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 START = """
 import argparse
@@ -113,8 +113,8 @@ def expected_in(folder: Path) -> list[float]:
     ("source", "columns"),
     [
         (ARRAY, "`bmi`, `age`"),
-        pytest.param(FRAME, "`age`, `sex`", marks=pytest.mark.release),
-        pytest.param(MEAN, "`age`, `bmi`", marks=pytest.mark.release),
+        (FRAME, "`age`, `sex`"),
+        (MEAN, "`age`, `bmi`"),
     ],
     ids=["array", "frame", "mean"],
 )
@@ -126,13 +126,11 @@ def test_the_card_predicts_a_raw_row(source: str, columns: str, tmp_path: Path):
     assert [*probabilities.values()] == pytest.approx(expected_in(tmp_path), abs=1e-5)
 
 
-@pytest.mark.release
 def test_a_step_that_murmur_has_not_seen_is_not_left_out(tmp_path: Path):
     card = card_of(MEAN.replace("x = (raw - mean) / sd", "x = np.tanh((raw - mean) / sd)"), tmp_path)
     assert "predict(rows)" not in card and "as the script's data set prepares them, with the shared values" in card
 
 
-@pytest.mark.release
 def test_a_model_of_tokens_takes_any_length(tmp_path: Path):
     card = card_of(TOKENS, tmp_path)
     assert "- Input: int64 of shape [batch, any]." in card
@@ -140,7 +138,6 @@ def test_a_model_of_tokens_takes_any_length(tmp_path: Path):
     assert probabilities == pytest.approx(expected_in(tmp_path))
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     "building",
     [

@@ -5,8 +5,6 @@ import pytest
 from murmur.protocol.errors import OperatorError
 from murmur.web.pages.offered_script import offer_of_upload
 
-from .test_start_run import said_at, sent, started
-
 SCRIPT = b"import murmur\nimport net\nfor epoch in murmur.epochs(range(2), net.model):\n    pass\n"
 
 
@@ -31,19 +29,3 @@ def test_the_script_is_the_file_that_no_other_imports_whatever_editor_has_saved_
 def test_other_files_get_a_message_that_names_the_cause(files: dict[str, bytes], message: str):
     with pytest.raises(OperatorError, match=message):
         offer_of_upload("t", files)
-
-
-def test_the_form_keeps_an_upload_from_the_estimate_to_the_start(admin, federation):
-    form = sent(model="")
-    files = {"script": ("train.py", SCRIPT)}
-    assert "accept offered code" in said_at(admin.post("/runs/new", data=form, files=files).text, "script")
-
-    sites = [site.id for site in federation.store.clients.all()]
-    federation.poll(*sites, tasks=["heart-disease"], code={"heart-disease": "open"})
-    assert "Upload a script" in said_at(admin.post("/runs/new", data=form).text, "script")
-
-    sha256 = offer_of_upload("heart-disease", {"train.py": SCRIPT}).sha256
-    page = admin.post("/runs/new", data=form, files=files).text
-    assert "The run offers train.py" in page and f'value="{sha256}"' in page
-    admin.post("/runs/new", data=form | {"task_sha256": sha256, "action": "start"})
-    assert [run.recipe.task_sha256 for run in started(federation)] == [sha256]

@@ -13,6 +13,7 @@ from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.base import Section
 from murmur.protocol.views import RunView
 from murmur.web.pages import recipe_form
+from murmur.web.pages.offered_script import offer_of_upload
 
 from ..federation import HOSPITALS, START, Federation, recipe, sha
 
@@ -226,3 +227,20 @@ def test_no_preset_is_refused_by_the_default_policy_and_a_plain_run_gets_a_warni
 
 def test_a_few_sites_have_a_preset_with_privacy_for_examples(admin: TestClient):
     assert "dp.mode=local" in admin.get("/runs/new").text
+
+
+def test_the_form_keeps_an_upload_from_the_estimate_to_the_start(admin, federation):
+    script = b"import murmur\nfor epoch in murmur.epochs(range(2), model):\n    pass\n"
+    form = sent(model="")
+    files = {"script": ("train.py", script)}
+    assert "accept offered code" in said_at(admin.post("/runs/new", data=form, files=files).text, "script")
+
+    sites = [site.id for site in federation.store.clients.all()]
+    federation.poll(*sites, tasks=["heart-disease"], code={"heart-disease": "open"})
+    assert "Upload a script" in said_at(admin.post("/runs/new", data=form).text, "script")
+
+    sha256 = offer_of_upload("heart-disease", {"train.py": script}).sha256
+    page = admin.post("/runs/new", data=form, files=files).text
+    assert "The run offers train.py" in page and f'value="{sha256}"' in page
+    admin.post("/runs/new", data=form | {"task_sha256": sha256, "action": "start"})
+    assert [run.recipe.task_sha256 for run in started(federation)] == [sha256]
