@@ -128,12 +128,11 @@ class Starting:
 
     def submit(self, request: Request, form: Form) -> Response:
         """Check, estimate or start the run; or switch between form and text."""
-        given = form.fields
         source = request.query_params.get("source", "")
         account: Account = request.state.account
-        draft, values = self._read_draft(given)
+        draft, values = self._read_draft(form.fields)
         upload_errors = self._offer(draft, values, form.files, account) if values and form.files else {}
-        action = given.get("action", "check")  # the button that was pressed: check, start, text or fields
+        action = form.fields.get("action", "check")  # the button that was pressed: check, start, text or fields
 
         # Any values can be shown as text, but only a valid recipe can be shown as fields.
         if action == "text" and values is not None:

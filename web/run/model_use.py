@@ -112,14 +112,15 @@ def _predicting_code(file: str, use: ModelUse, model_code: str, layout: Layout) 
 
 def _predict_function(use: ModelUse, *, has_values: bool) -> Iterator[str]:
     if use.raw_form == "unknown":
-        parameters = ", ".join(map(_parameter_of, range(len(use.inputs)), use.inputs))
+        parameters = [_parameter_of(place, model_input) for place, model_input in enumerate(use.inputs)]
+        keywords = {model_input.name for model_input in use.inputs}
+        arguments = [f"{name}={name}" if name in keywords else name for name in parameters]
         preparation = "the script's data set prepares them" + (", with the shared values" if has_values else "")
         yield "# This lacks the steps from raw data to tensors, such as a tokenizer. Copy them exactly from the script."
         yield "@torch.no_grad()"
-        yield f"def predict({parameters}):"
+        yield f"def predict({', '.join(parameters)}):"
         yield f'    """Takes a batch of tensors as {preparation}."""'
-        arguments = ", ".join(f"{name}={name}" if given.name == name else name for name, given in _named(use.inputs))
-        yield f"    output = model({arguments})"
+        yield f"    output = model({', '.join(arguments)})"
     else:
         first_step = next(iter(use.estimators or use.mean_and_sd or ()), "")
         yield f"# Rows are as the script passes them to {first_step!r}. Repeat any change that it makes before that."
@@ -168,12 +169,8 @@ def _preparation(use: ModelUse) -> Iterator[str]:
         yield "x = numpy.asarray(x.toarray() if hasattr(x, 'toarray') else x, float)"
 
 
-def _named(inputs: Sequence[ModelInput]) -> Iterator[tuple[str, ModelInput]]:
-    return ((_parameter_of(place, given), given) for place, given in enumerate(inputs))
-
-
-def _parameter_of(place: int, given: ModelInput) -> str:
-    return given.name if given.name.isidentifier() else f"input_{place + 1}"
+def _parameter_of(place: int, model_input: ModelInput) -> str:
+    return model_input.name if model_input.name.isidentifier() else f"input_{place + 1}"
 
 
 def _listed(names: Sequence[Any]) -> str:

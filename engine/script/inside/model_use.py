@@ -47,12 +47,15 @@ def describe_use(script: Execution, test: HeldOutData) -> tuple[ModelUse, str] |
     if has_any_length and output.ndim > 2:
         output_shape[0] = None
     classes = 2 if test.activation == "sigmoid" and outputs < 2 else outputs
+
+    column_names = max(name_lists(dataset, "columns"), key=len, default=())
+    class_names = next((names for names in name_lists(dataset, "classes") if len(names) == outputs), ())
     fields: dict[str, Any] = {
         "inputs": [*_inputs_of(batches, has_any_length=has_any_length)],
         "outputs": output_shape,
         "activation": test.activation if output.ndim <= 2 else "",
-        "columns": _listed(max(name_lists(dataset, "columns"), key=len, default=())),
-        "classes": _listed(next((names for names in name_lists(dataset, "classes") if len(names) == outputs), ())),
+        "columns": _names_for_card(column_names),
+        "classes": _names_for_card(class_names),
         "shared_classes": _shared_classes(script.values.fitted, classes),
     }
     is_table = isinstance(inputs, Tensor) and inputs.ndim == 2
@@ -119,7 +122,7 @@ def _describe_way(way: Way, fitted: Mapping[str, Fitted]) -> dict[str, Any]:
     else:
         raw_form, columns = "array", names_of_columns(way.raw)
     steps = {"estimators": way.estimators, "mean_and_sd": way.mean_and_sd}
-    return steps | {"raw_form": raw_form, "columns": _listed(columns)}
+    return steps | {"raw_form": raw_form, "columns": _names_for_card(columns)}
 
 
 def _needed_columns(estimator: Any, table: Any) -> list[Any]:
@@ -130,5 +133,6 @@ def _needed_columns(estimator: Any, table: Any) -> list[Any]:
     return [*table.columns]
 
 
-def _listed(names: Sequence[Any]) -> list[str]:
+def _names_for_card(names: Sequence[Any]) -> list[str]:
+    """Return the names if all are texts and a card has room for them; otherwise none."""
     return [*names] if len(names) <= MAX_NAMES and all(isinstance(name, str) for name in names) else []

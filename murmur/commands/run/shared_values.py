@@ -32,11 +32,11 @@ def values_of_sample(recipe: Recipe, own_values: str, sample: str = SAMPLE) -> s
 
 def confirmed_values(recipe: Recipe, own_values: str) -> str:
     """Return `values_of_sample`. In a terminal, exit unless the user agrees to publish those that sums can't give."""
-    given = values_of_sample(recipe, own_values)
-    names = value_names(without_sums(given), is_pooled=False)
+    published = values_of_sample(recipe, own_values)
+    names = value_names(without_sums(published), is_pooled=False)
     if names and sys.stdin.isatty() and not confirms(f"May all sites and users see {', '.join(names)}?"):
         fail("nothing was uploaded: start the run with a sample that they may see", FAILED)
-    return given
+    return published
 
 
 def announce_values(values: str, why_no_sums: str = "", sample: str = SAMPLE) -> str:
