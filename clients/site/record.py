@@ -214,7 +214,7 @@ class Record:
         if inherited == "denied":
             return inherited
         with self.file.write() as sql:
-            # A request that mentions shared values is never answered in place of one that doesn't.
+            # A waiting request of round 0 mentions shared values, so a later request gets its own question.
             query = (
                 "SELECT state FROM consent WHERE run = ? AND (terms IN (?, ?, ?, ?) OR terms IN (?, ?) AND state != "
                 "'waiting') ORDER BY rowid DESC LIMIT 1"

@@ -42,7 +42,7 @@ def add_rare_names(
 
 
 def without_rare_names(encoder: Any, data: Any) -> Any:
-    """Return the argument of an encoder's `transform`, with the further name in place of each unknown one."""
+    """Return the argument of an encoder's `transform`, with each unknown name replaced by the further name."""
     stand_ins = vars(encoder)[RARE_ATTRIBUTE]
     if hasattr(encoder, "classes_"):
         return _replaced(np.ravel(data), encoder.classes_, stand_ins[0])
