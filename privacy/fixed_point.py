@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NotRequired, Protocol, TypedDict, Unpack
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from murmur.protocol.errors import BadUpdate, SumTooLarge
 from murmur.protocol.recipes.privacy import ring_room
@@ -164,21 +165,22 @@ class Quantizer:
 
 
 class RandomRounding:
-    """Rounds numbers up or down at random, so that their expectation is exact. `key` has 32 bytes."""
+    """Rounds numbers of this dtype up or down at random, so that their expectation is exact. `key` has 32 bytes."""
 
-    def __init__(self, key: bytes) -> None:
+    def __init__(self, key: bytes, dtype: DTypeLike = np.float64) -> None:
         self._noise = Keystream(key)
         self._random_words = np.empty(CHUNK, _NOISE)
-        self._uniform = np.empty(CHUNK, np.float64)
+        self._uniform = np.empty(CHUNK, dtype)
 
     def apply(self, values: Array, position: int) -> None:
-        """Round at most CHUNK float64 values in place. The random numbers depend on their position in the update."""
+        """Round at most CHUNK values in place. The random numbers depend on their position in the update."""
         random_words = self._random_words[: len(values)]
         self._noise.seek(position * _NOISE.itemsize)
         self._noise.into(random_words.view(np.uint8).data)
 
         uniform = self._uniform[: len(values)]
-        np.add(random_words, 0.5, out=uniform)
+        uniform[...] = random_words
+        np.add(uniform, 0.5, out=uniform)
         np.multiply(uniform, 1 / _NOISE_RANGE, out=uniform)  # in (0, 1), with the mean 1/2
         np.add(values, uniform, out=values)
         np.floor(values, out=values)

@@ -84,6 +84,11 @@ class Method:
         return self.has_controls and not self.derives_controls
 
     @property
+    def keeps_errors(self) -> bool:
+        """Whether an error of a sum may stay in its control variates. Those of `auto` are damped, so it fades."""
+        return self.has_controls and not self.repeats_data
+
+    @property
     def is_plain(self) -> bool:
         """Whether an update is only the change of the weights, and no state of a site belongs to it."""
         return not self.has_controls and not self.divides_by_steps

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from murmur.engine.task.job import Result
-from murmur.engine.task.updates import write_masked
+from murmur.engine.task.masked_upload import write_masked
 from murmur.privacy import bodies
 from murmur.privacy.client import ClientSession
 from murmur.privacy.own_parts import compares_weights_and_rows

@@ -123,7 +123,7 @@ class Hospitals(Consortium):
         patch.setattr(Conductor, "tick", tick_between_jumps)
         patch.setattr(app, "AggregationWorker", RecordingWorker)
         patch.setattr(app, "steady", lambda _: self.now)
-        patch.setattr(scaled, "LEAST_VALUES", 0)
+        patch.setattr(scaled, "LARGE_MODEL", 0)
         patch.setattr(agents_api, "LONG_POLL_S", 1.0)
         patch.setattr(coordinator_api, "LONGEST_WAIT_S", 0)
         patch.setattr(conversation, "PACE_S", 0.5)

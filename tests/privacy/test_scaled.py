@@ -9,7 +9,7 @@ import pytest
 
 from murmur.privacy.context import Context
 from murmur.privacy.fixed_point import mean
-from murmur.privacy.scaled import LEAST_VALUES, Checksum, ScaledQuantizer, may_scale
+from murmur.privacy.scaled import LARGE_MODEL, Checksum, ScaledQuantizer, may_scale
 from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec
@@ -34,7 +34,7 @@ def summed(terms: Context, updates_KD: np.ndarray[Any, Any]) -> tuple[np.ndarray
         words_D = np.empty_like(ring_D)
         quantizer.quantize(update_D, words_D)
         ring_D += words_D
-        checksums += quantizer.checksum([update_D[:7], update_D[7:]])
+        checksums += quantizer.checksum.value
 
     # The coordinator computes this from the sum alone, so the sites' checksums tell it nothing more.
     checksum = Checksum()
@@ -88,15 +88,15 @@ def test_scales_are_refused_in_another_ring(context: Any) -> None:
 @pytest.mark.parametrize(
     ("settings", "values", "expected"),
     [
-        ({}, LEAST_VALUES, True),
-        ({"strategy": {"name": "fedprox", "mu": 0.1, "weighting": "uniform"}}, LEAST_VALUES, True),
-        ({"strategy": {"server_options": {"momentum": 0.9}}}, LEAST_VALUES, True),
-        ({}, LEAST_VALUES - 1, False),
-        ({"secure": {"auto_bits": False}}, LEAST_VALUES, False),
-        ({"secure": {"ring_bits": 24}}, LEAST_VALUES, False),
-        ({"strategy": {"server": "Adam"}}, LEAST_VALUES, False),
-        ({"strategy": {"name": "scaffold"}}, LEAST_VALUES, False),
-        ({"dp": {"mode": "local"}}, LEAST_VALUES, False),
+        ({}, LARGE_MODEL, True),
+        ({"strategy": {"name": "fedprox", "mu": 0.1, "weighting": "uniform"}}, LARGE_MODEL, True),
+        ({"strategy": {"server_options": {"momentum": 0.9}}}, LARGE_MODEL, True),
+        ({}, LARGE_MODEL - 1, False),
+        ({"secure": {"auto_bits": False}}, LARGE_MODEL, False),
+        ({"secure": {"ring_bits": 24}}, LARGE_MODEL, False),
+        ({"strategy": {"server": "Adam"}}, LARGE_MODEL, False),
+        ({"strategy": {"name": "scaffold"}}, LARGE_MODEL, False),
+        ({"dp": {"mode": "local"}}, LARGE_MODEL, False),
     ],
 )
 def test_only_large_models_with_a_linear_step_are_scaled(settings: dict[str, Any], values: int, expected: bool) -> None:

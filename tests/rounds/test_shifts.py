@@ -26,3 +26,9 @@ def test_a_scale_grows_at_once_and_shrinks_by_one_bit_beyond_its_reserve() -> No
 
 def test_shifts_stay_within_what_sites_accept() -> None:
     assert shifts(8, 1e-30, 8) == [0, MAX_SHIFT, 0]
+
+
+def test_a_mean_gradient_has_more_room_and_does_not_coarsen_the_update() -> None:
+    peaks = {"a": 2**-12, "b": 0.0, "control/a": 2**-5, "control/b": 0.0}
+    layout = Layout(tuple(TensorSpec(name, "F32", (5000,)) for name in peaks))
+    assert next_shifts(peaks, {}, 8.0, layout) == {"a": 13, "b": 13, "control/a": 4, "control/b": 4}

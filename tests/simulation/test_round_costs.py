@@ -10,7 +10,7 @@ from stored_runs import Cut, recipe
 
 import tasks
 from murmur.algorithms.power_of_choice import PowerOfChoice
-from murmur.engine.task.updates import masked_upload, write_masked
+from murmur.engine.task.masked_upload import MaskedUpload, write_masked
 from murmur.privacy.terms import context_of
 from murmur.simulation import History, Round, masking, simulate
 from murmur.simulation.measuring import measure_version
@@ -49,10 +49,10 @@ def test_bytes_are_those_of_the_files(
         no_masks = masking._NoMasks(context_of(assignment, layout, assignment.secure))
         write_masked(tmp_path / "upload", no_masks, assignment, layout, *others)
         sizes.append((tmp_path / "upload").stat().st_size)
-        return masked_upload(session, assignment, layout, *others)
+        return MaskedUpload(session, assignment, layout, *others)
 
     monkeypatch.setattr(Path, "unlink", record_and_unlink)
-    monkeypatch.setattr(masking, "masked_upload", record_agents_file)
+    monkeypatch.setattr(masking, "MaskedUpload", record_agents_file)
     history = simulate(tasks.lines(clients=3), recipe(rounds=2, **settings), secure=None, backend="sequential")
     assert [round.sent_bytes for round in history.rounds] == [sum(sizes[:3]), sum(sizes[3:6])]
     assert {round.received_bytes for round in history.rounds} == {3 * history.model.stat().st_size}

@@ -15,7 +15,8 @@ from murmur.coordinator.core.conductor import Conductor
 from murmur.coordinator.core.rounds import State
 from murmur.coordinator.service.model_registry import lineage
 from murmur.coordinator.store.attempts import Key
-from murmur.engine.task.updates import clip_update, float_pieces, make_dp_encoder
+from murmur.engine.task.masked_upload import make_dp_encoder
+from murmur.engine.task.updates import clip_update, float_pieces
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.messages import Failure, Total

@@ -16,8 +16,8 @@ from murmur.coordinator.blobs import Mark
 from murmur.coordinator.core.garbage import Garbage
 from murmur.coordinator.settings import Settings
 from murmur.engine.task.job import Result
-from murmur.engine.task.updates import write_masked
-from murmur.privacy.scaled import LEAST_VALUES
+from murmur.engine.task.masked_upload import write_masked
+from murmur.privacy.scaled import LARGE_MODEL
 from murmur.privacy.terms import context_of
 from murmur.privacy.verification import verify
 from murmur.protocol.changes import apply_change
@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 
 LARGE = Layout(
     (
-        TensorSpec("w", "F32", (LEAST_VALUES,)),
+        TensorSpec("w", "F32", (LARGE_MODEL,)),
         TensorSpec("slow", "F32", (2000,)),
         TensorSpec("running_mean", "F32", (9,)),
     ),

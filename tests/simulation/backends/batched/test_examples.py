@@ -12,7 +12,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from murmur.aggregation.strategies import fedadam, fedavg, median, trimmed_mean
-from murmur.engine.task.updates import write_masked
+from murmur.engine.task.masked_upload import write_masked
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.features import LONG_BLOCK
 from murmur.protocol.messages import StepKind
