@@ -24,10 +24,12 @@ from .loaded_task import LoadedTask
 from .loss.objective import LossTraits, Objective
 from .loss.state import set_evaluation_mode
 from .parallel.mesh import Mesh
+from .parallel.script_model import ScriptModel
 from .parallel.whole_model import WholeModel
 from .shared.tasks import use_values_in
 from .task.check_result import Report, log_finding
 from .task.job import Job
+from .task.kind import is_script
 from .task.micro_batch_size import MicroBatchSize
 from .task.task import Task
 
@@ -187,7 +189,8 @@ class Session:
 
     def _build_model(self, task: Task, plan: Parallel) -> WholeModel | SplitModel:
         if not self.mesh.splits_model:
-            return WholeModel(task, plan, self.ranks, self.sample_inputs, self.findings)
+            model_class = ScriptModel if is_script(task) else WholeModel
+            return model_class(task, plan, self.ranks, self.sample_inputs, self.findings)
         from .parallel.split_model import SplitModel
 
         return SplitModel(task, plan, self.mesh, self.sample_inputs, self._cuts)
@@ -251,9 +254,13 @@ class Session:
         return EqualSplit(self.mesh.size("pipeline"), size) if self.mesh.splits_model else None
 
     def state(self, *, evaluation: bool = False) -> State:
-        """Return the site's state, as `LoadedTask.state` does. A split model is not in it, and must be loaded again."""
+        """Return the site's state, as `LoadedTask.state` does. A split model is not in it, and must be loaded again.
+
+        Nor is a script's, which is in another process.
+        """
         self.loaded.objective.traits = self.checked.traits
-        return self.loaded.state(self.module if isinstance(self.model, WholeModel) else None, evaluation=evaluation)
+        has_module = isinstance(self.model, WholeModel) and not isinstance(self.model, ScriptModel)
+        return self.loaded.state(self.module if has_module else None, evaluation=evaluation)
 
     def eval(self) -> None:
         """Put the model in evaluation mode, and the modules of the loss too."""

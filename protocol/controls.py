@@ -7,9 +7,13 @@ versions are ordinary models.
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from .methods import Method
-from .tensors import FLOATS, Layout, TensorSpec
+from .tensors import FLOATS, LARGE_MODEL, Layout, TensorSpec
+
+if TYPE_CHECKING:
+    from .recipes.training import Train
 
 CONTROL = "control/"
 # In the separate file. The first two have one value for each control variate.
@@ -55,14 +59,22 @@ def sent_layout(method: Method, version: Layout) -> Layout:
     return replace(version, tensors=model_tensors, buffers=version.buffers - derived)
 
 
-def controls_file(method: Method, model: Layout) -> Layout:
-    """Return the layout of the separate file, which sites download with each version after the first."""
-    return Layout((*controls_for(model), *_descriptions(method, model), TensorSpec(POOLED_EXAMPLES, "I64", ())))
+def controls_file(method: Method, model: Layout, train: Train) -> Layout:
+    """Return the layout of the separate file, which sites download with each version after the first.
+
+    For a large model, `auto` has bfloat16 there. Its error of 0.2 % is the same at all sites, and fades. The agents of
+    release 0.5.0 expect float32, and only take part in runs without `train.has_pace`.
+    """
+    variates = controls_for(model)
+    if train.has_pace and model.float_numel >= LARGE_MODEL:
+        variates = tuple(replace(spec, dtype="BF16") if spec.dtype == "F32" else spec for spec in variates)
+    return Layout((*variates, *_descriptions(method, model), TensorSpec(POOLED_EXAMPLES, "I64", ())))
 
 
-def download_bytes(method: Method, version: Layout) -> int:
-    """Return what a site downloads for a usual round."""
-    return version.file_bytes + (controls_file(method, version).file_bytes if method.has_controls_file else 0)
+def download_bytes(method: Method, version: Layout, train: Train) -> int:
+    """Return what a site downloads for a usual round, if it gets the whole version."""
+    controls_bytes = controls_file(method, version, train).file_bytes if method.has_controls_file else 0
+    return version.file_bytes + controls_bytes
 
 
 def _descriptions(method: Method, model: Layout) -> tuple[TensorSpec, ...]:

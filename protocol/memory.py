@@ -1,15 +1,19 @@
-"""The memory that a recipe needs in the coordinator's aggregation worker."""
+"""The memory that a recipe needs in the coordinator's aggregation worker, and the memory and disk at a site."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+from .methods import Method
 from .optimizers import ELEMENTWISE
 from .recipes.recipe import Recipe
 from .tensors import Layout
 
 WORKER_BYTES = 430_000_000  # torch and a few pieces of the model
 PER_MASKED_INTEGER = 44  # bytes: masked rounds sum integer tensors exactly, and not in pieces
+SITE_BYTES = 900_000_000  # the libraries of a site's agent, trainer and script
+MAX_CACHED_MODELS = 3  # at a site: the newest files; those of current assignments stay, too
+_MOMENTS = 2  # Adam's, which is the usual optimizer with the most state
 
 
 class Need(NamedTuple):
@@ -17,6 +21,40 @@ class Need(NamedTuple):
 
     setting: str
     per_parameter: int
+
+
+class SiteNeeds(NamedTuple):
+    """What a run needs at a site with one training process, if its optimizer is Adam.
+
+    Attributes:
+        memory_bytes: Without activations, data and a frozen base. With a GPU, all but `SITE_BYTES` is on the GPU.
+        disk_bytes: Without the older local states for a restore, which all runs share.
+    """
+
+    memory_bytes: int
+    disk_bytes: int
+
+
+def site_needs(method: Method, model_bytes: int, update_bytes: int, *, is_script: bool) -> SiteNeeds:
+    """Return the needs of a masked run, from the sizes of the model's file and of a plain update in float32."""
+    # These count vectors of an update's size. A correction has an offset and a mean gradient.
+    correction = 2 if method.has_controls else 0
+    sent = 2 if method.sends_controls else 1
+    state = correction + (_MOMENTS if is_script else 0)  # a task's optimizer starts again in each round
+    checkpoint = 0 if is_script else 1 + _MOMENTS + correction
+
+    in_memory = 1 + _MOMENTS + correction  # the gradients come first
+    on_disk = (
+        sent * 2.5  # the update, and its masked form with up to 48 bits
+        + state * 3  # before and after the last round, and the new one
+        + checkpoint * 2
+        + method.has_controls
+    )
+    versions_bytes = (MAX_CACHED_MODELS + 1) * model_bytes  # with one download
+    return SiteNeeds(
+        memory_bytes=SITE_BYTES + model_bytes + in_memory * update_bytes,
+        disk_bytes=versions_bytes + round(on_disk * update_bytes),
+    )
 
 
 def worker_bytes(recipe: Recipe, model: Layout) -> int:

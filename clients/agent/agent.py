@@ -62,6 +62,7 @@ from .agent_state import AgentState, JobRunner
 from .catching_up import CatchingUp
 from .conversation import Conversation
 from .coordinator_api import Link
+from .ended_runs import EndedRuns
 from .enrolment import agent_info, enrol
 from .first_start import enrol_once
 from .last_rounds import LastRounds
@@ -126,6 +127,7 @@ class Agent:
         self._workdir_lock = claim_workdir(settings)
         self._site = AgentState(settings, identity)
         self._trainings = Trainings(self._site)
+        self._ended_runs = EndedRuns(self._site)
         remove_workplaces(settings)
 
         self._link = link or Link.of_site(settings)
@@ -282,9 +284,14 @@ class Agent:
         ask_about_scripts_at = 0.0
         while not self._stopped.wait(SWITCH_S):
             self._tidy_trainings(lambda: self._trainings.ask_about_rounds(self._link))
+            self._tidy_trainings(self._free_disk)
             if time.monotonic() >= ask_about_scripts_at:
                 self._end_scripts_of_ended_runs()
                 ask_about_scripts_at = time.monotonic() + IDLE_S
+
+    def _free_disk(self) -> None:
+        busy_runs = {conversation.assignment.run for conversation, _ in list(self._conversations.values())}
+        self._ended_runs.free_disk(self._link, busy_runs)
 
     def _tidy_trainings(self, tidy: Callable[[], object]) -> None:
         """Take a step that may delete kept updates. Each new error is logged, and the next check tries again."""
@@ -391,6 +398,7 @@ class Agent:
         if earlier is not None and earlier.conversation.assignment.fence >= assignment.fence:
             return
 
+        self._ended_runs.note_work(assignment.run)
         trainer = self._trainers.get(assignment.task)
         conversation = Conversation(
             assignment, site=self._site, trainings=self._trainings, link=self._link, trainer=trainer

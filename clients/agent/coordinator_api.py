@@ -98,7 +98,8 @@ class Link(Transfers):
         """Return the attempt that a run is at.
 
         Raises:
-            NotFound: The run can't select this client, or the coordinator is of an earlier release.
+            NotFound: The run can't select this client, or the coordinator is of an earlier release. If the run was
+                deleted, it has the fact `deleted`.
         """
         return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/round", OpenRound, tries=1)
 

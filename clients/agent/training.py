@@ -141,6 +141,7 @@ class Training:
                 earlier_charge = self._site.ledger.newest_charge(self.assignment)
                 self.ledger_charge = earlier_charge or self._reserve_privacy(result.examples)
             self._announce(result)
+            self.work.settle(result)
         except Exception as error:
             self._announce(error)
 

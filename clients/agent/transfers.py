@@ -7,10 +7,11 @@ import logging
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO, cast
 
 from murmur.protocol.errors import PeerError, TooLarge, Unavailable, WrongOffset
 from murmur.protocol.messages import Assignment, UploadOffer, UploadState
+from murmur.protocol.system.files import sync_file
 
 from .requests import Channel, assignment_path, message_json
 
@@ -29,7 +30,9 @@ class Transfers(Channel):
 
     _piece_bytes = 0  # per PATCH; 0: PIECE_BYTES. Halved for the lifetime of this process if a proxy refuses it
 
-    def download(self, sha256: str, path: Path, *, size: int, on_bytes: OnBytes | None = None) -> None:
+    def download(
+        self, sha256: str, path: Path, *, size: int, on_bytes: OnBytes | None = None, durable: bool = True
+    ) -> None:
         """Download a blob, resuming an earlier attempt. The file gets its name only after its hash was checked.
 
         Args:
@@ -37,58 +40,58 @@ class Transfers(Channel):
             path: Where to store it. Until then, it is in a file whose name ends with ".part".
             size: Its size in bytes.
             on_bytes: Called regularly with the number of bytes so far. Its exceptions end the download.
+            durable: Whether to wait for the disk. Otherwise, check the hash again after a restart.
 
         Raises:
             PeerError: The download has another size or hash.
         """
-        part = path.with_name(path.name + ".part")
-        with part.open("a+b") as file:
-            resumed = file.tell() > 0
+        part_path = path.with_name(path.name + ".part")
+        with part_path.open("a+b") as file:
+            part = _Part(file)
+            resumed = part.size > 0
             while True:
                 # Retry without limit while the coordinator is unavailable. Pauses get short again when the file grows.
-                self.persist(lambda: self._fetch_rest(sha256, file, size, on_bytes), mark=file.tell)
-                file.flush()
-                os.fsync(file.fileno())
-                file.seek(0)
-                actual_sha256 = hashlib.file_digest(file, "sha256").hexdigest()
+                self.persist(lambda: self._fetch_rest(sha256, part, size, on_bytes), mark=lambda: part.size)
+                actual_sha256 = part.sha256()
                 if actual_sha256 == sha256:
                     break
 
-                file.truncate(0)
+                part.clear()
                 if not resumed:
-                    part.unlink()
+                    part_path.unlink()
                     raise PeerError(f"a download has the SHA-256 {actual_sha256}, expected {sha256}")
                 resumed = False  # the existing part may have been wrong, so start over once
-        part.replace(path)
 
-    def _fetch_rest(self, sha256: str, file: BinaryIO, size: int, on_bytes: OnBytes | None) -> None:
-        """Append the missing bytes of a blob to `file` with one request. Raise Unavailable if it ends early."""
-        received_bytes = file.seek(0, os.SEEK_END)
-        if received_bytes == size:
+        if durable:
+            sync_file(part_path)
+        part_path.replace(path)
+
+    def _fetch_rest(self, sha256: str, part: _Part, size: int, on_bytes: OnBytes | None) -> None:
+        """Append the missing bytes of a blob to `part` with one request. Raise Unavailable if it ends early."""
+        if part.size == size:
             return
-        if received_bytes > size:
-            received_bytes = file.truncate(0)
+        if part.size > size:
+            part.clear()
 
-        headers = {"Range": f"bytes={received_bytes}-"} if received_bytes else {}
+        headers = {"Range": f"bytes={part.size}-"} if part.size else {}
         with self.open("GET", f"/v1/blobs/{sha256}", headers=headers) as response:
             if response.status_code == 206:  # Partial Content
                 content_range = response.headers.get("Content-Range", "")
-                if not content_range.startswith(f"bytes {received_bytes}-"):
-                    raise PeerError(f"requested a download from byte {received_bytes}, got {content_range!r}")
+                if not content_range.startswith(f"bytes {part.size}-"):
+                    raise PeerError(f"requested a download from byte {part.size}, got {content_range!r}")
             else:  # the whole blob follows
-                received_bytes = file.truncate(0)
+                part.clear()
 
             # Chunks have no fixed size: if httpx buffered them, it would lose data when the connection breaks.
             for chunk in response.iter_raw():
-                received_bytes += len(chunk)
-                if received_bytes > size:
+                if part.size + len(chunk) > size:
                     raise PeerError(f"a download exceeds its announced size of {size} bytes")
-                file.write(chunk)
+                part.append(chunk)
                 if on_bytes is not None:
-                    on_bytes(received_bytes)
+                    on_bytes(part.size)
 
-        if received_bytes < size:
-            raise Unavailable(f"a download ended after {received_bytes} of {size} bytes")
+        if part.size < size:
+            raise Unavailable(f"a download ended after {part.size} of {size} bytes")
 
     def upload(
         self,
@@ -193,6 +196,28 @@ class Transfers(Channel):
             "Content-Type": "application/offset+octet-stream",
         }
         return self.bearer("PATCH", path, UploadState, body=body, headers=headers, tries=1)
+
+
+class _Part:
+    """The bytes of a download so far, in a file that is open for appending. They are hashed as they arrive."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        file.seek(0)
+        self._hasher = hashlib.file_digest(cast(Any, file), "sha256")
+        self.size = file.tell()
+
+    def append(self, data: bytes) -> None:
+        self._file.write(data)
+        self._hasher.update(data)
+        self.size += len(data)
+
+    def clear(self) -> None:
+        self._hasher = hashlib.sha256()
+        self.size = self._file.truncate(0)
+
+    def sha256(self) -> str:
+        return self._hasher.hexdigest()
 
 
 def _checked_offset(state: UploadState, size: int) -> int:

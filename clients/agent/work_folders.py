@@ -6,7 +6,7 @@ kept/<first assignment>.<fence>.d/   only the agent's user can read it; under up
     update                           the trained update, without masks
     own                              the client's local state after it, if any (see `local_state`)
     controls                         for `auto`, the downloaded mean gradient of all sites
-    result.json                      written after training; has the SHA-256 of the update
+    result.json                      written after training; its checksums show what a power loss has damaged
     upload.<attempt>.<fence>         the update with one attempt's masks
     sent                             exists once the update may have left the site
 """
@@ -19,7 +19,9 @@ import os
 import shutil
 import threading
 import time
-from contextlib import suppress
+import zlib
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -32,15 +34,16 @@ from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.messages import Assignment, Kind, Progress
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.system.files import file_sha256, whole_file, write_json
+from murmur.protocol.system.files import file_sha256, sync_file, whole_file, write_json
 
 from ..settings import Settings
 
 log = logging.getLogger(__name__)
 
 PROGRESS = "progress.json"
-DURABLE_S = 1.0  # a shorter job is not worth waiting for the disk
+DURABLE_S = 10.0  # after a power loss, a shorter job is simply done again
 STALE_S = 60.0  # older progress is not of current work, which writes it about once a second
+_PIECE_WORDS = 1 << 15
 _FACTS = "work.json"
 _FOLDERS = "*.d"  # of assignments; the working folder may also have the user's own files
 
@@ -69,7 +72,6 @@ class ResumableWork:
 
     Attributes:
         lasting: Whether the folder outlives the agent.
-        update_sha256: The hash of `update`, once `keep` has computed it.
     """
 
     def __init__(self, folder: Path, facts: WorkFacts, *, lasting: bool) -> None:
@@ -78,7 +80,6 @@ class ResumableWork:
         self.lasting = lasting
         self.folder = folder
         self.update = folder / "update"
-        self.update_sha256: str | None = None
         self.checkpoint = folder / "checkpoint"
         self.local_state = folder / "own"
         self.controls = folder / "controls"
@@ -123,19 +124,23 @@ class ResumableWork:
         return copy
 
     def keep(self, result: Result) -> None:
-        """Record the result after its update is on disk. A disk error is ignored."""
+        """Record the result after its files are written. A disk error is ignored."""
         if not self.lasting:
             return
-        sha256 = file_sha256(result.update) if result.update is not None else None
-        self.update_sha256 = sha256
-        try:
-            is_long = result.seconds >= DURABLE_S
+        is_long = result.seconds >= DURABLE_S
+        with self._ignoring_disk_errors():
             self.save_facts(durable=is_long)
-            stored = {"digest": self.digest, "sha256": sha256, "result": result.to_json()}
+            stored = {"digest": self.digest, "checksums": self._checksums(), "result": result.to_json()}
             _write(self._result_file, stored, durable=is_long)
+
+    def settle(self, result: Result) -> None:
+        """Wait until a kept result is on disk, and delete its checkpoints. Its update may be sent meanwhile."""
+        with self._ignoring_disk_errors():
+            if self.local_state.exists():
+                sync_file(self.local_state)
+            if self.lasting and result.update is not None and result.seconds >= DURABLE_S:
+                sync_file(result.update)
             shutil.rmtree(self.checkpoint, ignore_errors=True)
-        except OSError as error:
-            log.warning("result not kept", extra={"folder": self.folder.name, "why": str(error)})
 
     def result(self) -> Result | None:
         """Return the result of a training that finished before the agent was killed, or None.
@@ -144,11 +149,11 @@ class ResumableWork:
         """
         try:
             stored = json.loads(self._result_file.read_text())
-            update = stored["sha256"] and str(self.update)  # None for a job without an update
+            update = stored["result"]["update"] and str(self.update)  # None for a job without an update
             result = Result.from_json({**stored["result"], "update": update})
             if stored["digest"] != self.digest:
                 raise ValueError("it belongs to other settings or another task")
-            if result.update is not None and file_sha256(result.update) != stored["sha256"]:
+            if not self._is_intact(stored):
                 raise ValueError("the update was damaged on disk")
         except FileNotFoundError:
             return None
@@ -162,6 +167,21 @@ class ResumableWork:
 
     def delete(self) -> None:
         _delete(self.folder)
+
+    def _checksums(self) -> dict[str, int]:
+        return {path.name: _checksum(path) for path in (self.update, self.local_state) if path.exists()}
+
+    def _is_intact(self, stored: dict[str, Any]) -> bool:
+        if "checksums" in stored:
+            return stored["checksums"] == self._checksums()
+        return stored["sha256"] is None or stored["sha256"] == file_sha256(self.update)  # of release 0.5.0 or earlier
+
+    @contextmanager
+    def _ignoring_disk_errors(self) -> Generator[None]:
+        try:
+            yield
+        except OSError as error:
+            log.warning("result not kept", extra={"folder": self.folder.name, "why": str(error)})
 
 
 def current_work(workdir: Path) -> list[dict[str, Any]]:
@@ -261,6 +281,23 @@ def _installed_task(assignment: Assignment, settings: Settings) -> dict[str, Any
 
 def _digest(inputs: dict[str, Any]) -> str:
     return sha256_hex(json.dumps(inputs, sort_keys=True, default=str).encode())
+
+
+def _checksum(path: Path) -> int:
+    """Return a number that changes with accidental damage to a file: a CRC of the sums of its pieces.
+
+    That takes little more time than reading the file, unlike a CRC of all its bytes.
+    """
+    import numpy as np  # which an idle agent avoids
+
+    words = np.empty(_PIECE_WORDS, "<u8")
+    piece = words.view(np.uint8)
+    checksum = 0
+    with path.open("rb") as file:
+        while count := file.readinto(piece.data):
+            piece[count:] = 0
+            checksum = zlib.crc32(words.sum().tobytes() + count.to_bytes(4), checksum)
+    return checksum
 
 
 def _write(path: Path, values: Any, *, durable: bool) -> None:

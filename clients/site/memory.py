@@ -90,6 +90,15 @@ class Memory:
             round_n for assignment_id, round_n in self._record.file.read(query, run) if assignment_id not in without
         }
 
+    def models_by_run(self, among: Collection[str]) -> dict[str, set[str]]:
+        """Return the runs whose assignments had any of these models, each with those that it had."""
+        model = "json_extract(about, '$.model')"
+        query = f"SELECT DISTINCT run, {model} FROM asked WHERE {model} IN (SELECT value FROM json_each(?))"
+        models: dict[str, set[str]] = {}
+        for run, sha256 in self._record.file.read(query, json.dumps([*among])):
+            models.setdefault(run, set()).add(sha256)
+        return models
+
     def known_as_lost(self) -> set[str]:
         """Return the ids of the assignments that `mark_lost` has marked."""
         return {

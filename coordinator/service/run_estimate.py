@@ -12,7 +12,7 @@ from murmur.privacy.scaled import fits_scaled_ring, may_scale
 from murmur.privacy.terms import with_tensors
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.controls import download_bytes, sent_layout, version_layout
-from murmur.protocol.memory import worker_bytes
+from murmur.protocol.memory import site_needs, worker_bytes
 from murmur.protocol.messages import training_metrics
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import Layout, masked_layout
@@ -21,15 +21,21 @@ from murmur.protocol.views import RunEstimate
 
 
 def estimate(
-    recipe: Recipe, model: Layout, online: Sequence[str], custom: CustomAlgorithm | None = None
+    recipe: Recipe,
+    model: Layout,
+    online: Sequence[str],
+    custom: CustomAlgorithm | None = None,
+    *,
+    is_script: bool = False,
 ) -> RunEstimate:
-    """Estimate a run's traffic, its memory at the coordinator, the clients it needs and its privacy cost.
+    """Estimate a run's traffic, its memory and disk, the clients it needs and its privacy cost.
 
     Args:
         recipe: The run's settings.
         model: The layout of the initial model.
         online: The clients that could take part now.
         custom: The recipe's custom algorithm, if it runs at the sites.
+        is_script: Whether the sites train with a script.
     """
     version = version_layout(recipe.method, model)
     sent = custom.upload(version) if custom else sent_layout(recipe.method, version)
@@ -47,10 +53,13 @@ def estimate(
         event = replace(event_of(recipe.dp_of_round()), count=recipe.rounds)
         privacy = view_of(recipe, [event])
 
+    at_site = site_needs(recipe.method, version.file_bytes, model.update().file_bytes, is_script=is_script)
     return RunEstimate(
+        site_memory_bytes=at_site.memory_bytes,
+        site_disk_bytes=at_site.disk_bytes,
         worker_bytes=worker_bytes(recipe, sent if recipe.method.has_controls_file else version),
         rounds=recipe.rounds,
-        download_bytes=download_bytes(recipe.method, version),
+        download_bytes=download_bytes(recipe.method, version, recipe.train),
         upload_bytes=_upload_layout(recipe, sent, cohort_size).file_bytes,
         needed=min_clients,
         # Without a cohort size, report 0 (all online), although a masked run is then limited by its ring.

@@ -100,6 +100,8 @@ class Starting(Studies):
                 "download_bytes": 0,
                 "upload_bytes": 0,
                 "worker_bytes": 0,
+                "site_memory_bytes": 0,
+                "site_disk_bytes": 0,
                 "creators": len(creators),
                 "compares": run.progress.compares,
                 "has_open_rounds": run.provenance.has_open_rounds,
@@ -111,7 +113,8 @@ class Starting(Studies):
         custom = start.plan.custom if start.plan else None
         if custom:  # it runs at the sites, so only clients that have this very file count
             eligible = self._store.clients.with_feature(eligible, header_entry(custom.name, custom.sha256))
-        return estimate(start.recipe, layout, eligible, custom)
+        is_script = run.provenance.profile.kind is InputKind.SCRIPT
+        return estimate(start.recipe, layout, eligible, custom, is_script=is_script)
 
     def _prepare(self, recipe: Recipe, sha256: str | None) -> Start:
         """Check a recipe, and return what its run would start with. Raises OperatorError if the run can't work.

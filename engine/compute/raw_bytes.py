@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -11,3 +12,12 @@ def raw_bytes(tensor: Tensor) -> Tensor:
     flat = tensor.contiguous().view(-1)
     # A single value counts as contiguous with any stride, but can't be viewed as another dtype then.
     return flat.as_strided(flat.shape, (1,)).view(torch.uint8)
+
+
+def have_same_bytes(first: Tensor, second: Tensor) -> bool:
+    """Return whether two tensors on any devices have the same bytes."""
+    first_bytes = raw_bytes(first)
+    second_bytes = raw_bytes(second).to(first.device)
+    if first.is_cpu:  # numpy is three times as fast there
+        return np.array_equal(first_bytes.numpy(), second_bytes.numpy())
+    return first_bytes.equal(second_bytes)

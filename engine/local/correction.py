@@ -31,8 +31,9 @@ from murmur.protocol.controls import CONTROL, GAINS, USERS, controls_file, contr
 from murmur.protocol.tensors import check_file, read_layout
 
 from ..compute.devices import CPU
-from ..model.files import TORCH_DTYPES, map_tensors
-from ..model.local_state import read_local_state
+from ..model.files import TORCH_DTYPES
+from ..model.local_state import open_local_state
+from ..model.tensor_file import TensorFile
 from ..task.check_result import yellow
 from ..task.job import Job
 from .optimizer_kinds import distance_of_sgd, is_normalizing
@@ -65,9 +66,12 @@ class Correction(LocalRule):
         super().__init__()
         self._job = job
         self._layout = read_layout(job.model)
-        self._places = {spec.name: place for place, spec in enumerate(controls_for(self._layout))}
+        self._specs = {spec.name: spec for spec in controls_for(self._layout)}
+        self._places = {name: place for place, name in enumerate(self._specs)}
         self._shared = read_controls_file(job)
         self._stored = stored_controls(job)
+        self._gains = self._shared[GAINS]
+        self._users = self._shared[USERS] if USERS in self._shared else torch.ones_like(self._gains)
 
         self._names = {
             parameter: CONTROL + name
@@ -103,24 +107,24 @@ class Correction(LocalRule):
         return sum((parameter * self._offsets[self._names[parameter]]).sum() for parameter in corrected)
 
     def finish(self, steps: int) -> LocalOutcome:
-        version = map_tensors(self._job.model, self._layout)
+        version = TensorFile(self._job.model, self._layout)
         counted_steps = max(1, steps) if self._job.method.divides_by_steps else 0
         scale = 1 / (counted_steps or 1)
         own: dict[str, Tensor] = {}
         for parameter, name in self._names.items():
             place = self._places[name]
             if self._distances[place]:
-                dtype = self._shared[name].dtype
+                dtype = self._offsets[name].dtype
                 own[name] = version[name.removeprefix(CONTROL)].to(dtype) - parameter.detach().to(CPU, dtype)
                 own[name] *= scale
             elif self._steps[place]:
-                own[name] = self._sums[name].cpu() / self._steps[place]
+                own[name] = self._sums[name].div_(self._steps[place])
 
         if limit := self._job.clip_value:  # if the masks clipped a value unnoticed, the offsets would not cancel
             for tensor in own.values():
                 tensor.clamp_(-limit, limit)
 
-        kept = own | {name + OFFSET: self._offsets[name].cpu() for name in own}
+        kept = own | {name + OFFSET: self._offsets[name] for name in own}
         kept[_ROUND] = torch.tensor(self._job.round)
         if self._distances.any() and self._job.train.has_pace:
             kept[_HALF_STEPS] = torch.tensor(True)
@@ -155,47 +159,43 @@ class Correction(LocalRule):
 
         # For a parameter without gradients, the site sends what it got.
         names = {spec.name for spec in sent_layout(method, self._layout).tensors}
-        sent = {name: tensor for name, tensor in self._shared.items() if name in names}
+        sent = {name: self._shared[name] for name in self._shared if name in names and name not in own}
         sent.update(own)
-        sent[GAINS] = self._shared[GAINS].clone()
+        sent[GAINS] = self._gains.clone()
         for name in own:
             place = self._places[name]
             sent[GAINS][place] = float(distances[place]) or 1.0
         return sent
 
     def _offset(self, name: str) -> Tensor:
-        shared = self._shared[name]
         if name not in self._stored:
-            return torch.zeros_like(shared)
+            spec = self._specs[name]
+            return torch.zeros(spec.shape, dtype=TORCH_DTYPES[spec.dtype], device=CPU)
 
         # The sites that have not trained the parameter add zeros to both the shared mean and its gain.
         place = self._places[name]
-        gain = float(self._shared[GAINS][place])
+        gain = float(self._gains[place])
         offset = self._stored[name + OFFSET]
         strength, share = (SGD_STRENGTH, SGD_SHARE) if _HALF_STEPS in self._stored else (STRENGTH, 1.0)
         if self._was_in_last_sum() and gain > LEAST_GAIN:
-            offset = offset + share * (shared - self._stored[name] * float(self._users()[place])) / gain
+            difference = self._shared[name] - self._stored[name] * float(self._users[place])
+            offset = offset + share * difference / gain
         return strength * offset
 
     def _was_in_last_sum(self) -> bool:
         return int(self._stored[_ROUND]) == self._job.round - 1
 
-    def _users(self) -> Tensor:
-        return self._shared[USERS] if USERS in self._shared else torch.ones_like(self._shared[GAINS], device=CPU)
 
-
-def read_controls_file(job: Job) -> dict[str, Tensor]:
+def read_controls_file(job: Job) -> Mapping[str, Tensor]:
     """Return the tensors of the file that came with the job's version, or zeros in round 1."""
-    layout = controls_file(job.method, read_layout(job.model))
+    layout = controls_file(job.method, read_layout(job.model), job.train)
     if job.controls is None:
-        return {
-            spec.name: torch.zeros(spec.shape, dtype=TORCH_DTYPES[spec.dtype], device=CPU) for spec in layout.tensors
-        }
+        zero = {dtype: torch.zeros((), dtype=torch_dtype, device=CPU) for dtype, torch_dtype in TORCH_DTYPES.items()}
+        return {spec.name: zero[spec.dtype].expand(spec.shape) for spec in layout.tensors}
     check_file(job.controls, layout)
-    return map_tensors(job.controls, layout)
+    return TensorFile(job.controls, layout)
 
 
-def stored_controls(job: Job) -> dict[str, Tensor]:
-    """Return the part of the site's local state whose names start with CONTROL."""
-    stored = read_local_state(job.own, CONTROL) if job.own else {}
-    return {CONTROL + name: tensor for name, tensor in stored.items()}
+def stored_controls(job: Job) -> Mapping[str, Tensor]:
+    """Return the site's local state, in which the names of a rule's tensors start with CONTROL."""
+    return open_local_state(job.own) if job.own else {}

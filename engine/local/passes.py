@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from torch import nn
+from collections.abc import Iterable
+
+from torch import Tensor
 
 from murmur.protocol.controls import POOLED_EXAMPLES
 from murmur.protocol.recipes.pace import EpochPlan, Loader, Pace, rounded_examples
 from murmur.protocol.tensors import read_layout
 
-from ..model.files import map_tensors
+from ..model.tensor_file import TensorFile
 from ..task.job import Job
 from .correction import read_controls_file
 
@@ -20,12 +22,12 @@ def plan_epoch(job: Job, loader: Loader) -> EpochPlan:
     return Pace(train=job.train, rounds=job.rounds, loader=loader, pooled_examples=pooled_examples).plan(job.round)
 
 
-def count_batches_once(model: nn.Module, job: Job, passes: float) -> None:
+def count_batches_once(tensors: Iterable[tuple[str, Tensor]], job: Job, passes: float) -> None:
     """Give BatchNorm's counters the values of one pass. Sums with changing passes would show the sites' sizes."""
     if passes == 1:
         return
-    version = map_tensors(job.model, read_layout(job.model))
-    for name, counter in model.named_buffers():
+    version = TensorFile(job.model, read_layout(job.model))
+    for name, counter in tensors:
         if name.endswith("num_batches_tracked") and name in version:
             before = int(version[name])
             counter.fill_(before + round((int(counter) - before) / passes))

@@ -5,13 +5,14 @@ from __future__ import annotations
 import inspect
 import logging
 import math
+from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, cast
 
 import torch
 from torch import Tensor, nn
@@ -32,6 +33,7 @@ from ..data.examples import TARGETS, is_graph, is_text
 from ..shared.tasks import values_of
 from ..task.kind import TaskKind, kind_of
 from ..task.task import Task, optional, task_imports
+from .tensor_file import TensorFile
 from .tensor_roles import TensorRoles, assign_roles, is_extra, local_of, set_extra_state
 
 log = logging.getLogger(__name__)
@@ -160,8 +162,8 @@ def write_model(module: nn.Module, path: Path, parts: TensorRoles | None = None,
     return _write_file(replace(layout_of(module, parts), shared=shared), named_tensors(module), path)
 
 
-def _write_file(layout: Layout, tensors: Mapping[str, Tensor], path: Path) -> Layout:
-    with whole_file(path) as file:
+def _write_file(layout: Layout, tensors: Mapping[str, Tensor], path: Path, *, durable: bool = True) -> Layout:
+    with whole_file(path, durable=durable) as file:
         chunks = (chunk for spec in layout.tensors for chunk in tensor_bytes(tensors[spec.name]))
         write_chunks(file, layout, chunks)
     return layout
@@ -175,14 +177,18 @@ def read_model(module: nn.Module, path: Path, parts: TensorRoles | None = None) 
         OperatorError: It belongs to another model or base. Names, shapes, dtypes and the digest of frozen tensors
             must match exactly; nothing is filled in.
     """
+    layout, tensors = map_model(module, path, parts)
+    assign(module, tensors)
+    return layout
+
+
+def map_model(module: nn.Module, path: Path, parts: TensorRoles | None = None) -> tuple[Layout, dict[str, Tensor]]:
+    """Return the model's layout, and a file's values for it, memory-mapped. Raises as `read_model` does."""
     file_layout = read_layout(path)
     parts = (parts or roles_of(module)).fitting(file_layout)
     layout = layout_of(module, parts)
-    expected = check_model(layout, path)
-
-    incoming = map_tensors(path, expected)
-    assign(module, {spec.name: incoming[spec.name] for spec in layout.tensors})
-    return layout
+    incoming = map_tensors(path, check_model(layout, path))
+    return layout, {spec.name: incoming[spec.name] for spec in layout.tensors}
 
 
 @torch.no_grad()
@@ -391,10 +397,15 @@ def map_tensors(path: Path, layout: Layout) -> dict[str, Tensor]:
 
 
 def write_tensors(
-    tensors: Mapping[str, Tensor], path: Path, buffers: frozenset[str] = frozenset(), shared: str = ""
+    tensors: Mapping[str, Tensor],
+    path: Path,
+    buffers: frozenset[str] = frozenset(),
+    shared: str = "",
+    *,
+    durable: bool = True,
 ) -> Layout:
     """Write tensors as a canonical safetensors file. `buffers` names those that are not parameters."""
-    return _write_file(replace(_layout_of(tensors, buffers), shared=shared), tensors, path)
+    return _write_file(replace(_layout_of(tensors, buffers), shared=shared), tensors, path, durable=durable)
 
 
 def write_update(
@@ -404,8 +415,8 @@ def write_update(
 
     Args:
         trained: The model's tensors by name, from `named_tensors`.
-        model: The file that training started from. It is memory-mapped, so only a chunk of additional memory is needed.
-        path: The file to write.
+        model: The file that training started from. Only one of its tensors is in memory at a time.
+        path: The file to write. An agent that needs it after a power loss syncs it.
         scale: A factor for the parameters' difference.
         method: It decides which control variates are sent. Those that the model's file lacks are sent whole.
 
@@ -415,10 +426,10 @@ def write_update(
     version = read_layout(model)
     sent = sent_layout(method, version)
     zeros = {spec.name: torch.zeros((), device=CPU).expand(spec.shape) for spec in controls(sent)}
-    incoming = zeros | map_tensors(model, version)
+    incoming = ChainMap(cast(Any, TensorFile(model, version)), zeros)
     layout = sent.update()
     differences = deltas(trained, incoming, layout, scale=scale, unscaled=sent.buffers)
-    with whole_file(path) as file:
+    with whole_file(path, durable=False) as file:
         write_chunks(file, layout, (chunk for _, _, delta_D in differences for chunk in tensor_bytes(delta_D)))
     return layout
 
@@ -450,26 +461,31 @@ def deltas(
         dtype = TORCH_DTYPES[spec.dtype]
         is_scaled = scale != 1 and spec.dtype in FLOATS and spec.name not in unscaled
         after = trained[spec.name]  # read once: a split model gathers it from all ranks
-        if after.shape != incoming[spec.name].shape:
+        before = incoming[spec.name]
+        if after.shape != before.shape:
             raise OperatorError(
                 f"training changed the shape of {spec.name!r} to {[*after.shape]}: give it this shape in "
                 "model(), for example by calling the model once"
             )
 
         start = 0
-        chunk_pairs = zip(_flat_chunks(after, chunk), _flat_chunks(incoming[spec.name], chunk), strict=True)
+        chunk_pairs = zip(_flat_chunks(after, chunk), _flat_chunks(before, chunk), strict=True)
         for chunk_pair in chunk_pairs:
             after_D, before_D = move(chunk_pair, CPU)
             delta_D = after_D.to(dtype) - before_D.to(dtype)
             if is_scaled:
                 delta_D *= scale
 
-            # The sum is not finite if any element is not; on a CPU, this check is 20 times as fast.
-            if not math.isfinite(delta_D.sum()) and not delta_D.isfinite().all():
+            if not is_finite(delta_D):
                 _zero_constant_infinities(spec.name, delta_D, before_D, after_D)
 
             yield spec.name, slice(start, start + len(delta_D)), delta_D
             start += len(delta_D)
+
+
+def is_finite(tensor: Tensor) -> bool:
+    # The sum is not finite if any element is not; on a CPU, this check is 20 times as fast.
+    return math.isfinite(tensor.detach().sum()) or bool(tensor.isfinite().all())
 
 
 def _zero_constant_infinities(name: str, delta_D: Tensor, before_D: Tensor, after_D: Tensor) -> None:

@@ -5,7 +5,8 @@ Prefixes of names show the kind of tensor: `local/` for the parts of the model t
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 from torch import Tensor, nn
@@ -16,11 +17,11 @@ from murmur.protocol.tensors import read_layout
 
 from ..shared.tasks import use_values_in
 from ..task.job import Job
+from ..task.local_state import LOCAL as LOCAL
 from ..task.task import Task
-from .files import assign, build_model, map_tensors, named_tensors, read_model, roles_of, write_tensors
+from .files import assign, build_model, is_finite, map_tensors, named_tensors, read_model, roles_of, write_tensors
+from .tensor_file import TensorFile
 from .tensor_roles import TensorRoles, local_of
-
-LOCAL = "local/"
 
 
 def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:
@@ -44,28 +45,41 @@ def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:
 
 def read_local_state(path: Path, prefix: str) -> dict[str, Tensor]:
     """Memory-map the tensors of a client's local state whose names have this prefix, and remove it from the names."""
-    try:
+    with _explaining_damage():
         stored = map_tensors(path, read_layout(path))
-    except (BadUpdate, OSError) as error:
-        raise OperatorError(f"the site's stored parts of the model cannot be read: {error}") from None
     return {name.removeprefix(prefix): tensor for name, tensor in stored.items() if name.startswith(prefix)}
 
 
-def write_local_state(job: Job, prefix: str, tensors: Mapping[str, Tensor]) -> None:
-    """Write tensors with a prefix to the client's local state; tensors with other prefixes are kept.
+def open_local_state(path: Path) -> TensorFile:
+    """Return all tensors of a client's local state, for a caller that reads each once."""
+    with _explaining_damage():
+        return TensorFile(path, read_layout(path))
 
-    Raises OperatorError for values that are not finite, because they would break the next round.
+
+def write_local_state(job: Job, prefix: str, tensors: Mapping[str, Tensor]) -> None:
+    """Write tensors with a prefix to the client's local state, as `replace_local_state` does."""
+    replace_local_state(job, {prefix: tensors})
+
+
+def replace_local_state(job: Job, tensors_by_prefix: Mapping[str, Mapping[str, Tensor]]) -> None:
+    """Write the client's local state with new tensors for these prefixes. Those with other prefixes are kept.
+
+    The file is synced when it is adopted, so that an update can be sent meanwhile.
+
+    Raises:
+        OperatorError: A value is not finite, which would break the next round.
     """
     # Start from what this job has already written, or else from the state that it began with.
     source = job.own_after if job.own_after.exists() else job.own
     stored = read_local_state(source, prefix="") if source is not None else {}
-    state = {name: stored_tensor for name, stored_tensor in stored.items() if not name.startswith(prefix)}
+    state = {name: tensor for name, tensor in stored.items() if not name.startswith((*tensors_by_prefix,))}
 
-    for name, tensor in tensors.items():
-        if tensor.is_floating_point() and not tensor.isfinite().all():
-            raise OperatorError(Why.LOCAL_PART_DIVERGED(name=name))
-        state[prefix + name] = tensor
-    write_tensors(state, job.own_after)
+    for prefix, tensors in tensors_by_prefix.items():
+        for name, tensor in tensors.items():
+            if tensor.is_floating_point() and not is_finite(tensor):
+                raise OperatorError(Why.LOCAL_PART_DIVERGED(name=name))
+            state[prefix + name] = tensor
+    write_tensors(state, job.own_after, durable=False)
 
 
 def load_model(task: Task, version: Path | str, own: Path | str | None = None) -> nn.Module:
@@ -87,3 +101,11 @@ def load_model(task: Task, version: Path | str, own: Path | str | None = None) -
     if own is not None:
         read_local(module, Path(own), parts)
     return module.eval()
+
+
+@contextmanager
+def _explaining_damage() -> Generator[None]:
+    try:
+        yield
+    except (BadUpdate, OSError) as error:
+        raise OperatorError(f"the site's stored parts of the model cannot be read: {error}") from None

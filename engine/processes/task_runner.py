@@ -71,7 +71,8 @@ class TaskRunner:
         if not is_script(self._task):
             return result
         self._task.end_if_idle()
-        return replace(result, has_paused_script=job.kind != "evaluate" and job.run_kind is RunKind.TRAINING)
+        is_paused = job.kind != "evaluate" and job.run_kind is RunKind.TRAINING
+        return replace(result, has_paused_script=is_paused, script_peak_bytes=self._task.peak_bytes())
 
     def _run(self, job: Job, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Result:
         imported_before = sibling_files(self._reference)

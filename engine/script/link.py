@@ -96,20 +96,21 @@ class AtLoop(NamedTuple):
 
 
 class Trained(NamedTuple):
-    """What a script says after a round's training.
+    """What a script says after a round's training, once it has written its update and its state.
 
     Attributes:
         losses: The number of losses in `mean_loss`.
         passes: How often an epoch has passed over the data in this round.
-        outcome: The fields of its rule's `LocalOutcome`.
+        effective_steps: As in `LocalOutcome`.
+        unsent: The buffers that its update lacks. The engine checks that they have not changed.
     """
 
     steps: int
     mean_loss: float
     losses: int
     passes: float
-    weights: dict[str, torch.Tensor]
-    outcome: dict[str, Any]
+    effective_steps: float
+    unsent: dict[str, torch.Tensor]
 
 
 def send(link: Connection, kind: str, content: Any = None) -> None:

@@ -1,14 +1,15 @@
 """Does a site's jobs with its script, which is started again whenever it can't continue.
 
 A round's job first lets the script finish its last epoch with the new shared model, so that its validation and its
-checkpoints have that model. The script then trains, and pauses when that has ended.
+checkpoints have that model. The script then trains, and pauses when that has ended. It reads and writes the job's files
+itself, so neither weights nor its optimizer's state pass through this process.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import timedelta
 from functools import cache
 from typing import Any
@@ -21,7 +22,6 @@ from murmur.protocol.metrics import Totals
 from murmur.protocol.system.activity import ProcessActivity
 
 from ..compute.whereabouts import LOOK_EVERY_S
-from ..local.passes import count_batches_once
 from ..local.rule import LocalOutcome
 from ..task.check_result import yellow
 from ..task.error_text import headline
@@ -33,7 +33,6 @@ from .link import AtLoop, Command, SecondLoop, Trained
 from .metrics import LOCAL_PREFIX
 from .process import ScriptProcess, start_script
 from .source import Source
-from .weights import sent_tensors
 
 LONGEST_ROUND = timedelta(days=30)  # a collective's usual limit is 30 minutes
 IDLE_END_S = 600.0  # the code after the loop is stopped if it does no work for so long
@@ -43,19 +42,6 @@ STOPPED_EARLY = yellow(
     "can't end a run, so Murmur starts the script again for the other rounds",
     "to stop all sites together, use the recipe's [stop] instead",
 )
-
-
-@dataclass
-class _State:
-    """The state of a script's loop, for `Kept`."""
-
-    state: Any
-
-    def state_dict(self) -> Any:
-        return self.state
-
-    def load_state_dict(self, state: Any, /) -> None:
-        self.state = state
 
 
 class Rounds:
@@ -118,10 +104,9 @@ class Rounds:
         loop = self.loop
         totals = Totals()
         if not loop.is_idle:
-            is_loaded = self._prepare(context)
+            self._prepare(context)
             if loop.measures:
-                weights = None if is_loaded else sent_tensors(context.model)
-                totals = self._ask("measure", context, weights=weights)
+                totals = self._ask("measure", context)
             if not loop.has_evaluate:
                 totals |= {LOCAL_PREFIX + name: total for name, total in self._reported.items()}
         _wait_for_ranks(context)
@@ -164,16 +149,15 @@ class Rounds:
 
         if self.started().round not in (0, kept.round):  # its last training doesn't count
             self.close()
-        state = kept.states[0] if self.started().round != kept.round else None
-        reported = self._load(context, state, kept.round)
+        reported = self._load(context, kept.round, restores=self.started().round != kept.round)
         if is_recent:
             self._reported = reported
         return True
 
-    def _load(self, context: TrainContext, state: Any, round: int) -> Totals:
+    def _load(self, context: TrainContext, round: int, *, restores: bool, state: Any = None) -> Totals:
         process = self.started()
         process.has_loaded_weights = True
-        self._has_left_loop, reported = self._ask("load", context, weights=sent_tensors(context.model), state=state)
+        self._has_left_loop, reported = self._ask("load", context, restores=restores, state=state)
         process.round = round
         self._prepared_for = context.job
         return reported
@@ -184,7 +168,7 @@ class Rounds:
         process = self.started()
         state = process.ask("state")
         self._run_rest(context)
-        self._load(context, state | {"has_ended": True}, process.round)
+        self._load(context, process.round, restores=True, state=state | {"has_ended": True})
 
     def _train(self, context: TrainContext) -> None:
         process = self.started()
@@ -203,11 +187,9 @@ class Rounds:
         self._prepared_for = None
         self._ended_after = 0
 
-        for name, tensor in sent_tensors(context.model).items():
-            tensor.copy_(trained.weights[name])
-        count_batches_once(context.model, _job_of(context), trained.passes)
-        context.controls = LocalOutcome(**trained.outcome)
-        context.kept.add(_State(process.ask("state")), is_current=True)
+        for name, values in trained.unsent.items():
+            context.model.get_buffer(name).copy_(values)
+        context.controls = LocalOutcome(effective_steps=trained.effective_steps)
         reporter.steps = max(1, trained.steps)
         context.report(trained.steps, trained.mean_loss, examples=round(trained.losses / trained.passes))
 

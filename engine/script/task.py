@@ -19,6 +19,7 @@ from murmur.protocol.recipes.own_settings import fit_loop
 from murmur.protocol.recipes.profile import OwnLoop
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.system.memory import peak_bytes_of
 from murmur.protocol.task_references import FOLDER_OPTION
 
 from ..shared.name_table import Integers
@@ -134,6 +135,11 @@ class Script:
 
     def end_if_idle(self) -> None:
         self._rounds.end_if_idle()
+
+    def peak_bytes(self) -> int:
+        """Return the most memory that the script's current start has taken; 0 if it has none."""
+        process = self._rounds.process
+        return peak_bytes_of(process.pid) if process else 0
 
     def limit_examples(self, examples: int) -> None:
         """End each pass over a loader after this many examples, for a short check."""

@@ -1,20 +1,21 @@
-"""Copies weights between a script's model and the module that the engine loads and sends.
-
-The two are in different processes, so the tensors travel as dicts.
-"""
+"""The tensors of a script's model, and the module that stands for them in the engine's process."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NoReturn, Self
+from collections import ChainMap
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NoReturn, Self, cast
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.tensors import Layout
 
 from ..compute.devices import CPU
+from ..compute.raw_bytes import have_same_bytes
 from ..model.tensor_roles import is_extra
 
 LARGEST_SENT_BASE = 25_000_000  # frozen values. Up to these, a version is complete, and layers can be unfrozen later.
@@ -99,6 +100,11 @@ class ModelTensors:
                 )
         return {name: _as_real(tensor) for name, tensor in tensors.items() if name not in self._base}
 
+    def unsent_buffers(self, update: Layout) -> dict[str, Tensor]:
+        """Return those that an update lacks: booleans, and the buffers of a frozen base."""
+        sent = {spec.name for spec in update.tensors}
+        return {names[0]: tensor for names, role, tensor in self.parts() if role == "buffer" and sent.isdisjoint(names)}
+
     def parameters(self) -> dict[str, nn.Parameter]:
         return {name: tensor for name, tensor in _tensors_of(self._model).items() if isinstance(tensor, nn.Parameter)}
 
@@ -106,10 +112,24 @@ class ModelTensors:
         return {name: tensor.to(CPU, copy=True) for name, tensor in self.current().items()}
 
     def load(self, values: Mapping[str, Tensor]) -> None:
-        tensors = self.current()
-        for name, value in values.items():
-            tensors[name].copy_(value)
+        """Give the model's tensors these values. Those that have none stay, such as the second of two tied ones."""
+        for name, tensor in self.current().items():
+            if name in values:
+                tensor.copy_(values[name])
         torch.clear_autocast_cache()
+
+    @contextmanager
+    def replaced_by(self, values: Mapping[str, Tensor]) -> Generator[None]:
+        """Give the model these values in the block, and its own afterwards. It only copies those that differ."""
+        own: dict[str, Tensor] = {}
+        for name, tensor in self.current().items():
+            if name not in values or not have_same_bytes(tensor, values[name]):
+                own[name] = tensor.to(CPU, copy=True)
+
+        if any(name in values for name in own):
+            self.load(values)
+        yield
+        self.load(ChainMap(own, cast(Any, values)))
 
 
 def _as_real(tensor: Tensor) -> Tensor:

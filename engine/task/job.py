@@ -192,6 +192,7 @@ class Result:
         code: The task's code as the trainer loaded it, as in `task_code`; empty if it has no file.
         findings: What the trainer has found out about the task so far. They stay at the site.
         has_paused_script: Whether a script waits for the next round. To end it would cost its start and an epoch.
+        script_peak_bytes: The most memory that the script's process has taken, if there is one.
         held_update: The update in memory instead of in a file. Only simulated clients that train together have it.
     """
 
@@ -212,6 +213,7 @@ class Result:
     code: str = ""
     findings: tuple[CheckResult, ...] = ()
     has_paused_script: bool = False
+    script_peak_bytes: int = 0
     held_update: HeldUpdate | None = None
 
     @property

@@ -2,7 +2,7 @@
 
 The state after a round is stored as own/<run>.<round>.safetensors, and the last two of each run are kept. A repeated
 round therefore starts from the same file as its first attempt. An agent also keeps older states while they fit, so that
-it can repeat the rounds that a restored coordinator has lost.
+it can repeat the rounds that a restored coordinator has lost. It frees them when the run has ended.
 
 The empty file own/<run>.<round>.lost says that the state after this round is gone, if the run has one.
 
@@ -12,16 +12,19 @@ again, because it was started with an older database by mistake, or because a ne
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from murmur.protocol.system.files import sync_folder
+from murmur.protocol.errors import BadUpdate
+from murmur.protocol.system.files import sync_file, sync_folder
 
+LOCAL = "local/"  # the prefix of the model's parts that stay at the site
 STATES_PER_RUN = 2  # the states before and after the newest round
 SPARE_BYTES = 1 << 30  # what an agent keeps of older states, for all runs together
 MOST_SPARE_STATES = 2_000  # each round lists the folder
@@ -64,6 +67,7 @@ class LocalState:
 
     def adopt(self, run: str, round: int, path: Path) -> None:
         """Move a complete file here as the state after this round, and delete the states that are no longer kept."""
+        sync_file(path)
         path.replace(self._path(run, round))
         sync_folder(self._folder)
 
@@ -80,6 +84,24 @@ class LocalState:
         for round in rounds:
             self._path(run, round).unlink(missing_ok=True)
             self._path(run, round, _LOST).unlink(missing_ok=True)
+
+    def runs(self) -> set[str]:
+        """Return the runs that have a state."""
+        return {run for run, _ in self._all(_STATE)}
+
+    def free(self, run: str, *, keep: int) -> None:
+        """Delete the states of an ended run, except for the newest `keep`, and those with parts of the model.
+
+        Only with these parts can the site evaluate an earlier version, such as the best.
+        """
+        older_rounds = sorted(self._stored_rounds(run), reverse=True)[keep:]
+        self._give_up(run, [round for round in older_rounds if not _has_local_parts(self._path(run, round))])
+
+    def delete(self, run: str) -> None:
+        """Delete all states of a run."""
+        self._give_up(run, self._stored_rounds(run))
+        for path in self._folder.glob(f"{glob.escape(run)}.*.aside"):
+            path.unlink(missing_ok=True)
 
     def set_aside(self, run: str, round: int, attempt: int) -> None:
         """Stop using the state after this round, if there is one, and keep it for `bring_back` with this attempt."""
@@ -105,6 +127,12 @@ class LocalState:
         lost = max((earlier for earlier in self._stored_rounds(run, _LOST) if earlier < round), default=0)
         stored = max((earlier for earlier in self._stored_rounds(run) if earlier < round), default=0)
         return lost if lost > stored else None
+
+    def _give_up(self, run: str, rounds: Collection[int]) -> None:
+        """Delete states so that they count as lost, if a restored coordinator should ask for their rounds again."""
+        if rounds:
+            self.forget(run, rounds)
+            self.expect(run, min(rounds))
 
     def _trim_spare_states(self) -> None:
         """Delete the states that are not among the last two of their run, except for the newest that fit."""
@@ -177,3 +205,12 @@ class IndexedLocalState(LocalState):
             for run, round in self._all(_STATE):
                 self._index[run].add(round)
         return self._index
+
+
+def _has_local_parts(state: Path) -> bool:
+    from murmur.protocol.tensors import read_layout  # imports numpy, which an idle agent avoids
+
+    try:
+        return any(spec.name.startswith(LOCAL) for spec in read_layout(state).tensors)
+    except (BadUpdate, FileNotFoundError):
+        return False

@@ -29,6 +29,7 @@ from ..local.correction import Correction
 from ..local.outputs import write_outputs
 from ..local.rule import LocalOutcome
 from ..model.files import named_tensors
+from ..parallel.script_model import ScriptModel
 from ..session import Session
 from ..task.check_result import Report as Findings
 from ..task.check_result import yellow
@@ -193,12 +194,16 @@ def run_custom_loop(
             task.end(_make_context(session, job, "test", reporter))
         return Result(update=None, examples=examples, steps=0, metrics=totals, seconds=monotonic() - started)
 
-    outcome = _run_task_loop(session, job, reporter) or _uncorrected_outcome(session, job)
+    context = _run_task_loop(session, job, reporter)
+    outcome = context.controls or _uncorrected_outcome(session, job)
     loss_sum, loss_count = ranks.sum([reporter.loss_sum, reporter.examples])
     if loss_count:
         totals = {**totals, TRAIN_LOSS: (loss_sum, loss_count)}
 
-    write_outputs(session, job, outcome)
+    if isinstance(session.model, ScriptModel):  # the script's own process has written the outputs
+        session.model.check_unsent(job)
+    else:
+        write_outputs(session, job, outcome, context.kept.state_after(job.round) if ranks.rank == 0 else None)
     seconds = monotonic() - started
     return Result(
         update=job.update,
@@ -219,7 +224,7 @@ def _uncorrected_outcome(session: Session, job: Job) -> LocalOutcome:
     return LocalOutcome(tensors=Correction(job, {}).finish(steps=0).tensors)
 
 
-def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> LocalOutcome | None:
+def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> TrainContext:
     """Call the task's `train(context)`, then clear the gradients and restore which parameters are frozen.
 
     Raises:
@@ -238,8 +243,6 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> LocalOutco
     randomness = own_randomness(session, job, purpose)
     with torch.enable_grad(), _removing_library_changes(session), replacing_opacus_hooks(session.module), randomness:
         task.train(context)
-    if session.ranks.rank == 0:
-        context.kept.write(job)
 
     shapes_after = {name: tensor.shape for name, tensor in named_tensors(session.module).items()}
     if shapes_before != shapes_after:
@@ -252,7 +255,7 @@ def _run_task_loop(session: Session, job: Job, reporter: Reporter) -> LocalOutco
     for name, parameter in session.module.named_parameters():
         parameter.requires_grad_(required_grad[name])
         parameter.grad = None
-    return context.controls
+    return context
 
 
 def _purpose(session: Session, split: str) -> str:

@@ -14,8 +14,7 @@ from torch import Tensor
 from murmur.aggregation.algorithm.files import DTYPE_NAMES
 
 from ..data.loader_state import state_from_tensors, state_to_tensors
-from ..model.local_state import read_local_state, write_local_state
-from ..task.job import Job
+from ..model.local_state import read_local_state
 
 KEPT = "kept/"  # prefix in a client's local state
 _FIELDS = "fields"  # the tensor with the JSON
@@ -40,22 +39,27 @@ class Kept:
         self._objects: list[Stateful] = []
         self.round = int(self._tensors[_ROUND]) if self._tensors else 0
 
-    def add(self, kept: Stateful, *, is_current: bool = False) -> None:
-        """Store an object after this round. Unless it `is_current`, first give it the stored state of its place."""
+    def add(self, kept: Stateful) -> None:
+        """Store an object after this round. First give it the stored state of its place."""
         place = len(self._objects)
         self._objects.append(kept)
-        if not is_current and place < len(self.states):
+        if place < len(self.states):
             kept.load_state_dict(fill_state(self.states[place], kept.state_dict()))
 
-    def write(self, job: Job) -> None:
-        if not self._objects:
-            return
-        tensors = state_to_tensors([storable(kept.state_dict()) for kept in self._objects], _FIELDS)
-        write_local_state(job, KEPT, tensors | {_ROUND: torch.tensor(job.round)})
+    def state_after(self, round: int) -> dict[str, dict[str, Tensor]]:
+        """Return the objects' part of the local state."""
+        return kept_state([storable(kept.state_dict()) for kept in self._objects], round)
 
     @cached_property
     def states(self) -> list[Any]:
         return state_from_tensors(self._tensors, _FIELDS) if self._tensors else []
+
+
+def kept_state(states: list[Any], round: int) -> dict[str, dict[str, Tensor]]:
+    """Return the part of a local state from which `Kept` reads these storable states, under its prefix."""
+    if not states:
+        return {}
+    return {KEPT: state_to_tensors(states, _FIELDS) | {_ROUND: torch.tensor(round)}}
 
 
 def storable(value: Any) -> Any:

@@ -289,7 +289,7 @@ def _train(attempt: _Attempt, checkpoints: Checkpoints) -> Result:
         )
 
     session.mesh.average(session.model.statistics)
-    count_batches_once(session.module, job, schedule.passes)
+    count_batches_once(session.module.named_buffers(), job, schedule.passes)
     write_outputs(session, job, trained.outcome)
     session.rebalance()
     loss_sum, loss_count = trained.loss

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 
 @contextmanager
-def whole_file(path: Path, *, mode: int = 0o666) -> Generator[BinaryIO]:
+def whole_file(path: Path, *, mode: int = 0o666, durable: bool = True) -> Generator[BinaryIO]:
     """Open a temporary file that replaces `path` once the block has ended and the content is on disk.
 
     If the block fails, `path` stays as it was. An OSError names `path`, because users don't know the temporary file.
@@ -21,13 +21,16 @@ def whole_file(path: Path, *, mode: int = 0o666) -> Generator[BinaryIO]:
     Args:
         path: The file to write.
         mode: Its permissions, minus the umask.
+        durable: Whether to wait for the disk. Otherwise a power loss may damage the file until `sync_file` has
+            returned, so it needs a checksum.
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
         with open(temporary, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file
-            file.flush()
-            os.fsync(file.fileno())
+            if durable:
+                file.flush()
+                os.fsync(file.fileno())
         temporary.replace(path)
     except OSError as error:
         if error.filename is None or Path(error.filename) == temporary:
@@ -43,6 +46,12 @@ def write_json(path: Path, values: Any) -> None:
     with whole_file(path) as file:
         file.write(json.dumps(values).encode())
     sync_folder(path.parent)
+
+
+def sync_file(path: Path) -> None:
+    """Wait until a file's content is on disk."""
+    with path.open("r+b") as file:
+        os.fsync(file.fileno())
 
 
 def sync_folder(folder: Path) -> None:

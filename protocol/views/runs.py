@@ -259,6 +259,8 @@ class RunEstimate(View):
         compares: Whether the clients would first compare their first models, as those of a script do.
         has_open_rounds: Whether the script's epochs will replace `rounds`.
         worker_bytes: The memory of the coordinator's aggregation worker; 0 if it is unknown.
+        site_memory_bytes: A site's memory, as `SiteNeeds` explains it; 0 if it is unknown.
+        site_disk_bytes: The same for its disk.
         privacy: The privacy spent after all rounds, if the run protects whole clients.
         flower_app: What the run would take from the sites' Flower app, in a few sentences.
     """
@@ -273,6 +275,8 @@ class RunEstimate(View):
     compares: bool = False
     has_open_rounds: bool = False
     worker_bytes: int = 0
+    site_memory_bytes: int = 0
+    site_disk_bytes: int = 0
     privacy: PrivacyView | None = None
     flower_app: tuple[str, ...] = ()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any
 
@@ -65,6 +66,11 @@ def largest_difference(first: History, second: History) -> float:
     return max(float((tensor - other[name]).abs().max()) for name, tensor in first.state_dict().items())
 
 
+def distance(first: History, second: History) -> float:
+    other = second.state_dict()
+    return math.hypot(*(float((tensor - other[name]).norm()) for name, tensor in first.state_dict().items()))
+
+
 @pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("strategy", "expected_bits"),
@@ -96,3 +102,19 @@ def test_real_masks_and_a_resumed_run_give_the_same_bits(tmp_path: Path, monkeyp
     resumed = simulate(sites(), store=tmp_path, resume=run)
     assert bits(resumed) == [48, 32, 16]
     assert resumed.model.read_bytes() == whole.model.read_bytes()
+
+
+@pytest.mark.parametrize(("optimizer", "lr", "vectors"), [("SGD", 0.002, 1), ("Adam", 1e-4, 2)])
+def test_auto_sends_16_bits_and_gets_the_model_of_exact_rounds(
+    optimizer: str, lr: float, vectors: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    train = {"optimizer": optimizer, "lr": lr, "batch_size": 32}
+    settings = recipe(rounds=4, strategy={"name": "auto"}, train=train)
+    masked = simulate(sites(), settings, secure="ideal")
+    assert [round(each / vectors) for each in bits(masked)[2:]] == [16, 16]
+    assert masked.rounds[-1].received_bytes / 3 == pytest.approx(1.5 * masked.model.stat().st_size, rel=0.01)
+
+    monkeypatch.setattr("murmur.protocol.controls.LARGE_MODEL", 1 << 30)  # the mean gradient keeps float32
+    exact = simulate(sites(), settings, secure=False)
+    first = simulate(sites(), recipe(rounds=0), secure=False)
+    assert distance(masked, exact) < 0.03 * distance(first, exact)

@@ -16,7 +16,7 @@ def traffic_notes(recipe: Recipe, model: Layout | None) -> tuple[str, ...]:
         return ()
     wire = "fp32" if recipe.secure.on else recipe.train.wire
     uploaded = recipe.rounds * sent_layout(method, model).update(wire).file_bytes
-    downloaded = recipe.rounds * download_bytes(method, model)
+    downloaded = recipe.rounds * download_bytes(method, model, recipe.train)
     return (
         f"Traffic for up to {recipe.rounds} rounds: a site uploads {size(uploaded)}, and downloads {size(downloaded)}.",
     )

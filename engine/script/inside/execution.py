@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from itertools import islice
 from typing import Any, NoReturn
@@ -83,7 +83,7 @@ class Execution:
 
         self.has_entered = False
         self.is_ending = False
-        self.shared_weights: dict[str, Tensor] = {}
+        self.shared_weights: Mapping[str, Tensor] = {}
         self.reported: dict[str, Any] = {}
         self._is_paused = False
         self._weights_on_leaving: dict[str, Tensor] | None = None

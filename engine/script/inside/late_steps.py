@@ -45,7 +45,7 @@ class LateSteps:
         if self._shared_weights is not None:
             with self._own_model.paused():
                 for name, stepped in self._tensors.copy().items():
-                    if stepped.is_floating_point():
+                    if stepped.is_floating_point() and name in self._shared_weights:
                         change = (stepped - self._shared_weights[name]).nan_to_num(0.0)  # a mask may have -inf
                         self._held_changes[name] = self._held_changes.get(name, 0) + change
                 self._tensors.load(self._shared_weights)

@@ -20,16 +20,19 @@ from murmur.protocol.metrics import Totals
 from murmur.protocol.recipes.own_settings import require_enough_epochs
 from murmur.protocol.recipes.pace import EpochPlan, Loader
 from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.tensors import read_layout
 
 from ...compute.randomness import seeded
 from ...data.names import name_lists
 from ...local.choose import rule_for
-from ...local.passes import plan_epoch
-from ...local.rule import LocalRule
+from ...local.outputs import write_trained
+from ...local.passes import count_batches_once, plan_epoch
+from ...local.rule import LocalOutcome, LocalRule
 from ...model.onnx import export_module
+from ...model.tensor_file import TensorFile
 from ...task.check_result import CheckResult, yellow
 from ...task.job import Job
-from ...training.kept import fill_state, storable
+from ...training.kept import Kept, fill_state, kept_state, storable
 from ...training.own_randomness import own_randomness
 from ..link import AtLoop, Trained
 from ..metrics import metric_name, totals_of
@@ -131,20 +134,20 @@ class Requests:
         yield
         return [*self._script.reported]
 
-    def load(self, turn: Turn, weights: Tensors, state: Any) -> Running[tuple[bool, Totals]]:
+    def load(self, turn: Turn, restores: bool, state: Any) -> Running[tuple[bool, Totals]]:
         """Finish the last epoch with a new version. Return whether the script has left its loop, and its reports.
 
-        `state` is that after the site's last training, if another start has done it.
+        It `restores` if another start has done the site's last training: from `state`, or else from the job's file.
         """
         script = self._script
-        script.shared_weights = weights
         job = Job.from_json(turn[0])
+        script.shared_weights = _weights_of(job)
         repeats_data = job.method.repeats_data
         if repeats_data and script.loop.unit == "epoch":
             script.passes.allow()
             (script.loop.allow_repeats or script.loops.allow_repeats)()
-        if state is not None:
-            yield from self._restore(state)
+        if restores:
+            yield from self._restore(state or Kept(job.own).states[0])
         script.load_shared_weights()
 
         if script.course.position is Position.AFTER_TRAINING:
@@ -169,12 +172,12 @@ class Requests:
             totals |= totals_of(means, self._examples)
         return script.course.position is Position.AFTER_LOOP, totals
 
-    def measure(self, turn: Turn, weights: Tensors | None) -> Totals:
-        with self._random_numbers(turn, "test"), self._evaluating(weights or self._script.shared_weights):
+    def measure(self, turn: Turn) -> Totals:
+        with self._random_numbers(turn, "test"), self._evaluating(_weights_of(Job.from_json(turn[0]))):
             return totals_of(self._metrics(), self._examples)
 
     def train(self, turn: Turn, seconds: float | None) -> Running[Trained]:
-        """Run a round's epochs."""
+        """Run a round's epochs, and write the update and the local state."""
         script = self._script
         script.values.fitted.clear()  # to free its data
         job = Job.from_json(turn[0])
@@ -213,7 +216,9 @@ class Requests:
         script.passes.plan = PassPlan()
         mean_loss, losses = script.progress.mean_loss()
         outcome = rule.finish(script.progress.steps)
-        return Trained(script.progress.steps, mean_loss, losses, passes, script.tensors.current(), vars(outcome))
+        self._write_outputs(job, outcome, passes)
+        unsent = script.tensors.unsent_buffers(read_layout(job.model).update())
+        return Trained(script.progress.steps, mean_loss, losses, passes, outcome.effective_steps, unsent)
 
     def state(self) -> dict[str, Any]:
         """Return what a new start needs in order to continue from here."""
@@ -249,6 +254,14 @@ class Requests:
         self._script.tensors.load(weights)
         exported = export_module(*self._test.for_onnx(), Path(to), facts)
         return {name: value for name, value in asdict(exported).items() if name != "file"}
+
+    def _write_outputs(self, job: Job, outcome: LocalOutcome, passes: float) -> None:
+        script = self._script
+        trained = script.tensors.current()
+        count_batches_once(trained.items(), job, passes)
+        state = self.state()  # all processes that train add to it
+        if script.ranks.rank == 0:
+            write_trained(trained, job, outcome, kept_state([state], job.round))
 
     def _epochs_of_round(self, job: Job) -> tuple[int, Sequence[Any]]:
         """Return the place of a round's first epoch in the script's loop, and the numbers of the round's epochs."""
@@ -415,16 +428,13 @@ class Requests:
         return script.reported
 
     @contextmanager
-    def _evaluating(self, weights: Tensors | None = None) -> Generator[None]:
+    def _evaluating(self, weights: Mapping[str, Tensor] | None = None) -> Generator[None]:
         """Give the block the model in evaluation mode with these weights, and restore it afterwards."""
         script = self._script
         modes = [(layer, layer.training) for layer in script.model.modules()]
-        own_weights = script.tensors.copy()
-        script.tensors.load(weights or {})
         script.model.eval()
-        with torch.no_grad():
+        with script.tensors.replaced_by(weights or {}), torch.no_grad():
             yield
-        script.tensors.load(own_weights)
         for layer, mode in modes:
             layer.training = mode
 
@@ -447,6 +457,11 @@ class Requests:
 
     def _fixed_seed(self) -> AbstractContextManager[None]:
         return seeded(0, self._script.ranks.device)
+
+
+def _weights_of(job: Job) -> TensorFile:
+    """Return the job's version, which the engine has compared with the script's model."""
+    return TensorFile(job.model, read_layout(job.model))
 
 
 def _may_be_of_training(metric: str) -> bool:

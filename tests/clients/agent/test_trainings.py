@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,6 +17,7 @@ from murmur.protocol.late_updates import rate_ratio
 from murmur.protocol.messages import Assignment, Kind, LateUpdate, OpenRound
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.system.files import file_sha256
 from murmur.protocol.tensors import Layout, TensorSpec, map_file, write_file
 
 from ..conftest import Party
@@ -166,3 +168,21 @@ def test_all_attempts_at_one_round_get_the_update_and_no_other_round(party: Part
 def test_other_work_does_not_get_the_update(party: Party, changes: dict[str, Any]):
     with pytest.raises(PeerError, match="no longer has the late update"):
         Site(party).ask(round=3, **changes)
+
+
+@pytest.mark.parametrize("name", ["update", "own"])
+def test_a_result_is_not_used_if_a_power_loss_has_damaged_one_of_its_files(party: Party, name: str):
+    work = Site(party).first.training.work
+    assert work.result().examples == 7
+
+    damaged = work.folder / name
+    damaged.write_bytes(bytes(damaged.stat().st_size))
+    assert work.result() is None
+
+
+def test_a_result_that_release_0_5_0_has_kept_is_used(party: Party):
+    work = Site(party).first.training.work
+    result = work.result()
+    stored = {"digest": work.digest, "sha256": file_sha256(work.update), "result": result.to_json()}
+    work.folder.joinpath("result.json").write_text(json.dumps(stored))
+    assert work.result() == result

@@ -243,11 +243,13 @@ def test_a_recipe_that_the_policy_refuses_is_red(tmp_path: Path, policy: Any, ta
 def test_needed_disk_space_is_computed_from_the_model(monkeypatch: pytest.MonkeyPatch, free: int, level: str):
     monkeypatch.setattr(shutil, "disk_usage", lambda path: type("Usage", (), {"free": free}))
     report = Report()
-    report.facts |= {"model_bytes": 1000, "update_bytes": 1000, "memory": {"optimizer": 2000}}
-    checking.check_disk(SiteUnderCheck(entry=TaskEntry(reference=WARD), recipe=recipe()), report)
-    # 4 models, 2 updates, 2 checkpoints of model and optimizer: 4 + 2 + 2 * 3 thousand
-    assert report.facts["disk_needed_bytes"] == 12_000
-    assert [f.level for f in report.findings] == [level]
+    report.facts |= {"model_bytes": 1000, "update_bytes": 1000}
+    checking.check_room(SiteUnderCheck(entry=TaskEntry(reference=WARD), recipe=recipe()), report)
+    # 4 models, an update, its upload of 48 bits, 2 checkpoints of model and optimizer: 4 + 1 + 1.5 + 2 * 3 thousand
+    assert report.facts["disk_needed_bytes"] == 12_500
+    memory, disk = report.findings
+    assert "with auto" in memory.said
+    assert disk.level == level
 
 
 def test_a_round_is_predicted_from_what_was_measured():

@@ -109,3 +109,10 @@ def test_only_rules_that_need_the_whole_model_need_more_memory_for_a_larger_one(
     table = Layout((TensorSpec("ids", "I64", (10**7,)), TensorSpec("w", "F32", (30,))))
     assert estimate(recipe_of(**adam), table, HERE).worker_bytes == 430_000_000
     assert estimate(recipe_of(secure={"on": True}), table, HERE).worker_bytes == 870_000_000
+
+
+@pytest.mark.parametrize(("strategy", "memory_gb", "disk_gb"), [("fedavg", 17, 50), ("auto", 25, 88)])
+def test_a_site_learns_what_a_script_with_a_billion_parameters_needs(strategy: str, memory_gb: int, disk_gb: int):
+    billion = Layout((TensorSpec("w", "F32", (1_000_000, 1000)),))
+    needs = estimate(recipe_of(strategy={"name": strategy}), billion, HERE, is_script=True)
+    assert (round(needs.site_memory_bytes / 1e9), round(needs.site_disk_bytes / 1e9)) == (memory_gb, disk_gb)

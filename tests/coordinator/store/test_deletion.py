@@ -13,7 +13,7 @@ from murmur.coordinator.store.tables import result
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.views.registry import Retention
 
-from ..harness import World, service
+from ..harness import World, new_site, service
 
 pytestmark = pytest.mark.slow
 
@@ -124,3 +124,16 @@ def test_the_page_sets_a_rule_only_after_it_has_shown_the_loss(http: TestClient,
     assert http.post("/models/retention", data=rule | {"days": "nan", "confirmed": "true"}).status_code == 422
     assert "Versions 5, 10, 15" in http.post("/models/retention", data=rule | {"confirmed": "true"}).text
     assert "No rule yet" in http.post("/models/retention/remove", data={"model": ""}).text
+
+
+def test_a_site_can_tell_a_deleted_run_from_an_unknown_one(world: World):
+    new_site(world, "a")
+    run = world.start(secure={"on": False})
+    service(world).stop_run(run, by="ada")
+    assert service(world).open_round("a", run).round == 0
+
+    service(world).delete_run(run, by="ada")
+    for asked, facts in ((run, {"deleted": True}), ("unknown", {})):
+        with pytest.raises(NotFound) as refusal:
+            service(world).open_round("a", asked)
+        assert refusal.value.facts == facts

@@ -18,9 +18,11 @@ from murmur.engine.model.files import write_tensors
 from murmur.engine.task.job import Job
 from murmur.protocol.controls import GAINS
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipes.pace import Loader
 from murmur.protocol.recipes.training import Parallel, Train
 
+AUTO = parse_recipe({"name": "t", "task": "t", "strategy": {"name": "auto"}})
 SITES = 4
 STEPS = 2
 VALUES = 3 * SITES * STEPS
@@ -69,7 +71,7 @@ def sums_of(
         seen += [update, control]
         mean = iter([Piece(GAINS, 0, np.mean(gains, axis=0)), Piece("control/w", 0, control), Piece("w", 0, update)])
         files = (controls, folder / "next", folder / "controls")
-        auto_step(job.method, folder / "model", layout, mean, 250 * len(cohort), *files)
+        auto_step(AUTO, folder / "model", layout, mean, 250 * len(cohort), *files)
         controls = folder / "controls"
     return np.array(seen)
 

@@ -14,6 +14,7 @@ import torch
 
 import murmur
 from murmur import Script, simulate
+from murmur.engine.data.loader_state import pack_state
 from murmur.engine.local.proximal import Proximal
 from murmur.engine.model.first_model import create_first_model
 from murmur.engine.script import process, weights
@@ -399,3 +400,41 @@ for epoch in murmur.epochs(range(1), model, 10):
 """
     history = alone(tmp_path, source, strategy=murmur.fedprox(0.25))
     assert history.state_dict()["weight"].item() == pytest.approx(1 + (1 - 0.25))
+
+
+@pytest.mark.slow
+def test_neither_weights_nor_moments_pass_through_the_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    requests_with_tensors = set()
+    ask = process.ScriptProcess.ask
+
+    def record(self, request, while_waiting=lambda: None, **arguments):
+        answer = ask(self, request, while_waiting, **arguments)
+        if pack_state([arguments, answer], "")[1]:
+            requests_with_tensors.add(request)
+        return answer
+
+    monkeypatch.setattr(process.ScriptProcess, "ask", record)
+    history = alone(tmp_path, LINE.replace("SGD", "Adam"))
+    assert history.state_dict()["weight"].item() == pytest.approx(4)
+    assert requests_with_tensors == {"parts"}  # for the first model
+
+
+@pytest.mark.slow
+def test_a_changed_buffer_that_no_update_has_is_refused(tmp_path: Path):
+    with_mask = LINE.replace("optimizer = ", "model.register_buffer('mask', torch.tensor(True))\noptimizer = ")
+    with pytest.raises(OperatorError, match="training changed 'mask'"):
+        alone(tmp_path, with_mask + "    model.mask.fill_(False)\n")
+
+
+def test_an_evaluation_gives_the_model_its_own_weights_back():
+    model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
+    model[1].weight = model[0].weight
+    tensors = weights.ModelTensors(model)
+    own = tensors.copy()
+    version = {"0.weight": torch.tensor([[7.0]]), "0.bias": own["0.bias"], "control/0.bias": torch.zeros(1)}
+
+    with tensors.replaced_by(version):
+        assert model[1].weight == 7
+        model[0].bias.data += 1
+        model[1].bias.data += 1
+    assert tensors.copy() == own

@@ -1,0 +1,99 @@
+"""A site keeps the files that a run can still use, and frees the others."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from murmur.clients.agent import ended_runs
+from murmur.clients.agent.agent_state import AgentState
+from murmur.clients.agent.ended_runs import EndedRuns
+from murmur.protocol.errors import MurmurError, NotFound, Unavailable, from_problem
+from murmur.protocol.messages import Assignment, Kind, OpenRound
+from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.tensors import Layout, TensorSpec, write_file
+
+from ..conftest import Party
+
+FIELDS = parse_recipe({"name": "t", "task": "digits"}).assignment_fields
+DELETED = from_problem(NotFound("no run", deleted=True).problem())
+
+
+@pytest.fixture
+def site(party: Party, monkeypatch: pytest.MonkeyPatch) -> AgentState:
+    monkeypatch.setattr(ended_runs, "FIRST_ASK_S", 0.0)
+    return party.site("alpha")
+
+
+def train(site: AgentState, run: str, tensor: str = "kept/moment") -> Assignment:
+    """Leave the states of four rounds and a model, and return an assignment with that model."""
+    for round in range(1, 5):
+        state = site.settings.workdir / "state"
+        write_file(state, {tensor: np.zeros(1, np.float32)}, Layout((TensorSpec(tensor, "F32", (1,)),)))
+        site.local_state.adopt(run, round, state)
+
+    place = {"id": f"{run}.4", "fence": 1, "run": run, "round": 4, "attempt": 1}
+    assignment = Assignment(**place, kind=Kind.TRAIN, model=run * 64, model_bytes=1, secure=None, **FIELDS)
+    site.record.add_assignment(assignment)
+    site.models.path(assignment).touch()
+    return assignment
+
+
+def hear(site: AgentState, answers: dict[str, OpenRound | MurmurError]) -> list[str]:
+    """Let a new agent ask once, and return the runs that it has asked about."""
+    asked: list[str] = []
+
+    def open_round(run: str) -> OpenRound:
+        asked.append(run)
+        if isinstance(answers[run], MurmurError):
+            raise answers[run]
+        return answers[run]
+
+    EndedRuns(site).free_disk(SimpleNamespace(open_round=open_round), busy_runs=())
+    return asked
+
+
+def stored_rounds(site: AgentState, run: str) -> list[int]:
+    return sorted(int(path.name.split(".")[1]) for path in site.settings.workdir.glob(f"own/{run}.*.safetensors"))
+
+
+@pytest.mark.parametrize(
+    ("answer", "rounds"),
+    [
+        (OpenRound(round=5, attempt=1), [1, 2, 3, 4]),
+        (OpenRound(), [3, 4]),
+        (OpenRound(is_finished=True), [4]),
+        (NotFound("a coordinator with an older database"), [1, 2, 3, 4]),
+        (Unavailable("an outage"), [1, 2, 3, 4]),
+        (DELETED, []),
+    ],
+)
+def test_states_and_models_stay_while_their_run_can_use_them(
+    site: AgentState, answer: OpenRound | MurmurError, rounds: list[int]
+) -> None:
+    assignment = train(site, "a")
+    other = train(site, "b")
+    hear(site, {"a": answer, "b": OpenRound(round=5, attempt=1)})
+
+    assert stored_rounds(site, "a") == rounds
+    assert site.models.path(assignment).exists() == bool(rounds)
+    assert stored_rounds(site, "b") == [1, 2, 3, 4] and site.models.path(other).exists()
+
+
+def test_personal_layers_of_earlier_versions_stay_until_the_run_is_deleted(site: AgentState) -> None:
+    train(site, "a", tensor="local/head")
+    hear(site, {"a": OpenRound(is_finished=True)})
+    assert stored_rounds(site, "a") == [1, 2, 3, 4]
+
+    hear(site, {"a": DELETED})
+    assert stored_rounds(site, "a") == []
+    assert hear(site, {}) == []
+
+
+def test_a_freed_state_counts_as_lost_after_a_restore(site: AgentState) -> None:
+    train(site, "a")
+    hear(site, {"a": OpenRound(is_finished=True)})
+    assert site.local_state.lost_before("a", 3)
+    assert site.local_state.lost_before("a", 5) is None
