@@ -23,6 +23,7 @@ from murmur.engine.task.job import Job, Result
 from murmur.protocol.tensors import Layout, read_layout, write_chunks
 
 if TYPE_CHECKING:
+    from .line import Line
     from .process import Coordinator
 
 CHANGE = 2.0**-10  # of each weight in an update
@@ -31,11 +32,14 @@ _PIECE = 1 << 20  # elements
 
 
 @contextmanager
-def federation(folder: Path, clients: int, *, task: str = "", mbit_s: float = 0.0) -> Generator[Coordinator]:
+def federation(
+    folder: Path, clients: int, *, task: str = "", mbit_s: float = 0.0, lines: list[Line] | None = None
+) -> Generator[Coordinator]:
     """A coordinator whose clients site0, site1, … are online with the task `bench`.
 
     task: the reference of a real task, which gets the option `site`; by default, the agents do not train.
     mbit_s: the speed of each site's line in both directions; by default, there is no limit.
+    lines: gets these lines.
     """
     from murmur.clients.settings import SitePolicy, TaskEntry
     from murmur.commands.local.federation import admit
@@ -53,6 +57,8 @@ def federation(folder: Path, clients: int, *, task: str = "", mbit_s: float = 0.
             if mbit_s:
                 settings = folder / name / "client.toml"
                 line = Line(coordinator.port, mbit_s)
+                if lines is not None:
+                    lines.append(line)
                 settings.write_text(settings.read_text().replace(f":{coordinator.port}", f":{line.port}"))
             command = [sys.executable, "-m", "murmur.clients.agent.agent" if task else __name__, "--dir", folder / name]
             with (folder / f"{name}.log").open("wb") as log:

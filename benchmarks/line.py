@@ -16,6 +16,7 @@ class Direction:
 
     def __init__(self, mbit_s: float) -> None:
         self._bytes_per_s = mbit_s * 1e6 / 8
+        self.relayed_bytes = 0
         self._free_at = 0.0
         self._lock = threading.Lock()
 
@@ -31,6 +32,7 @@ class Direction:
 
     def _wait_for_turn(self, count: int) -> None:
         with self._lock:
+            self.relayed_bytes += count
             self._free_at = max(self._free_at, time.monotonic() - _CREDIT_S) + count / self._bytes_per_s
             wait_s = self._free_at - time.monotonic()
         time.sleep(max(wait_s, 0.0))
@@ -46,6 +48,10 @@ class Line:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         threading.Thread(target=self._accept, daemon=True).start()
+
+    @property
+    def relayed_bytes(self) -> int:
+        return self._up.relayed_bytes + self._down.relayed_bytes
 
     def _accept(self) -> None:
         while True:
