@@ -1,4 +1,4 @@
-"""How `--help` groups the commands, and the old spellings of options, which work but are hidden."""
+"""How `--help` groups commands and options, and the old spellings of options, which work but are hidden."""
 
 from __future__ import annotations
 
@@ -48,6 +48,18 @@ SECTIONS: dict[str, dict[str, str]] = {
     },
 }
 
+# The same for the options of a command that has many. `--help` shows the section "Options" first.
+OPTION_SECTIONS: dict[str, dict[str, str]] = {
+    "simulate": {
+        "Options": "--sites --each --strategy --rounds --recipe --set --option --baselines --out",
+        "Training": "--cohort --seed --init --secure --plain",
+        "Central test": "--test-clients --test-task --test-every --test-metric --test-target --patience",
+        "Simulated time": "--world --plot",
+        "Speed": "--backend --workers --ray",
+        "Storage and output": "--data --store --all-versions --resume --json",
+    },
+}
+
 # For each command, an option and its old spellings.
 OLD_SPELLINGS: dict[str, tuple[str, ...]] = {
     "audit fetch": ("--dir", "--client"),
@@ -70,7 +82,7 @@ OLD_SPELLINGS: dict[str, tuple[str, ...]] = {
 
 
 class RootGroup(TyperGroup):
-    """The command `murmur`, with `SECTIONS` and `OLD_SPELLINGS` applied to all commands below it."""
+    """The command `murmur`, with the sections and old spellings applied to all commands below it."""
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
@@ -80,6 +92,8 @@ class RootGroup(TyperGroup):
 def _lay_out(command: click.Command, path: str) -> None:
     if path in OLD_SPELLINGS:
         _add_old_spellings(command, *OLD_SPELLINGS[path])
+    if path in OPTION_SECTIONS:
+        _arrange_options(command, OPTION_SECTIONS[path])
     if isinstance(command, click.Group):
         _arrange(command, SECTIONS.get(path, {}))
         for name, subcommand in command.commands.items():
@@ -110,3 +124,13 @@ def _arrange(group: click.Group, sections: dict[str, str]) -> None:
             if command := group.commands.pop(name, None):
                 vars(command)["rich_help_panel"] = title
                 group.commands[name] = command
+
+
+def _arrange_options(command: click.Command, sections: dict[str, str]) -> None:
+    """Put a command's options into their sections, and into the order of those."""
+    options = {param.opts[0]: param for param in command.params}
+    for title, names in sections.items():
+        for name in names.split():
+            vars(options[name])["rich_help_panel"] = title
+            command.params.remove(options[name])
+            command.params.append(options[name])

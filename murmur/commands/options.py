@@ -24,10 +24,18 @@ Set = Annotated[
 CODE_HELP = "train.py, task.py:Class, module:Class, a built-in task, or flower:APP"
 RecipeFile = Annotated[Path | None, typer.Option("--recipe", help="recipe.toml \\[default: the code's own settings]")]
 Sites = Annotated[
-    int | None, typer.Option("--sites", "--clients", min=1, help="number of sites; a simulation has 10 by default")
+    int | None,
+    typer.Option("--sites", "--clients", min=1, help="number of simulated clients \\[default: the code's own, or 10]"),
 ]
 Rounds = Annotated[int | None, typer.Option("--rounds", min=0, help="number of rounds, like --set rounds=N")]
-StrategyName = Annotated[str, typer.Option("--strategy", help="algorithm, like --set strategy.name=NAME")]
+StrategyName = Annotated[
+    str,
+    typer.Option(
+        "--strategy",
+        help="auto (recommended), fedavg, fedprox, scaffold or another algorithm "
+        "\\[default: from the recipe, or fedavg]",
+    ),
+]
 Plain = Annotated[bool, typer.Option("--plain", help="without masks, like --set secure.on=false")]
 Init = Annotated[
     Path | None,
@@ -38,8 +46,8 @@ SecureMode = Annotated[
     typer.Option(
         "--secure",
         metavar="[real|ideal|off]",
-        help="real, also without a value: masked updates; ideal: same result without masks; off: like --plain "
-        "\\[default: from the recipe, and off without one]",
+        help="real: mask the updates. ideal: the same result, faster. off: no masks. --secure alone means real "
+        "\\[default: from the recipe, or off]",
     ),
 ]
 Each = Annotated[

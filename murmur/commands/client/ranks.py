@@ -24,10 +24,11 @@ def ranks(
     agent: Annotated[str, typer.Option(metavar="HOST", help="the agent's machine, with :PORT if it has another")] = "",
     secret: Annotated[Path | None, typer.Option(help="with --agent: a copy of the agent's machines.secret")] = None,
 ) -> None:
-    """Train on a further machine of a site, with --agent. Or start it on all with torchrun --no-python or srun.
+    """Add this machine's GPUs to a site's training.
 
-    With --agent, it runs until you stop it. With torchrun or srun, rank 0 must be on the agent's machine. The exit code
-    is then 0 when the agent ends, and 1 when a process died: start it again, for example in a loop.
+    With --agent, it runs until you stop it. You can instead start it on all of the site's machines with
+    torchrun --no-python or srun. Rank 0 must then be on the agent's machine. The exit code is 0 when the agent ends,
+    and 1 when a process died: start it again, for example in a loop.
     """
     from murmur.engine.machine.launchers import read_launched_rank
     from murmur.protocol.system import logs

@@ -25,7 +25,6 @@ from murmur.commands.options import (
     Rounds,
     ScriptArguments,
     Set,
-    Sites,
     StrategyName,
     format_pair,
     parse_changes,
@@ -54,7 +53,9 @@ def up(
     task: Annotated[
         str, typer.Argument(help="train.py, file.py:Class or module:Class; omit it to continue an earlier `up`")
     ] = "",
-    sites: Sites = None,
+    sites: Annotated[
+        int | None, typer.Option("--sites", "--clients", min=1, help="divide the data among this many sites, and train")
+    ] = None,
     option: Option = None,
     recipe_file: RecipeFile = None,
     set_: Set = None,

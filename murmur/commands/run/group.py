@@ -22,7 +22,6 @@ from murmur.commands.options import (
     Rounds,
     ScriptArguments,
     Set,
-    Sites,
     StrategyName,
     parse_changes,
     parse_settings,
@@ -64,7 +63,9 @@ def start_run(
     timeout: Timeout = None,
     data: Data = None,
     json_: Json = False,
-    offer: Annotated[str, typer.Option(help="like --task, and ask the sites to accept this code: file.py:Class")] = "",
+    offer: Annotated[
+        str, typer.Option(help="ask the sites to accept and run this code: train.py or file.py:Class")
+    ] = "",
     require: Annotated[
         list[str] | None, typer.Option(help="package that offered code needs, such as monai>=1.4, repeatable")
     ] = None,
@@ -74,7 +75,9 @@ def start_run(
         typer.Option(help="text file, or folder of code or settings, to add to the offer, repeatable"),
     ] = None,
     recipe_file: RecipeFile = None,
-    sites: Sites = None,
+    sites: Annotated[
+        int | None, typer.Option("--sites", "--clients", min=1, help="minimum number of sites in each round")
+    ] = None,
     rounds: Rounds = None,
     strategy: StrategyName = "",
     renew_shared: Annotated[
@@ -82,7 +85,7 @@ def start_run(
     ] = False,
     arguments: ScriptArguments = None,
 ) -> None:
-    """Start a run. Its first model comes from the code that you name if that runs here, from --init, or the sites."""
+    """Start a run. Its first model comes from --init, from your code if it runs on this machine, or from a site."""
     from murmur.commands.run.first_model import (
         FirstModel,
         initial_weights,

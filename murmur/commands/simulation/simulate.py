@@ -65,9 +65,9 @@ def simulate(
     clients: Sites = None,
     rounds: Rounds = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round, overrides the recipe; 0: all")] = None,
-    seed: Annotated[int | None, typer.Option(help="overrides the recipe")] = None,
+    seed: Annotated[int | None, typer.Option(help="random seed, like --set seed=N")] = None,
     secure: SecureMode = None,
-    backend: Annotated[str, typer.Option(help="auto, vectorized, sequential, processes or ray")] = "auto",
+    backend: Annotated[str, typer.Option(help="vectorized, sequential, processes or ray; auto chooses")] = "auto",
     workers: Annotated[int, typer.Option(min=0, help="worker processes or Ray actors; 0: one per core")] = 0,
     ray: Annotated[str, typer.Option(help="address of a Ray cluster; by default, Ray starts on this machine")] = "",
     world: Annotated[
@@ -89,10 +89,10 @@ def simulate(
         bool, typer.Option("--all-versions", help="keep the files of all versions, not only the first and the latest")
     ] = False,
     test_clients: Annotated[
-        int, typer.Option(min=0, help="number of clients that do not train and whose test data measures every version")
+        int, typer.Option(min=0, help="hold out this many clients from training, and test on their data")
     ] = 0,
     test_task: Annotated[
-        str, typer.Option(help="task whose test data measures every version instead: file.py:Class or module:Class")
+        str, typer.Option(help="test on this task's data instead: file.py:Class or module:Class")
     ] = "",
     test_every: Annotated[int, typer.Option(min=1, help="training rounds between tests")] = 1,
     patience: Annotated[int, typer.Option(min=0, help="end after this many tests without improvement; 0: never")] = 0,

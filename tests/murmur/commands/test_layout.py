@@ -5,7 +5,7 @@ import pytest
 import typer
 
 from murmur.cli import app
-from murmur.commands.layout import OLD_SPELLINGS, SECTIONS
+from murmur.commands.layout import OLD_SPELLINGS, OPTION_SECTIONS, SECTIONS
 
 from ...command import murmur
 
@@ -32,6 +32,18 @@ def test_every_command_of_a_group_is_in_exactly_one_section(path: str):
 def test_help_shows_the_sections_in_order():
     text = murmur("--help").out
     positions = [text.index(word) for word in ("Try Murmur", " demo ", "Statisticians", " study ", "Admins", " audit ")]
+    assert positions == sorted(positions)
+
+
+@pytest.mark.parametrize("path", OPTION_SECTIONS)
+def test_every_option_of_a_command_is_in_exactly_one_section(path: str):
+    options = [param.opts[0] for param in command_at(path).params if isinstance(param, click.Option)]
+    assert " ".join(OPTION_SECTIONS[path].values()).split() == options
+
+
+def test_help_shows_the_usual_options_first():
+    text = murmur("simulate", "--help").out
+    positions = [text.index(word) for word in (" --each ", " --strategy ", "Central test", " --test-task ", "Speed")]
     assert positions == sorted(positions)
 
 
