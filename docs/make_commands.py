@@ -45,6 +45,7 @@ def page() -> str:
         blocks.append(f"## {title}\n")
         for name in names.split():
             blocks += command_blocks(root.commands[name], name)
+    blocks.append(old_spellings_section())
     return "\n".join(blocks)
 
 
@@ -79,6 +80,15 @@ def parameter_table(command: click.Command, path: str) -> str:
             usage = option_usage(parameter, old_spellings, context)
         rows.append(f"| `{usage}` | {to_markdown(meaning)} |\n")
     return "".join(rows)
+
+
+def old_spellings_section() -> str:
+    lines = ["## Old spellings\n", "These still work, but `--help` doesn't show them.\n"]
+    lines += ["| Command | Old | New |", "|---|---|---|"]
+    for path, (spelling, *old_spellings) in OLD_SPELLINGS.items():
+        old = ", ".join(f"`{old_spelling}`" for old_spelling in old_spellings)
+        lines.append(f"| `murmur {path}` | {old} | `{spelling}` |")
+    return "\n".join(lines) + "\n"
 
 
 def option_usage(option: click.Option, old_spellings: tuple[str, ...], context: click.Context) -> str:

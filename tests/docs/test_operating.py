@@ -10,7 +10,6 @@ from collections.abc import Iterator
 import pytest
 
 from murmur.clients.settings import Settings as SiteSettings
-from murmur.commands.layout import OLD_SPELLINGS
 from murmur.coordinator.settings import Settings as CoordinatorSettings
 
 from .examples import ROOT
@@ -65,10 +64,3 @@ def test_every_variable_in_the_code_is_a_setting_or_is_listed(sources: list[str]
     used = {name for source in sources for name in re.findall(r'"(MURMUR_[A-Z_]*[A-Z])"', source)}
     assert "MURMUR_CONFIG" in used
     assert used - settings - listed == set()
-
-
-def test_the_upgrade_guide_lists_every_old_spelling() -> None:
-    page = (ROOT / "docs" / "upgrading.md").read_text()
-    for command, (spelling, *old_spellings) in OLD_SPELLINGS.items():
-        old = ", ".join(f"`{old_spelling}`" for old_spelling in old_spellings)
-        assert f"| `murmur {command}` | {old} | `{spelling}` |" in page
