@@ -47,8 +47,8 @@ def test_every_link_leads_somewhere(page: Path):
 
 
 def test_every_file_that_the_architecture_names_is_there():
-    pages = ("architecture.md", "contributing/internals.md", "contributing/engine.md", "contributing/simulation.md")
-    text = "".join((ROOT / "docs" / page).read_text() for page in pages)
+    pages = ("architecture", *(f"contributing/{name}" for name in ("internals", "engine", "scripts", "simulation")))
+    text = "".join((ROOT / "docs" / f"{page}.md").read_text() for page in pages)
     named = CODE_PATH.findall(text)
     folders = (ROOT, ROOT / "simulation" / "backends" / "batched")
     assert named and not [name for name in named if not any((folder / name).exists() for folder in folders)]
