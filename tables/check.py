@@ -18,9 +18,10 @@ from .columns import Column, Source, contradicts_answer, means_not_known
 from .dates import suspect_dates
 from .grid import clean, find
 from .read import Table, read_table
+from .scales import labelled_scale, labels_in_title, special_codes
 from .study import Mapping, Study, column_values, read_columns
-from .units import Conversion, alternative_units, molar_mass, unit_in_name
-from .values import Codes, Value, category_codes, convert, to_study_unit
+from .units import Conversion, alternative_units, find_conversion, molar_mass, unit_in_name
+from .values import Codes, Value, category_codes, convert, numbers_as_written, to_study_unit
 
 MOSTLY_MISSING = 0.5  # a column with a smaller share of known values is yellow
 EXAMPLES = 3  # values that are shown before and after a guess
@@ -123,9 +124,20 @@ def conversion_examples(cells: Sequence[str], values: Sequence[Value]) -> str:
     return ", ".join(f"{before} → {after}" for before, after in examples[:EXAMPLES])
 
 
-def states_unit(name: str, source: Source, table: Table) -> bool:
-    """Return whether the mapping or the table says in which unit a column is."""
-    return bool(source.unit or source.times != 1 or name in table.units or unit_in_name(source.from_))
+def states_unit(name: str, column: Column, source: Source, table: Table) -> bool:
+    """Return whether the mapping or the table says in which unit a column is.
+
+    A unit in the file's label of the column is not checked elsewhere, so it only counts if it is the study's.
+    """
+    if source.unit or source.times != 1 or name in table.units or unit_in_name(source.from_):
+        return True
+
+    for title in (source.from_ or name, table.titles.get(name, "")):
+        unit = unit_in_name(title)
+        conversion = find_conversion(unit, column.unit, f"{name} {column.label}") if unit else None
+        if conversion and conversion.is_identity:
+            return True
+    return False
 
 
 def other_units(
@@ -191,6 +203,7 @@ def _check_column(table: Table, study: Study, name: str, source: Source) -> Colu
         _reversed_answers_doubt(name, column, source, table.labels.get(name, {})),
         table.doubts.get(name, ""),
         _labelled_values_doubt(column, source, table.labels.get(name, {}), cells, values),
+        _outside_scale_doubt(name, source, table, values),
         _missing_or_category_doubt(column, source, cells, values),
         _placeholder_date_doubt(column, source, values),
         _mostly_missing_doubt(source, values) or _unit_doubt(name, column, source, table, values),
@@ -317,13 +330,15 @@ def _labelled_values_doubt(
 ) -> str:
     """Return a warning if a column has numbers or dates that the file labels, since they may be codes. Otherwise "".
 
-    Confirming the column silences the warning, except for labels such as "Not stated": the mapping must list those
-    codes under `missing` or `values`.
+    The points of a rating scale are not doubted. Confirming the column silences the warning, except for labels such as
+    "Not stated": the mapping must list those codes under `missing` or `values`.
     """
     if not labels or column.type not in ("number", "whole", "date"):
         return ""
 
-    counts = Counter(cell for cell, value in zip(cells, values, strict=True) if value is not None and cell in labels)
+    known_cells = [cell for cell, value in zip(cells, values, strict=True) if value is not None]
+    doubtful_codes = special_codes(labels, numbers_as_written(known_cells).values())
+    counts = Counter(cell for cell in known_cells if cell in doubtful_codes)
     replacements = Codes(source.values)
     unmapped_codes = [code for code in counts if replacements.get(code) is None]
     not_known_codes = [code for code in unmapped_codes if means_not_known(labels[code])]
@@ -340,6 +355,36 @@ def _labelled_values_doubt(
     if unmapped_codes and not source.confirmed:
         return f"{describe(unmapped_codes)}: set missing = […] for codes that mean not known, or confirm the column"
     return ""
+
+
+def _outside_scale_doubt(name: str, source: Source, table: Table, values: Sequence[Value]) -> str:
+    """Return a warning if a number is outside the scale that the file labels, such as 8 on one from 1 to 5, or else "".
+
+    Confirming the column doesn't silence the warning: the mapping must list the number under `missing` or `values`.
+    """
+    value_labels = table.labels.get(name, {})
+    labels = value_labels or labels_in_title(table.titles.get(name) or source.from_ or name)
+    if not labels:
+        return ""
+
+    cells = table.columns[name]
+    numbers = numbers_as_written(cell for cell, value in zip(cells, values, strict=True) if isinstance(value, float))
+    scale = labelled_scale(labels, numbers.values())
+    if scale is None:
+        return ""
+
+    # A number with its own label is doubted by that label.
+    replacements = Codes(source.values)
+    unexplained = [cell for cell in numbers if cell not in value_labels and replacements.get(cell) is None]
+    codes = [cell for cell in unexplained if numbers[cell] not in scale]
+    if not codes:
+        return ""
+
+    as_values = toml.value({code: code for code in codes})
+    return (
+        f"the file labels a scale from {scale.low} to {scale.high}, but has {', '.join(codes)}: set missing = "
+        f"{toml.value(codes)} if that means not known, or values = {as_values} if it is real"
+    )
 
 
 def _missing_or_category_doubt(column: Column, source: Source, cells: Sequence[str], values: Sequence[Value]) -> str:
@@ -403,8 +448,7 @@ def _unit_doubt(name: str, column: Column, source: Source, table: Table, values:
         message = f"the median is {site_median:.4g} {column.unit}, outside the usual {low:g} to {high:g}"
         return _with_unit_hints(message, name, column, source, table)
 
-    header_unit = unit_in_name(source.from_ or name)
-    if states_unit(name, source, table) or (header_unit and header_unit == column.unit):
+    if states_unit(name, column, source, table):
         return ""
 
     may_be_fractions = column.unit == "%" and max(map(abs, numbers)) <= 1

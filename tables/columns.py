@@ -28,7 +28,7 @@ _EVENTS = {"dead", "died", "death", "deceased", "event", "positive", "present", 
 _NO_EVENTS = {"alive", "living", "survived", "censored", "negative", "absent", "healthy", "well", "control", "none"}
 _NEGATION = re.compile(r"(no|none|never)($| )")  # as in "no pain" and "none or mild"
 _NOT_KNOWN = re.compile(
-    r"missing( (data|values?))?|unknown|n/a|refused|declined|(don['’]?t|do not) know|no (answer|response|data)|"
+    r"missing( (data|values?))?|unknown|n/a|refused|declined|(do|does)(n['’]?t| not) know|no (answer|response|data)|"
     r"not (known|stated|reported|recorded|available|applicable|asked|answered|done|measured|assessed)|"
     r"prefer not to (say|answer)|unbekannt|keine angabe|inconnu|desconocido"
 )

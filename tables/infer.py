@@ -16,8 +16,9 @@ from .columns import SIDES, Column, Source
 from .grid import clean, is_number, loosen_name
 from .read import Table
 from .redcap_export import MISSING_CODES
+from .scales import special_codes
 from .units import unit_in_name
-from .values import DASHES, MISSING, category_codes, convert
+from .values import DASHES, MISSING, category_codes, convert, is_spreadsheet_error, numbers_as_written
 
 _PEOPLE = "patient|pat|pt|participant|person|subject|subj|usubj|record"
 _PERSON = re.compile(
@@ -153,10 +154,11 @@ def value_notes(name: str, table: Table, column: Column) -> list[str]:
             "in the map.toml of the sites that use them"
         )
 
-    labels = table.labels.get(name)
-    if column.range and labels:
-        listed = ", ".join(f"{code} = {label!r}" for code, label in labels.items())
-        notes.append(f"{name}: the file labels {listed}: add the codes that mean not known to missing")
+    if column.range and name in table.labels:
+        numbers = numbers_as_written(table.columns[name])
+        if labels := special_codes(table.labels[name], numbers.values()):
+            listed = ", ".join(f"{code} = {label!r}" for code, label in labels.items())
+            notes.append(f"{name}: the file labels {listed}: add the codes that mean not known to missing")
 
     if column.categories:
         categories = category_codes(column)  # finds a category by its code, its label or another known spelling
@@ -180,6 +182,9 @@ def _infer_non_numeric(known_cells: list[str], title: str, number_error: str) ->
 
     `number_error` says why they can't be read as numbers. It is the answer if they are mostly numbers anyway.
     """
+    if errors := [cell for cell in known_cells if is_spreadsheet_error(cell)]:
+        return f"it has a spreadsheet's errors, such as {errors[0]}, in {len(errors)} of its cells"
+
     distinct_cells = set(known_cells)
     if all(map(_is_date, distinct_cells)):
         return {"label": title, "type": "date"}

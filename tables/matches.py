@@ -18,7 +18,6 @@ from .joint_dictionary import MOST_CODES
 from .read import Table
 from .study import Mapping, Study
 from .suspicions import isolated_codes, repetition_notes, value_doubts
-from .units import unit_in_name
 from .values import Value
 
 SUSPICIOUS_RATIO = 2.0  # between two tables' medians; pounds and kilograms differ by 2.2
@@ -199,7 +198,7 @@ def _match(check: ColumnCheck, column: Column, source: Source, table: Table, mis
     doubts = [check.message] if check.message and not check.private else []
     if not source.confirmed:
         doubts += value_doubts(numbers)
-    is_unit_stated = states_unit(check.name, source, table) or unit_in_name(header)
+    is_unit_stated = states_unit(check.name, column, source, table)
     has_ambiguous_unit = column.unit and column.unit not in CLEAR_UNITS and not is_unit_stated
     if has_ambiguous_unit and table_median is not None and not doubts and not source.confirmed:
         doubts.append(f"assumed to be in {column.unit} (median {table_median:.3g})")

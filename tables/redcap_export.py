@@ -172,6 +172,7 @@ def select_with_redcap_rules(whole: Table, sources: Mapping[str, tuple[str, Sour
         columns={name: whole.columns[key] for name, (key, _) in sources.items()},
         units={name: whole.units[key] for name, (key, _) in sources.items() if key in whole.units},
         labels={name: whole.labels[key] for name, (key, _) in sources.items() if key in whole.labels},
+        titles={name: whole.titles[key] for name, (key, _) in sources.items() if key in whole.titles},
         notes=list(whole.notes),
         doubts={},
         refusals={},

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from math import inf, isfinite
@@ -139,8 +139,8 @@ def convert(
         for cell in distinct_cells:
             if is_missing(cell):
                 continue
-            if re.fullmatch(r"#[A-Z][A-Z /0!?]+", cell):  # a spreadsheet's error, such as #DIV/0!
-                raise refuse(cell, f"{cell}: open the file in a spreadsheet, correct the formula and save it")
+            if is_spreadsheet_error(cell):
+                raise refuse(cell, f"{cell} is a spreadsheet's error: correct the formula, or empty the cell")
             replacement = replacements.get(cell)
             texts[cell] = cell if replacement is None else replacement
 
@@ -171,6 +171,16 @@ def numbers_or_text(name: str, cells: Sequence[str], rows: Sequence[int]) -> lis
     if known_cells and all(map(is_numeric, known_cells)):
         return convert(name, Column(unit=unit, missing=DASHES), cells, rows)
     return [cell.strip() for cell in cells]
+
+
+def numbers_as_written(cells: Iterable[str]) -> dict[str, float]:
+    """Return the number in each cell that has a plain one, before any conversion or replacement."""
+    return {cell: float(cell) for cell in dict.fromkeys(cells) if _PLAIN_NUMBER.fullmatch(cell.strip())}
+
+
+def is_spreadsheet_error(cell: str) -> bool:
+    """Return whether a cell has what a spreadsheet shows for a formula that fails, such as #DIV/0! or #NAME?."""
+    return bool(re.fullmatch(r"#[A-Z][A-Z /0!?]+", cell))
 
 
 def missing_code_numbers(column: Column, source: Source = AS_IN_STUDY) -> set[float]:

@@ -155,7 +155,8 @@ def _refuse_left_out_terms(formulas: Sequence[str], imported: Imported) -> None:
         terms = split_formula(fitted_formula, columns).terms
         for name, reason in imported.left_out.items():
             if any(name in term.names for term in terms):
-                raise OperatorError(f"a term has {name}, but {reason}: leave out that term")
+                remedy = "leave out that term" if reason == NAMES_SITE else "correct the tables, or leave out that term"
+                raise OperatorError(f"a term has {name}, but {reason}: {remedy}")
 
 
 def read_site_table(map_file: Path) -> Table:

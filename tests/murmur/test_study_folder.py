@@ -290,6 +290,17 @@ def test_the_advice_about_overdispersion_can_be_followed_with_the_same_command()
     assert "scaled or robust" not in try_study(*arguments, "--errors", "scaled").out
 
 
+def test_a_term_with_a_spreadsheets_errors_is_refused_until_they_are_corrected():
+    for table in TABLES:
+        change_column(table, 3, lambda weight: "#NAME?" if float(weight) > 70 else weight)
+    with pytest.raises(OperatorError, match=r"spreadsheet's errors, such as #NAME\?, in \d+ of its cells: correct the"):
+        prepare_study(TABLES, "heart", formulas=["ill ~ weight"])
+
+    for table in TABLES:
+        change_column(table, 3, lambda weight: weight.replace("#NAME?", "80.5"))
+    assert prepare_study(TABLES, "heart", formulas=["ill ~ weight"]).dictionary.columns["weight"].type == "number"
+
+
 def test_the_likely_event_is_not_the_category_that_begins_with_a_negation():
     assert likely_events(Column(categories=("moderate or severe", "none or mild"))) == ["moderate or severe"]
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 import re
 import struct
 import tomllib
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import pytest
 
 from murmur.tables.check import ColumnCheck, Level, check_table
 from murmur.tables.columns import Column, Source
+from murmur.tables.dictionaries import propose_columns
 from murmur.tables.read import Table, read_table
-from murmur.tables.study import Mapping, Study
+from murmur.tables.study import Mapping, Study, select_columns
 
 
 def check(table: Table, name: str, column: Column, **source: object) -> ColumnCheck:
@@ -123,3 +125,93 @@ def test_numbers_that_may_stand_for_other_numbers_need_a_mapping(column: Column,
     assert refused.level == Level.RED
     last_remedy = tomllib.loads(re.findall(r"values = \{.*?\}", refused.message)[-1])
     assert check(table, "mrs", column, **last_remedy).values == expected
+
+
+def labelled_numbers(numbers: Iterable[int], labels: dict[int, str] | None = None, title: str = "") -> Table:
+    cells = [str(number) for number in numbers]
+    return Table(
+        columns={"health": cells},
+        rows=list(range(2, len(cells) + 2)),
+        described="SPSS",
+        header_names=["health"],
+        labels={"health": {str(code): label for code, label in labels.items()}} if labels else {},
+        titles={"health": title},
+    )
+
+
+@pytest.mark.parametrize(
+    ("numbers", "labels"),
+    [
+        (range(1, 11), {1: "very poor", 10: "very good"}),
+        ((3, 4, 10), {1: "not at all", 10: "to a great extent"}),
+        (range(1, 8), {1: "disagree", 4: "neutral", 7: "agree"}),
+        (range(-3, 4), {-3: "much worse", 3: "much better"}),
+        ((0, 35, 100), {0: "no pain", 100: "worst pain"}),
+    ],
+)
+def test_the_labelled_ends_of_a_scale_are_not_doubted(numbers: Sequence[int], labels: dict[int, str]):
+    table = labelled_numbers(numbers, labels)
+    imported = propose_columns(table)
+    assert not imported.notes
+    assert check(table, "health", imported.columns["health"]).level == Level.GREEN
+
+
+@pytest.mark.parametrize(
+    ("numbers", "labels", "doubted"),
+    [
+        ((1, 2, 5, 9), {1: "poor", 5: "good", 9: "Does not know"}, "in the file, 9 is 'Does not know' (1 rows): "),
+        ((1, 2, 3, 4, 5, 9), {1: "schlecht", 5: "gut", 9: "weiß nicht"}, "9 is 'weiß nicht'"),
+        ((0, 12, 40, 98), {0: "never", 98: "can't remember"}, '98 is "can\'t remember"'),
+        ((1, 12, 17, 30, 40), {0: "never", 1: "less than a year"}, "1 is 'less than a year'"),
+    ],
+)
+def test_labelled_codes_that_are_not_points_of_a_scale_are_doubted(
+    numbers: Sequence[int], labels: dict[int, str], doubted: str
+):
+    table = labelled_numbers(numbers, labels)
+    assert propose_columns(table).notes
+    assert doubted in check(table, "health", Column(type="whole")).message
+
+
+@pytest.mark.parametrize(
+    ("labels", "title"),
+    [
+        ({1: "excellent", 5: "poor"}, ""),
+        ({1: "excellent", 2: "very good", 3: "good", 4: "fair", 5: "poor"}, ""),
+        (None, "1=excellent,..., 5=poor"),
+        (None, "health (1 = excellent; 5 = poor; 8 = unknown)"),
+    ],
+)
+def test_a_value_outside_a_labelled_scale_is_doubted_until_the_map_explains_it(
+    labels: dict[int, str] | None, title: str
+):
+    table = labelled_numbers((1, 2, 3, 4, 5, 8, 8), labels, title)
+    column = Column(type="whole")
+    message = check(table, "health", column, confirmed=True).message
+    assert "a scale from 1 to 5, but has 8:" in message
+
+    remedies = re.findall(r"missing = \[.*?\]|values = \{.*?\}", message)
+    as_missing, as_real = (check(table, "health", column, **tomllib.loads(remedy)) for remedy in remedies)
+    assert (as_missing.level, as_missing.values[-1]) == (Level.GREEN, None)
+    assert (as_real.level, as_real.values[-1]) == (Level.GREEN, 8)
+
+
+@pytest.mark.parametrize(
+    "title",
+    ["stratum, 1-32", "# in household or 5 if #>=5", "0=none, 99=missing", "1=city,2=town,8=~urban", "1=a 2=b 8=c"],
+)
+def test_other_numbers_in_a_title_cause_no_doubt(title: str):
+    table = labelled_numbers((1, 2, 3, 4, 5, 8), title=title)
+    assert check(table, "health", Column(type="whole")).level == Level.GREEN
+
+
+@pytest.mark.parametrize(
+    ("title", "level"),
+    [("serum iron (mcg/dL)", Level.GREEN), ("serum iron (µg/L)", Level.YELLOW), ("serum iron", Level.YELLOW)],
+)
+def test_a_unit_is_not_doubted_if_the_files_label_states_the_studys(title: str, level: Level):
+    whole = labelled_numbers((60, 95, 140), title=title)
+    study = Study(name="trial", columns={"iron": Column(unit="µg/dL", range=(0, 1000))})
+    mapping = Mapping.model_validate({"columns": {"iron": {"from": "health"}}})
+    (iron,) = check_table(select_columns(whole, mapping, ["iron"]), study, mapping)
+    assert iron.level == level
