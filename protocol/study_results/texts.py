@@ -79,7 +79,7 @@ NOTES = {
     "dropped": "Not in the model, because too few people or sites had one of its levels, an outcome at that level, "
     "or rows to compare it with: {columns}.",
     "overdispersion": "The deviance is {ratio} times its degrees of freedom, so these intervals are probably too "
-    "narrow. Fit the model with scaled or robust standard errors.",
+    "narrow. Fit the model with robust standard errors: --errors robust.",
     "linear_rate": "This regression is linear. To model a rate with this offset, use the family poisson.",
     "few_rows": "With fewer than {few} rows for each term, the standard errors may be too small.",
     "auc": "On {tested} held-out rows, the area under the ROC curve is {auc}.",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import random
+import re
 import shutil
 from collections import Counter
 from collections.abc import Callable
@@ -286,8 +287,9 @@ def test_one_high_value_that_resembles_a_rare_code_is_a_value(cells: list[int], 
 @pytest.mark.release
 def test_the_advice_about_overdispersion_can_be_followed_with_the_same_command():
     arguments = (*TABLES, "--formula", "age ~ ill", "--family", "poisson")
-    assert "scaled or robust" in try_study(*arguments).out
-    assert "scaled or robust" not in try_study(*arguments, "--errors", "scaled").out
+    (remedy,) = re.findall(r"too\s+narrow.*?(--\w+)\s+(\w+)", try_study(*arguments).out, re.DOTALL)
+    followed = try_study(*arguments, *remedy)
+    assert followed.code == 0 and "narrow" not in followed.out
 
 
 def test_a_term_with_a_spreadsheets_errors_is_refused_until_they_are_corrected():
