@@ -8,6 +8,7 @@ escaped with `Markup.format`, because names of clients and runs come from other 
 from __future__ import annotations
 
 import math
+import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -453,6 +454,26 @@ def thin(points: list[Point], most: int = MAX_POINTS) -> list[Point]:
 
 def _comparable_y(point: Point) -> float:
     return point.y if math.isfinite(point.y) else -math.inf
+
+
+def text_width(text: str) -> int:
+    """Return the pixels to reserve for a text of size 13.
+
+    The reader's machine chooses the font. These widths are those of DejaVu Sans, the widest usual substitute for Arial.
+    """
+    return math.ceil(sum(map(_character_width, text)))
+
+
+def _character_width(character: str) -> float:
+    if character in "mMW%" or unicodedata.east_asian_width(character) in ("W", "F"):
+        return 13.0
+    if character.isupper() or character in "w=<>+−≤≥":
+        return 10.9
+    if character in " \xa0.,:;'ijl":
+        return 4.4
+    if character in "()-/frt":
+        return 5.4
+    return 8.3
 
 
 def path_through(positions: Iterable[tuple[float, float]]) -> str:

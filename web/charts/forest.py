@@ -11,7 +11,7 @@ from markupsafe import Markup
 
 from murmur.protocol.study_results import Estimate, Fit, Model, ReferenceLevel, Result, Summary
 
-from ..svg import INKS, axis, log_ticks
+from ..svg import INKS, axis, log_ticks, text_width
 from ..text.language import _, many
 
 # In pixels.
@@ -19,7 +19,7 @@ TITLE_HEIGHT = 34
 COUNTS_HEIGHT = 22  # above the plot, for the numbers of rows and events
 AXIS_HEIGHT = 34  # below the plot, for the ticks and the axis' label
 NOTE_HEIGHT = 16  # of a line of the notes
-DIGIT_WIDTH = 6.5
+MARGIN = 12  # on both sides of the names, and after the numbers
 
 LONGEST_NAME = 70  # characters of a name in a wide plot
 LARGEST_RATIO = 1000.0  # intervals are cut at ratios of 1/1000 and 1000
@@ -129,10 +129,10 @@ def forest(fit: Fit, *, headed: bool = True, shape: Shape = WIDE) -> Markup:
     estimates = [term for term in terms if isinstance(term, Estimate)]
     notes = textwrap.wrap(" ".join(fit.notes), 120) if headed else []
     if shape is WIDE:
-        shape = _widened(shape, max((len(term.label) for term in terms), default=0))
+        shape = _widened(shape, [term.label for term in terms])
     effect_axis = fit_axis(estimates, shape)
 
-    numbers_ends = [shape.numbers_x + int(DIGIT_WIDTH * len(estimate.text)) for estimate in estimates]
+    numbers_ends = [shape.numbers_x + text_width(estimate.text) + MARGIN for estimate in estimates]
     width = max([shape.width, *numbers_ends])
     top = COUNTS_HEIGHT + (TITLE_HEIGHT if headed else 8)
     bottom = top + shape.row_height * len(terms)
@@ -199,16 +199,16 @@ def fit_axis(estimates: Sequence[Estimate], shape: Shape) -> EffectAxis:
     return EffectAxis(shape=shape, has_ratios=has_ratios, low=low - margin, high=high + margin)
 
 
-def _widened(shape: Shape, characters: int) -> Shape:
-    """Return a layout with space for names of this length, up to `LONGEST_NAME`. On paper, no tooltip helps."""
-    added_characters = max(0, min(characters, LONGEST_NAME) - shape.characters)
-    added = int(DIGIT_WIDTH * added_characters)
+def _widened(shape: Shape, names: Sequence[str]) -> Shape:
+    """Return a layout with space for these names, up to `LONGEST_NAME`. On paper, no tooltip helps."""
+    names_width = max((text_width(name[:LONGEST_NAME]) for name in names), default=0)
+    added = max(0, MARGIN + names_width + MARGIN - shape.left)
     return replace(
         shape,
         width=shape.width + added,
         left=shape.left + added,
         numbers_x=shape.numbers_x + added,
-        characters=shape.characters + added_characters,
+        characters=LONGEST_NAME,
     )
 
 

@@ -14,7 +14,6 @@ from markupsafe import Markup
 WIDTH = 680  # of a wide figure
 SMALL_WIDTH = 370  # of a small one
 LINE_HEIGHT = 18  # of text
-CHARACTER_WIDTH = 7  # of a typical letter
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#000000", "#e69f00", "#56b4e9", "#777777")  # Okabe and Ito
 DASHES = ("none", "7 3", "2 3", "9 3 2 3")
 

@@ -9,9 +9,9 @@ from markupsafe import Markup
 
 from murmur.protocol.study_results import Result, Summary, SurvivalCurves
 
+from ..svg import text_width
 from ..text.language import _
 from .drawing import (
-    CHARACTER_WIDTH,
     LINE_HEIGHT,
     WIDTH,
     stroke,
@@ -45,7 +45,7 @@ def flow_chart(result: Result) -> Markup:
 
     groups = result.groups if isinstance(result, Summary) else result.curves
     titles = [f"{result.label(result.by)}: {group.label}" for group in groups]
-    column_width = max(200, *(24 + CHARACTER_WIDTH * len(title) for title in titles))
+    column_width = max(200, *(24 + text_width(title) for title in titles))
     groups_top = analysed_top + 98
     for index, (title, group) in enumerate(zip(titles, groups, strict=True)):
         middle = column_width * (index + 0.5)

@@ -11,7 +11,8 @@ from markupsafe import Markup
 from murmur.protocol.study_results import Estimate
 
 from ..charts.forest import WIDE, EffectAxis, fit_axis
-from .drawing import CHARACTER_WIDTH, COLOURS, stroke, svg_file, text_at
+from ..svg import text_width
+from .drawing import COLOURS, stroke, svg_file, text_at
 from .parts import INDENT, with_minus_signs
 
 # In pixels.
@@ -41,7 +42,7 @@ def subgroup_plot(
 ) -> Markup:
     """Draw the rows below a header with the four columns' names. With `has_overall`, the last row has a diamond."""
     columns = zip(header, *(row.cells for row in rows), strict=True)
-    name_width, counts_width, effect_width, p_width = (CHARACTER_WIDTH * max(map(len, cells)) for cells in columns)
+    name_width, counts_width, effect_width, p_width = (max(map(text_width, cells)) for cells in columns)
     counts_right = MARGIN + name_width + GAP + counts_width
     plot_left = counts_right + GAP
     effect_right = plot_left + PLOT_WIDTH + GAP + effect_width

@@ -12,9 +12,9 @@ from markupsafe import Markup
 from murmur.protocol.study_results import SurvivalCurves, p_text
 from murmur.protocol.survival import Curve
 
+from ..svg import text_width
 from ..text.language import _
 from .drawing import (
-    CHARACTER_WIDTH,
     COLOURS,
     DASHES,
     LINE_HEIGHT,
@@ -26,6 +26,11 @@ from .drawing import (
     vertical_text,
 )
 
+# In pixels.
+PLOT_HEIGHT = 300
+MARGIN = 14
+LABEL_X = 33  # of a group's name, after the sample of its line
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class _SurvivalAxes:
@@ -36,22 +41,25 @@ class _SurvivalAxes:
         last_time: The time at the right end.
         lowest_share: The share without the event at the bottom. The top is always 1.
         share_step: The distance between two ticks of the shares.
-        top: The y of the share 1.
-        bottom: The y of `lowest_share`.
+        top: The y of the share 1. The log-rank test must fit above it, where no curve can be.
     """
 
     left: int
     last_time: float
     lowest_share: float
     share_step: float
-    top: int = 14
-    bottom: int = 314
+    top: int
+
+    @property
+    def bottom(self) -> int:
+        """The y of `lowest_share`."""
+        return self.top + PLOT_HEIGHT
 
     def x(self, time: float) -> float:
         return self.left + (WIDTH - 140) * time / self.last_time
 
     def y(self, share: float) -> float:
-        return self.bottom - (self.bottom - self.top) * (share - self.lowest_share) / (1 - self.lowest_share)
+        return self.bottom - PLOT_HEIGHT * (share - self.lowest_share) / (1 - self.lowest_share)
 
     def path_through(self, points: Iterable[tuple[float, float]]) -> str:
         """Return the commands for straight lines through pairs of a time and a share."""
@@ -70,7 +78,7 @@ def survival_plot(result: SurvivalCurves) -> Markup:
     parts.append(text_at(8, axes.bottom + 72, heading, bold=True))
     if result.log_rank:
         test_text = _("Stratified log-rank test: {p}", p=p_text(result.log_rank.p))
-        parts.append(text_at(axes.x(axes.last_time), axes.top + 14, test_text, "end"))
+        parts.append(text_at(axes.x(axes.last_time), axes.top - MARGIN, test_text, "end"))
 
     for index, curve in enumerate(result.curves):
         band = _confidence_band(curve, axes, COLOURS[index])
@@ -99,9 +107,12 @@ def _fit_survival_axes(result: SurvivalCurves) -> _SurvivalAxes:
         share_step = 0.1 if lowest < 0.7 else 0.05
         lowest_share = min(math.floor(lowest / share_step) * share_step, 0.9)
 
-    longest_label = max(len(curve.label) for curve in result.curves)
-    left = max(110, 56 + CHARACTER_WIDTH * longest_label)
-    return _SurvivalAxes(left=left, last_time=last_time, lowest_share=lowest_share, share_step=share_step)
+    # The first number at risk is centred on time 0.
+    label_width = max(text_width(curve.label) for curve in result.curves)
+    number_width = text_width(f"{result.rows:,}")
+    left = max(110, LABEL_X + label_width + MARGIN + number_width // 2)
+    top = MARGIN + LINE_HEIGHT if result.log_rank else MARGIN
+    return _SurvivalAxes(left=left, last_time=last_time, lowest_share=lowest_share, share_step=share_step, top=top)
 
 
 def _draw_survival_axes(result: SurvivalCurves, axes: _SurvivalAxes, time_ticks: Sequence[float]) -> list[Markup]:
@@ -161,7 +172,7 @@ def _draw_curve(curve: Curve, index: int, axes: _SurvivalAxes, time_ticks: Seque
     sample = f"M8 {row_y - 4}h20"
 
     parts = [stroke(line + sample, COLOURS[index], width=1.8, dashes=DASHES[index % len(DASHES)])]
-    parts.append(text_at(33, row_y, curve.label))
+    parts.append(text_at(LABEL_X, row_y, curve.label))
     parts += [text_at(axes.x(time), row_y, at_risk_text(curve, time), "middle") for time in time_ticks]
     return parts
 

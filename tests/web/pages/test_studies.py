@@ -67,7 +67,7 @@ def test_the_page_shows_sites_statistics_and_results(viewer: TestClient, study: 
         assert text in said, text
     assert "had yet to check" not in said  # ill is yellow today, which says nothing about these results
     assert "1 – 7.33: suppressed; 7.33 – 13.7: 400" in page and "&lt; 5: -0.25; ≥ 5: +0.50" in page
-    assert re.findall(r'class="forest".*? width="(\d+)"', page) == ["320", "780"]  # the first is for phones
+    assert re.findall(r'class="forest".*? width="(\d+)"', page) == ["320", "791"]  # the first is for phones
     assert "<b>Cholesterol" not in page and not flaws(page, "en")
 
 
