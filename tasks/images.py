@@ -139,7 +139,7 @@ class Images(Classifier):
         """Also accept the column `labels`, as many data sets of Hugging Face call it."""
         rows = super().with_label_column(rows, problems)
         has_label = "label" in self.renamed_columns() or find(rows.columns, "label")
-        if has_label or self.outcome != "class" or "labels" not in rows.columns:
+        if has_label or not self._outcome.has_one_class or "labels" not in rows.columns:
             return rows
         return with_renamed_column(rows, "labels", "label")
 

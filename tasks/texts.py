@@ -142,7 +142,7 @@ class Texts(Classifier):
 
         names = self.renamed_columns()
         columns = str(names.get("label", "label")), str(names["text"])
-        may_end_in_label = self.outcome == "class" and columns in (("label", "text"), ("2", "1"))
+        may_end_in_label = self._outcome.has_one_class and columns in (("label", "text"), ("2", "1"))
         read_otherwise = partial(self._read_table_or_lines, table)
         if may_end_in_label:
             return final_labels_or_rows(table, columns, self.site_labels.is_known, read_otherwise, problems)
@@ -228,7 +228,8 @@ class Texts(Classifier):
             tables = fitting_files(tables, Pattern(self.pattern), problems)
         rows_by_name = {table.name: self.labelled_rows(table.files[0], problems) for table in tables}
         label_column = str(self.renamed_columns().get("label", "label"))
-        if self.outcome == "class" and not any(find(rows.columns, label_column) for rows in rows_by_name.values()):
+        has_labels = any(find(rows.columns, label_column) for rows in rows_by_name.values())
+        if self._outcome.has_one_class and not has_labels:
             tables = self.labelled_files(folder, lambda _: tables, problems) or tables
             problems.errors.pop(NO_LABEL_IN_PATH, None)  # the missing column is reported instead
 

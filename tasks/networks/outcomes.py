@@ -5,6 +5,7 @@ B = examples, C = classes or findings
 
 from __future__ import annotations
 
+import copy
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -19,6 +20,7 @@ from torch.nn import functional as F
 
 from murmur import CheckResult
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.metrics import MAJORITY
 from murmur.tables.columns import YES_NO, Column
 from murmur.tables.grid import clean
 from murmur.tables.remedies import SettingNeeded
@@ -51,8 +53,23 @@ IGNORE_LABEL = "list it in the option ignore to leave its cases out"
 OTHER_ZEROS = "a label has other zeros than its class", AS_IN_RECIPE
 
 
+class _Probabilities:
+    """An outcome that the model predicts as logits. Any head suits it, and is trained and exported as it is."""
+
+    __slots__ = ()
+
+    def check_head(self, head: nn.Linear) -> None:
+        pass
+
+    def head_factor(self, head: nn.Linear) -> float:
+        return 1.0  # cross entropy has a bounded gradient
+
+    def for_export(self, model: nn.Module) -> nn.Module:
+        return model
+
+
 @dataclass(frozen=True, slots=True)
-class Class:
+class Class(_Probabilities):
     """Each case has exactly one of the classes, in its column `label`.
 
     Attributes:
@@ -62,6 +79,7 @@ class Class:
 
     problem_type: ClassVar[str] = "single_label_classification"  # its name in transformers
     activation: ClassVar[str] = ".softmax(0)"  # from one case's logits to its prediction, for the model card
+    has_one_class: ClassVar[bool] = True  # for each case, so that a path, a tick or `label_map` can name it
     columns: ClassVar[tuple[str, ...]] = ("label",)
 
     names: tuple[str, ...]
@@ -105,6 +123,14 @@ class Class:
     def metrics(self, logits_BC: Tensor, target_B: Tensor) -> Metrics:
         return {"accuracy": ((logits_BC.argmax(1) == target_B).sum(), len(target_B))}
 
+    def majority_answer(self, targets: Sequence[int]) -> int:
+        counts = Counter(targets)
+        return max(counts, key=counts.__getitem__)
+
+    def majority_metrics(self, answer: int, target_B: Tensor) -> Metrics:
+        """Return the accuracy of a model that always gives the `majority_answer`."""
+        return {MAJORITY: ((target_B == answer).sum(), len(target_B))}
+
     def predictions(self, logits_BC: Tensor, target_B: Tensor) -> tuple[str, Tensor, Tensor]:
         return "classes", logits_BC, target_B
 
@@ -116,7 +142,7 @@ class Class:
 
 
 @dataclass(frozen=True, slots=True)
-class Findings:
+class Findings(_Probabilities):
     """Each case has any number of the findings. Each has a column, or else the column `label` lists them.
 
     Attributes:
@@ -128,6 +154,7 @@ class Findings:
 
     problem_type: ClassVar[str] = "multi_label_classification"
     activation: ClassVar[str] = ".sigmoid()"
+    has_one_class: ClassVar[bool] = False
 
     names: tuple[str, ...]
     weights: tuple[float, ...]
@@ -211,6 +238,15 @@ class Findings:
         is_right_BC = (logits_BC > 0).float() == target_BC  # never for a cell without a label
         return {"accuracy": (is_right_BC.sum(), self.count(target_BC))}
 
+    def majority_answer(self, targets: Sequence[tuple[float, ...]]) -> Tensor:
+        """Return for each finding 1 if most of the labelled cases have it, and otherwise 0."""
+        target_BC = torch.tensor(targets)
+        return ((target_BC == 1).sum(0) > (target_BC == 0).sum(0)).float()
+
+    def majority_metrics(self, answer_C: Tensor, target_BC: Tensor) -> Metrics:
+        is_right_BC = target_BC == answer_C.to(target_BC.device)  # never for a cell without a label
+        return {MAJORITY: (is_right_BC.sum(), self.count(target_BC))}
+
     def predictions(self, logits_BC: Tensor, target_BC: Tensor) -> tuple[str, Tensor, Tensor]:
         return "findings", logits_BC, target_BC.masked_fill(target_BC == NOT_LABELLED, math.nan)
 
@@ -232,6 +268,7 @@ class Number:
 
     problem_type: ClassVar[str] = "regression"
     activation: ClassVar[str] = ""
+    has_one_class: ClassVar[bool] = False
     columns: ClassVar[tuple[str, ...]] = ("label",)
 
     names: tuple[str, ...]
@@ -282,6 +319,12 @@ class Number:
         errors_B1 = (output_B1.float() - target_B1) * self.scale
         return {"mae": (errors_B1.abs().sum(), len(errors_B1)), "mse": (errors_B1.square().sum(), len(errors_B1))}
 
+    def majority_answer(self, targets: Sequence[tuple[float]]) -> None:
+        return None
+
+    def majority_metrics(self, answer: None, target_B1: Tensor) -> Metrics:
+        return {}
+
     def predictions(self, output_B1: Tensor, target_B1: Tensor) -> tuple[str, Tensor, Tensor]:
         return "regression", self._in_units(output_B1), self._in_units(target_B1)
 
@@ -290,11 +333,29 @@ class Number:
         for number in self._in_units(output_B1).flatten().tolist():
             yield [float(f"{number:.7g}")]
 
+    def check_head(self, head: nn.Linear) -> None:
+        """Raise OperatorError if the head has no bias, to which an export adds the range's middle."""
+        if "bias" not in head.state_dict():
+            raise OperatorError("a number needs a head with a bias: choose an encoder such as BERT").without_data()
+
+    def head_factor(self, head: nn.Linear) -> float:
+        """Return the factor on the head's features, which is 1 / sqrt(their number).
+
+        SGD on a squared error diverges if the learning rate times the features' squared norm exceeds about 1. That
+        norm is 2,700 for dinov2-small, and 3.5 with the factor.
+        """
+        return head.in_features**-0.5
+
     @torch.no_grad()
-    def convert_head(self, head: nn.Linear, factor: float) -> None:
-        """Change a head that was trained with `factor` on its output, so that it returns the number in its own unit."""
-        head.weight.mul_(factor * self.scale)
-        head.bias.mul_(factor * self.scale).add_(self.middle)
+    def for_export(self, model: nn.Module) -> nn.Module:
+        """Return a copy of a `PooledLogits` that predicts the number in its own unit."""
+        exported: Any = copy.deepcopy(model)
+        linear_layers = [layer for layer in exported.modules() if isinstance(layer, nn.Linear)]
+        head = linear_layers[-1]  # PEFT's trained copy of a head follows the frozen one
+        head.weight.mul_(exported.factor * self.scale)
+        head.bias.mul_(exported.factor * self.scale).add_(self.middle)
+        exported.factor = 1.0
+        return exported
 
     def _in_units(self, scaled: Tensor) -> Tensor:
         return scaled.cpu().double() * self.scale + self.middle
