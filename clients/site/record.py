@@ -14,16 +14,15 @@ from typing import Any, Literal
 
 from murmur.engine.task.job import Result
 from murmur.protocol.availability import Decision
-from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound
-from murmur.protocol.messages import OF_TRAINING, Assignment, Kind
+from murmur.protocol.messages import OF_TRAINING, Assignment
 from murmur.protocol.preparation import prepared_run
 from murmur.protocol.reasons import Why
-from murmur.protocol.recipes.rounds import MAX_WEIGHT, NARROW_MAX_WEIGHT
 from murmur.protocol.run_kinds import RunKind
 
 from .outgoing import OutgoingMessages
 from .record_file import RecordFile, utc_now
+from .terms import covers, terms_of
 
 FILE = "record.sqlite"
 
@@ -71,54 +70,6 @@ class Consent:
     state: Decision
     asked_at: str
     decided_at: str | None
-
-
-def terms_of(
-    assignment: Assignment, *, with_lr: bool = False, with_optimizer: bool = True, with_script: bool = True
-) -> str:
-    """Return a digest of what a site agrees to: all of a run's settings, and whether its updates are masked.
-
-    An approval only holds for assignments with the same digest. So that it lasts for a whole run:
-
-    - A study's analysis is identified by its file and its options. Its rounds send different sums, but these decide all
-      of them.
-    - An adaptive clipping bound and the learning rate are excluded, because they change between rounds. `with_lr`
-      gives the digest under which release 0.3.0 and earlier ones stored a decision.
-    - Until a run has its first model, its task may still bring an optimizer. A decision at that time is stored
-      without `with_optimizer`, and so without the variant of its method, which follows from the optimizer. Since
-      release 0.6.0, the same holds for its metrics and its epochs per round, which `with_script` leaves out.
-    - A task's SCAFFOLD with one sum and with two count as one, because an upgrade may change a run's.
-    - Both default caps of weights count as one, because the cohort decides which applies.
-    """
-    settings = assignment.settings()
-    is_masked = assignment.secure is not None
-    if assignment.custom and assignment.run_kind.rules.approved_once:
-        question = assignment.custom.model_dump(mode="json", include={"name", "sha256", "options"})
-        question |= {"task": assignment.task, "masked": is_masked, "dp": assignment.dp.mode}
-        return sha256_hex(canonical_json(question))
-
-    settings.pop("controls", None)  # each round has its own
-    if assignment.method.has_controls_in_version or (assignment.method.has_controls and not with_optimizer):
-        settings["algorithm"] = assignment.method.name
-    if assignment.dp.adaptive:
-        settings["dp"].pop("clip_norm")
-    if not with_lr:
-        settings["train"].pop("lr")
-    if not with_optimizer:
-        for name in ("optimizer", "precision", "overrides", "total_epochs", "first_passes"):
-            settings["train"].pop(name, None)
-    if not with_script:
-        settings.pop("metrics")
-        settings["train"].pop("epochs")
-        settings["task_sha256"] = assignment.task_sha256
-    max_weight = NARROW_MAX_WEIGHT if assignment.max_weight == MAX_WEIGHT else assignment.max_weight
-    terms = {**settings, "task": assignment.task, "max_weight": max_weight, "masked": is_masked}
-    return sha256_hex(canonical_json(terms))
-
-
-def _terms_of_preparation(request: Assignment) -> str:
-    """Return the terms of a request in round 0, whose approval also covers the run's shared values."""
-    return terms_of(request, with_optimizer=request.train.sets("optimizer"), with_script=False)
 
 
 class Record:
@@ -200,32 +151,19 @@ class Record:
 
     def consent(self, assignment: Assignment) -> Decision:
         """Return the decision about this run with these settings. The first call records that one is needed."""
-        whole_terms = terms_of(assignment)
-        early_terms = terms_of(assignment, with_optimizer=False)
-        older_terms = terms_of(assignment, with_lr=True)
-        prepared_terms = [terms_of(assignment, with_optimizer=has, with_script=False) for has in (False, True)]
-        terms = whole_terms
-        if assignment.preparation:
-            terms = _terms_of_preparation(assignment)
-        elif assignment.kind is Kind.CREATE and not assignment.train.sets("optimizer"):
-            terms = early_terms
-
         inherited = self._consent_of_prepared_run(assignment)
         if inherited == "denied":
             return inherited
         with self.file.write() as sql:
-            # A waiting request of round 0 mentions shared values, so a later request gets its own question.
-            query = (
-                "SELECT state FROM consent WHERE run = ? AND (terms IN (?, ?, ?, ?) OR terms IN (?, ?) AND state != "
-                "'waiting') ORDER BY rowid DESC LIMIT 1"
-            )
-            matching = (assignment.run, terms, whole_terms, early_terms, older_terms, *prepared_terms)
-            if row := sql.execute(query, matching).fetchone():
-                return row[0]
+            query = "SELECT terms, state FROM consent WHERE run = ? ORDER BY rowid DESC"
+            for terms, state in sql.execute(query, (assignment.run,)).fetchall():
+                if covers(terms, assignment, is_decided=state != "waiting"):
+                    return state
+
             now = utc_now()
             sql.execute(
                 "INSERT INTO consent (run, terms, state, asked_at, decided_at) VALUES (?, ?, ?, ?, ?)",
-                (assignment.run, terms, inherited, now, now if inherited == "approved" else None),
+                (assignment.run, terms_of(assignment), inherited, now, now if inherited == "approved" else None),
             )
         return inherited
 
@@ -245,7 +183,7 @@ class Record:
         has_same_code = request.model_dump(include=same_fields) == assignment.model_dump(include=same_fields)
         has_masks = assignment.secure is not None or request.secure is None
         query = "SELECT state FROM consent WHERE run = ? AND terms = ? ORDER BY rowid DESC LIMIT 1"
-        decisions = self.file.read(query, prepared, _terms_of_preparation(request))
+        decisions = self.file.read(query, prepared, terms_of(request))
         return decisions[0][0] if decisions and has_same_code and has_masks else "waiting"
 
     def decide(self, run: str, decision: Literal["approved", "denied"], terms: str = "") -> None:

@@ -9,7 +9,7 @@ import httpx
 
 from murmur.clients.agent.agent_state import AgentState
 from murmur.clients.settings import SitePolicy, write_settings
-from murmur.clients.site.record import terms_of
+from murmur.clients.site.terms import terms_of
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.recipes.privacy import Dp

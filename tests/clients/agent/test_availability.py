@@ -11,8 +11,9 @@ from murmur.clients.agent import agent as agent_module
 from murmur.clients.agent import availability, training
 from murmur.clients.agent.model_cache import MAX_CACHED_MODELS, ModelCache
 from murmur.clients.agent.turns import Turns
-from murmur.clients.site.record import Record, terms_of
+from murmur.clients.site.record import Record
 from murmur.clients.site.stop_switch import Switch
+from murmur.clients.site.terms import terms_of
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.engine.model.files import initial_model
 from murmur.engine.task.task import load_task

@@ -22,8 +22,8 @@ from murmur.clients.site.page_routes import _Site, site_app
 from murmur.clients.site.page_server import SitePage, new_link
 from murmur.clients.site.policy_text import describe_policy
 from murmur.clients.site.receipt import verify_receipt
-from murmur.clients.site.record import terms_of
 from murmur.clients.site.stop_switch import refusal
+from murmur.clients.site.terms import terms_of
 from murmur.privacy.dp.accounting import epsilon
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.algorithms import CustomAlgorithm, SentTensor

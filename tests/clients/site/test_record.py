@@ -15,8 +15,9 @@ from murmur.clients.agent import conversation as conversation_module
 from murmur.clients.identity import Identity
 from murmur.clients.site.message_kinds import KINDS, describe
 from murmur.clients.site.receipt import make_receipt, verify_receipt
-from murmur.clients.site.record import FILE, Record, terms_of
+from murmur.clients.site.record import FILE, Record
 from murmur.clients.site.run_requests import FOLDER, request_in_words
+from murmur.clients.site.terms import terms_of
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotFound, OperatorError, Unavailable
 from murmur.protocol.messages import Accepted, Kind
@@ -226,12 +227,21 @@ def test_a_decision_holds_when_the_learning_rate_changes(open_record, decision):
     assert len(record.consents()) == 1
 
 
+STORED_TERMS = {  # of `A`, as earlier releases stored them
+    "with the learning rate": "b86fb3b523833a23431537bd4d5e21609c6ca6a8920a531b7d24ef0707f06c44",
+    "in a round": "92afee4177fe6134b0b29691e36b7d98fc1aa125694545c3870d4883cab29a01",
+    "before the optimizer": "a55d109cc537add7ba6460d345969731bdf4beb31397671df42a02da3e681693",
+    "before the script": "58c7dc31652dfef5c14d4bb393b1c7fb45b89f2a8a4e3dbd61e9e61680b0f055",
+    "before both": "4c331364ada733780d13fda9a4a7a865a9830c9b49a7f761ebd7b0a546e1f6ec",
+}
+
+
+@pytest.mark.parametrize("form", STORED_TERMS)
 @pytest.mark.parametrize("decision", ["approved", "denied"])
-def test_a_decision_that_an_earlier_release_stored_still_holds(open_record, decision):
+def test_a_decision_that_an_earlier_release_stored_still_holds(open_record, decision, form):
     record = open_record()
-    terms_in_release_0_3 = "b86fb3b523833a23431537bd4d5e21609c6ca6a8920a531b7d24ef0707f06c44"
     with record.file.write() as sql:
-        sql.execute("INSERT INTO consent VALUES ('r', ?, ?, '', '')", (terms_in_release_0_3, decision))
+        sql.execute("INSERT INTO consent VALUES ('r', ?, ?, '', '')", (STORED_TERMS[form], decision))
     assert record.consent(A) == decision
     assert len(record.consents()) == 1
 

@@ -3,8 +3,9 @@
 import pytest
 
 from murmur.clients.settings import Settings
-from murmur.clients.site.record import Record, terms_of
+from murmur.clients.site.record import Record
 from murmur.clients.site.run_requests import request_in_words
+from murmur.clients.site.terms import terms_of
 from murmur.protocol.errors import Conflict
 from murmur.protocol.features import AUTO_STRATEGY
 from murmur.protocol.messages import Kind, Total

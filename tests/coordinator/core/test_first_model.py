@@ -10,7 +10,7 @@ import pytest
 
 from murmur.clients.settings import SitePolicy
 from murmur.clients.site.policy import check_assignment
-from murmur.clients.site.record import terms_of
+from murmur.clients.site.terms import covers, terms_of
 from murmur.coordinator.sinks.files import CsvSink
 from murmur.coordinator.sinks.following import send_events
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal, TooLarge
@@ -64,7 +64,7 @@ def test_the_site_judges_and_approves_the_terms_of_the_rounds_to_come(world: Wor
     agents[0].send(ONES)
     world.tick()
     first = agents[0].poll()
-    assert first is not None and first.round == 1 and terms_of(first) == terms_of(asked)
+    assert first is not None and first.round == 1 and covers(terms_of(asked), first, is_decided=True)
 
 
 def test_every_client_is_asked_before_the_run_fails_with_the_first_cause(world: World, agents: list[Agent]):
