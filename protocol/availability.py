@@ -19,38 +19,59 @@ ROUTE = "/v1/availability"
 REPEAT_S = 30.0  # time between two equal reports
 MOST_RUNS = 1000  # maximum number of runs in one report
 MOST_KEYS = 100  # maximum number of unconfirmed keys in one report
-BEHIND = "behind"  # the detail of a stop after the agent found its folder out of date
 Decision = Literal["waiting", "approved", "denied"]
+_BEHIND = "behind"  # the detail of a stop after the agent found its folder out of date
 _UNAPPROVED = {"waiting": Why.AWAITS_APPROVAL, "denied": Why.DENIED_AT_SITE}
 
 
 class Wait(Message):
     """Why a site is not working, as a code.
 
-    Attributes:
-        detail: For the code `hours`, when they begin. For `stopped`, `BEHIND` or nothing. For `busy`, since when
-            the job waits for the site's launcher, if it does. Otherwise the error, as far as the site shares it.
+    Earlier releases refuse further fields, so every code sends its one value as `detail`. The constructors below
+    write it, and `why` reads it.
     """
 
     code: Literal["stopped", "shut_down", "hours", "busy", "data", "file"]
     detail: Text = ""
 
+    @classmethod
+    def after_restore(cls) -> Wait:
+        """The agent has stopped itself, because it found its folder out of date."""
+        return cls(code="stopped", detail=_BEHIND)
+
+    @classmethod
+    def outside_hours(cls, next_start: str) -> Wait:
+        return cls(code="hours", detail=next_start)
+
+    @classmethod
+    def queued(cls, since: str) -> Wait:
+        """A job waits for the site's launcher."""
+        return cls(code="busy", detail=since)
+
+    @classmethod
+    def unfit_data(cls, error: str) -> Wait:
+        return cls(code="data", detail=error)
+
+    @classmethod
+    def missing_file(cls, error: str) -> Wait:
+        return cls(code="file", detail=error)
+
     @property
     def why(self) -> Reason:
         """The cause as a reason that pages can translate."""
-        if self.code == "hours":
-            return Why.OUTSIDE_HOURS(time=self.detail)
-        if self.code == "stopped" and self.detail == BEHIND:
-            return Why.SITE_BEHIND()
-        if self.code == "busy" and self.detail:
-            return Why.QUEUED(time=self.detail)
-        if self.code == "file":
-            return Why.FILE_MISSING(why=self.detail)
-        if self.code == "data":
-            problems = read(self.detail).values.get("problems", self.detail)
-            return Why.DATA_UNFIT(problems=problems)
-        without_detail = {"stopped": Why.STOPPED_BY_STAFF, "shut_down": Why.AGENT_SHUT_DOWN, "busy": Why.BUSY}
-        return without_detail[self.code]()
+        match self.code, self.detail:
+            case "stopped", cause:
+                return Why.SITE_BEHIND() if cause == _BEHIND else Why.STOPPED_BY_STAFF()
+            case "shut_down", _:
+                return Why.AGENT_SHUT_DOWN()
+            case "hours", next_start:
+                return Why.OUTSIDE_HOURS(time=next_start)
+            case "busy", queued_since:
+                return Why.QUEUED(time=queued_since) if queued_since else Why.BUSY()
+            case "data", error:
+                return Why.DATA_UNFIT(problems=read(error).values.get("problems", error))
+            case "file", error:
+                return Why.FILE_MISSING(why=error)
 
 
 class Availability(Message):

@@ -9,16 +9,18 @@ MurmurError
 │   │   └── NotApproved         enrolled, an admin has not approved the key yet
 │   ├── NotFound
 │   ├── Conflict                contradicts something already accepted
-│   ├── WrongOffset             an upload continues at `offset`
+│   │   └── WrongOffset         an upload continues at `offset`
 │   ├── TooLate                 the round continued without it
 │   ├── TooLarge
 │   ├── BadRequest              malformed body
+│   ├── TooManyTries            too many attempts; nothing was checked (429)
 │   └── BadUpdate               an invalid update
 │       └── SumTooLarge         a masked sum that may have wrapped; repeated with more bits
 ├── PrivacyRefusal              continuing could reveal private data (see `privacy`)
 ├── OperatorError               invalid settings or files; the message says what to change
 │   ├── StorageDenied           the storage denies access; continues once it is granted (507)
 │   ├── NoTrainingData          a site has only test data, and the round can't take it
+│   ├── ValuesMissing           the code needs a shared value that the sites have yet to compute
 │   └── ContractViolated        a site's data isn't what the task declares: units, columns, codes
 ├── Unavailable                 starting, stopping or overloaded; retry later (503)
 │   └── StorageFull             disk full; continues once there is space (507)

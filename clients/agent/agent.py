@@ -235,7 +235,7 @@ class Agent:
                 elif previous_code == "stopped":
                     log.warning("resumed by the site")
                 elif wait and code == "hours":
-                    log.info("outside the site's hours", extra={"until": wait.detail})
+                    log.info("outside the site's hours", extra={"until": wait.why.values["time"]})
             previous_code = code
 
             for conversation, _ in list(self._conversations.values()):

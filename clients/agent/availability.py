@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
-from murmur.protocol.availability import BEHIND, MOST_RUNS, REPEAT_S, ROUTE, Availability, Decision, OpenRuns, Wait
+from murmur.protocol.availability import MOST_RUNS, REPEAT_S, ROUTE, Availability, Decision, OpenRuns, Wait
 from murmur.protocol.errors import ContractViolated, MurmurError, NotFound
 
 from ..hours import local_time_text, next_start
@@ -70,11 +70,11 @@ class Reporter:
     def site_wait(self) -> Wait | None:
         """Return why no job may run now, or None if the site may work."""
         if stop := self._switch.stopped():
-            return Wait(code="stopped", detail=BEHIND) if stop.is_after_restore else Wait(code="stopped")
+            return Wait.after_restore() if stop.is_after_restore else Wait(code="stopped")
         if self.shutting_down:
             return Wait(code="shut_down")
         begins = next_start(self._policy().hours, self._policy().timezone, time.time())
-        return Wait(code="hours", detail=begins) if begins else None
+        return Wait.outside_hours(begins) if begins else None
 
     def waits_after(self, run: str, error: MurmurError) -> bool:
         """Return whether a job should wait after this error instead of failing. If so, report the wait from now on.
@@ -84,16 +84,16 @@ class Reporter:
         """
         cause = error.kind if isinstance(error, TrainerFailed) else error.facts.get("cause")
         if isinstance(error, ContractViolated):
-            code = "data"
+            make_wait = Wait.unfit_data
         elif cause in _FILE_ERRORS:
-            code = "file"
+            make_wait = Wait.missing_file
         else:
             return False
         if not self.coordinator_accepts_reports:
             return False
 
         _, detail = describe(error, share=self._policy().share_errors)
-        self._data_problem_by_run[run] = Wait(code=code, detail=detail), time.monotonic()
+        self._data_problem_by_run[run] = make_wait(detail), time.monotonic()
         return True
 
     def clear_wait(self, run: str) -> None:
@@ -117,9 +117,7 @@ class Reporter:
             if time.monotonic() - tried_at < UNFIT_S
         }
         run_waits |= {run: Wait(code="busy") for run in sorted(self._turns.waiting_runs())}
-        run_waits |= {
-            run: Wait(code="busy", detail=since) for run, since in self._launcher_wait_start_by_run.copy().items()
-        }
+        run_waits |= {run: Wait.queued(since) for run, since in self._launcher_wait_start_by_run.copy().items()}
         run_waits |= {run: Wait(code="stopped") for run in sorted(self.left_runs)}
 
         decisions: dict[str, Decision] | None = None

@@ -1,7 +1,9 @@
 import copy
+import re
 
 import pytest
 
+from murmur.protocol import errors
 from murmur.protocol.errors import (
     BadUpdate,
     InternalError,
@@ -30,6 +32,16 @@ def test_an_error_comes_back_from_its_problem_document_as_it_went(kind):
     found = from_problem(error.problem())
     assert type(found) is kind
     assert (found.detail, found.facts, str(found)) == ("7 of 9 bytes", {"offset": 7}, "7 of 9 bytes")
+
+
+def test_the_tree_in_the_docstring_has_each_class_below_its_parent():
+    parents = {}
+    ancestors = ["MurmurError"]
+    for branches, name in re.findall(r"^([│ ]*[├└]── )(\w+)", errors.__doc__, re.MULTILINE):
+        depth = len(branches) // 4
+        parents[name] = ancestors[depth - 1]
+        ancestors[depth:] = [name]
+    assert parents == {kind.__name__: kind.__base__.__name__ for kind in (*OURS[1:], PrivacyRefusal)}
 
 
 def test_each_code_names_one_class():
