@@ -1,6 +1,12 @@
-"""Continuing a run that has ended, from its last version. Its history, server state and privacy ledger stay."""
+"""Continuing a run that has ended, from its last version. Its history, server state and privacy ledger stay.
+
+This is the one place that changes past events. Programs of all releases read a run's events until the first final
+state, so an end that no longer holds must not look like one. The audit log is only appended to.
+"""
 
 from __future__ import annotations
+
+from typing import Any
 
 from sqlalchemy import delete, func, select, update
 
@@ -16,6 +22,10 @@ from .tables import attempt, event, manifest, round_, run, version
 from .tallies import subtract_run
 
 STOPPED_EARLY = "the recipe's [stop] ended this run early"
+
+# The event of an earlier end gets a state that is not final, and keeps its own under another key. Both are stored.
+EARLIER_END = "ended"
+FINAL_STATE_KEY = "as"
 
 
 class Reopening:
@@ -60,19 +70,8 @@ class Reopening:
                     raise no_more_rounds(STOPPED_EARLY, run_id, last_version)
                 details |= _train_instead(transaction, run_id, last_round.n)
 
-            not_paused = {"held_by": None, "held_why": ""}
-            values = {"state": "running", "finished_at": None, **not_paused, **reason_fields("")}
-            new_recipe = row.recipe | {"rounds": recipe.rounds}
-            if recipe.train.total_epochs:
-                new_recipe["train"] = row.recipe["train"] | {"total_epochs": recipe.train.total_epochs}
-            transaction.execute(update(run).where(run.c.id == run_id).values(recipe=new_recipe, **values))
-            this_round = update(round_).where(round_.c.run == run_id, round_.c.n == last_round.n)
-            transaction.execute(this_round.values(closed_at=None))
-            earlier_attempts = update(attempt).where(attempt.c.run == run_id, attempt.c.round == last_round.n)
-            transaction.execute(earlier_attempts.values(excused=True))
-
-            # Rewrite the event of the earlier end, so that readers of the event log do not stop there.
-            _mark_end_as_passed(transaction, run_id, last_version)
+            _set_running(transaction, run_id, _with_rounds_of(recipe, row.recipe), last_round.n)
+            _mark_as_earlier_end(transaction, run_id, last_version)
             transaction.append_event("run", run_id, state="running", by=by, rounds=recipe.rounds)
             open_attempt(transaction, run_id, last_round.n, last_round.attempt + 1)
             append_audit_entry(transaction, "run resumed", run_id, by=by, **details)
@@ -81,8 +80,8 @@ class Reopening:
         """Return the versions with which a run had finished before it got more rounds, newest first."""
         query = select(event.c.data).where(event.c.run == run_id, event.c.kind == "run").order_by(event.c.id.desc())
         with self._db.read() as connection:
-            events = connection.scalars(query)  # `_mark_end_as_passed` adds "as" and "version" to those of earlier ends
-            return [facts["version"] for facts in events if facts.get("as") == "finished" and "version" in facts]
+            finishes = [facts for facts in connection.scalars(query) if facts.get(FINAL_STATE_KEY) == "finished"]
+        return [facts["version"] for facts in finishes if "version" in facts]
 
 
 def no_more_rounds(cause: str, run_id: str, last_version: int) -> Conflict:
@@ -93,13 +92,30 @@ def no_more_rounds(cause: str, run_id: str, last_version: int) -> Conflict:
     )
 
 
-def _mark_end_as_passed(transaction: Transaction, run_id: str, last_version: int) -> None:
-    """Rewrite the event of the run's end, because programs that read its events from the start would stop there."""
+def _with_rounds_of(recipe: Recipe, stored_recipe: dict[str, Any]) -> dict[str, Any]:
+    """Return a run's stored recipe with the length that `recipe` gives it."""
+    changed = stored_recipe | {"rounds": recipe.rounds}
+    if recipe.train.total_epochs:
+        changed["train"] = stored_recipe["train"] | {"total_epochs": recipe.train.total_epochs}
+    return changed
+
+
+def _set_running(transaction: Transaction, run_id: str, recipe: dict[str, Any], n: int) -> None:
+    """Make a run and its round n open again, and excuse that round's earlier attempts."""
+    not_paused = {"held_by": None, "held_why": ""}
+    values = {"state": "running", "finished_at": None, **not_paused, **reason_fields("")}
+    transaction.execute(update(run).where(run.c.id == run_id).values(recipe=recipe, **values))
+    transaction.execute(update(round_).where(round_.c.run == run_id, round_.c.n == n).values(closed_at=None))
+    transaction.execute(update(attempt).where(attempt.c.run == run_id, attempt.c.round == n).values(excused=True))
+
+
+def _mark_as_earlier_end(transaction: Transaction, run_id: str, last_version: int) -> None:
+    """Rewrite the event of the run's end, and note in it the version with which the run ended."""
     run_events = select(event.c.id, event.c.data).where(event.c.run == run_id, event.c.kind == "run")
     for event_id, facts in transaction.execute(run_events).all():
         if facts["state"] in OVER:
-            passed = {"state": "ended", "as": facts["state"], "version": last_version}
-            transaction.execute(update(event).where(event.c.id == event_id).values(data=facts | passed))
+            marks = {"state": EARLIER_END, FINAL_STATE_KEY: facts["state"], "version": last_version}
+            transaction.execute(update(event).where(event.c.id == event_id).values(data=facts | marks))
 
 
 def _train_instead(transaction: Transaction, run_id: str, n: int) -> dict[str, str]:
