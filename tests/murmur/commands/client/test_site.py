@@ -12,12 +12,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from murmur.clients.agent.process import agent_pid
 from murmur.clients.agent.work_folders import WorkStore
+from murmur.clients.checks import status
 from murmur.clients.identity import create_identity, load_identity
 from murmur.clients.settings import load_settings
+from murmur.clients.site import systemd
 from murmur.clients.site.record import Record
 from murmur.commands.client import consent, site
-from murmur.commands.client.site import agent_pid
 from murmur.engine.task.check_result import Report, green, yellow
 from murmur.protocol.messages import Progress
 
@@ -69,8 +71,8 @@ def test_a_status_is_exit_code_one_unless_the_client_takes_part(
         pending = yellow("coordinator", "it has not approved this client yet", "wait")
         report.add(pending if missing == "coordinator" else green("coordinator", "it answers"))
 
-    monkeypatch.setattr(site, "check_connection", reached)
-    monkeypatch.setattr(site, "agent_pid", lambda _: None if missing == "agent" else 1)
+    monkeypatch.setattr(status, "check_connection", reached)
+    monkeypatch.setattr(status, "agent_pid", lambda _: None if missing == "agent" else 1)
     if missing == "stopped":
         murmur("client", "stop", "--dir", client)
     assert murmur("client", "status", "--dir", client).code == (1 if missing else 0)
@@ -102,7 +104,7 @@ def test_the_service_can_use_the_folders_of_its_settings_and_a_gpu(client: Path)
 
 
 def test_the_service_shares_temporary_folders_only_if_it_needs_one(client: Path, monkeypatch):
-    monkeypatch.setattr(site, "TEMPORARY_FOLDERS", (Path("/var/tmp"),))  # the test itself may be in /tmp
+    monkeypatch.setattr(systemd, "TEMPORARY_FOLDERS", (Path("/var/tmp"),))  # the test itself may be in /tmp
     assert "PrivateTmp=yes" in murmur("client", "service", "--dir", client).out
 
     settings = client / "client.toml"
@@ -183,9 +185,9 @@ def test_the_status_shows_current_work_and_transfers_nothing(client: Path, monke
     settings.workdir.mkdir()
     work = WorkStore(settings.workdir, resume=True).create(A, "digest")
     work.note_progress(A, Progress(phase="uploading", bytes=10_000_000))
-    monkeypatch.setattr(site, "agent_pid", lambda directory: 4711)
+    monkeypatch.setattr(status, "agent_pid", lambda directory: 4711)
     asked = dict[str, object]()
-    monkeypatch.setattr(site, "check_connection", lambda settings, report, **how: asked.update(how))
+    monkeypatch.setattr(status, "check_connection", lambda settings, report, **how: asked.update(how))
     shown = " ".join(murmur("client", "status", "--dir", client).out.split())
     assert f"run {A.run}, round {A.round}: uploading, 10.0 MB" in shown
     assert asked == {"bandwidth": False}
