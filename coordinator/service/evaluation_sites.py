@@ -204,8 +204,8 @@ class EvaluationSites:
             remedy = f"upgrade the agents of {_joined(refusers)}, which can't read the sites' answers about totals"
         elif origin and new_pool and not can_be_asked:
             command = _one_more_round(origin, new_pool)
-            remedy = f"train one more round with {_joined(new_pool)}, and evaluate that run: `{command}`"
-            return Conflict(f"{cause}: {remedy}", command=command)
+            advice = f"{cause}: train one more round with {_joined(new_pool)}, and evaluate that run"
+            return Conflict(f"{advice}: `{command}`", advice=advice, command=command)
         elif sites <= self._sites.keys():
             remedy = _ask_to_agree(sites, "yes" if exposed else "coordinator")
         elif protected:

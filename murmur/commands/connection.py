@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Data = Annotated[Path | None, typer.Option("--data", help="data folder of a coordinator on this machine")]
 
 
-def connected(data: Path | None) -> Any:
+def connected(data: Path | None) -> Client:
     """Return a `Client` for the coordinator that --data or the environment selects."""
     from murmur.client import Client, find_access
 
@@ -33,9 +33,10 @@ def naming_data_in_remedy(data: Path | None) -> Generator[None]:
     try:
         yield
     except MurmurError as error:
-        if data and (command := error.facts.get("command")):
-            error.detail = error.detail.replace(command, f"{command} {command_line(data=data)}")
-        raise
+        if not data or "advice" not in error.facts:
+            raise
+        command = f"{error.facts['command']} {command_line(data=data)}"
+        raise type(error)(f"{error.facts['advice']}: `{command}`") from None
 
 
 @contextmanager

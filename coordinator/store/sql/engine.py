@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Engine, ExceptionContext, create_engine, event, func, select
 from sqlalchemy.engine import URL, make_url
@@ -38,7 +38,7 @@ def open_engine(url: str) -> Engine:
     if parsed.get_backend_name() != "sqlite":
         raise OperatorError(f"{parsed.get_backend_name()} is not supported: use a sqlite:/// or postgresql:// URL")
     if problem := sqlite_version_problem():
-        raise OperatorError(problem)
+        raise OperatorError(f"{problem.cause}: {problem.remedy}")
     return _sqlite_engine(parsed)
 
 
@@ -67,14 +67,19 @@ def wait_for_server(engine: Engine) -> None:
             time.sleep(1)
 
 
-def sqlite_version_problem() -> str:
-    """Return why this Python's SQLite can't be used, with advice; an empty string if it can."""
+class VersionProblem(NamedTuple):
+    cause: str
+    remedy: str
+
+
+def sqlite_version_problem() -> VersionProblem | None:
+    """Return why this Python's SQLite can't be used, or None if it can."""
     if sqlite3.sqlite_version_info >= MIN_SQLITE_VERSION:
-        return ""
+        return None
     major, minor = MIN_SQLITE_VERSION
-    return (
-        f"this Python has SQLite {sqlite3.sqlite_version}, {major}.{minor} or newer is needed: use a Python "
-        "that brings its own, as those of uv and conda do, or PostgreSQL (--database)"
+    return VersionProblem(
+        cause=f"this Python has SQLite {sqlite3.sqlite_version}, {major}.{minor} or newer is needed",
+        remedy="use a Python that brings its own, as those of uv and conda do, or PostgreSQL (--database)",
     )
 
 

@@ -118,7 +118,7 @@ def check_coordinator(settings: Settings) -> Iterator[CheckResult]:
     """Check a coordinator's database, disk and certificate, and whether it responds."""
     from murmur.commands.doctor.machine_report import check_disk, network_file_system
 
-    yield from _report_database_errors(lambda: database(settings.database_url, settings.data))
+    yield from _report_database_errors(lambda: check_database(settings.database_url, settings.data))
     if settings.data.exists():
         yield check_disk(settings.data, "coordinator's disk")
         if not settings.database and (file_system := network_file_system(settings.data)):
@@ -130,7 +130,7 @@ def check_coordinator(settings: Settings) -> Iterator[CheckResult]:
 
     chain = settings.tls_cert or settings.data / "tls" / "server.pem"
     if chain.exists():
-        yield certificate(chain, self_issued=settings.tls_cert is None)
+        yield check_certificate(chain, self_issued=settings.tls_cert is None)
 
     try:
         access = json.loads((settings.data / "operator.json").read_text())
@@ -150,7 +150,7 @@ def _report_database_errors(check: Callable[[], Iterator[CheckResult]]) -> Itera
         yield red("database", f"cannot be read: {reason}", "check that it is running and that the URL is correct")
 
 
-def database(url: str, data: Path | None = None) -> Iterator[CheckResult]:
+def check_database(url: str, data: Path | None = None) -> Iterator[CheckResult]:
     """Check that the schema is this release's, and that SQLite is recent and uses a write-ahead log. Change nothing."""
     from sqlalchemy import create_engine
     from sqlalchemy.engine import make_url
@@ -159,9 +159,8 @@ def database(url: str, data: Path | None = None) -> Iterator[CheckResult]:
 
     parsed_url = make_url(url)
     if parsed_url.get_backend_name() == "sqlite":
-        if complaint := sqlite_version_problem():
-            problem, _, remedy = complaint.partition(": ")
-            yield red("database", problem, remedy)
+        if problem := sqlite_version_problem():
+            yield red("database", problem.cause, problem.remedy)
 
         read_only_uri = f"{Path(parsed_url.database or '').absolute().as_uri()}?mode=ro"
         with closing(sqlite3.connect(read_only_uri, uri=True)) as sqlite:
@@ -176,10 +175,10 @@ def database(url: str, data: Path | None = None) -> Iterator[CheckResult]:
         with engine.connect() as connection:
             revision = connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar_one()
         engine.dispose()
-    yield schema(revision, data)
+    yield check_schema(revision, data)
 
 
-def schema(current: str, data: Path | None = None) -> CheckResult:
+def check_schema(current: str, data: Path | None = None) -> CheckResult:
     """Compare a database's schema revision with the one that this release needs. `data` is for the remedy."""
     from murmur.coordinator.store.sql.migrate import revisions
 
@@ -196,7 +195,7 @@ def schema(current: str, data: Path | None = None) -> CheckResult:
     return red("database", f"schema {current} is from a newer release", "install the newer release again")
 
 
-def certificate(chain: Path, *, self_issued: bool) -> CheckResult:
+def check_certificate(chain: Path, *, self_issued: bool) -> CheckResult:
     """Check when the server's certificate expires. With `self_issued`, the coordinator issued it and renews it."""
     from cryptography import x509
 

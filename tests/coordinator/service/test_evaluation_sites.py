@@ -1,9 +1,11 @@
 """Which sites an evaluation pools after they have changed, by their answers about totals. Each remedy is followed."""
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from murmur.commands.connection import naming_data_in_remedy
 from murmur.coordinator.core.algorithms import Algorithms, begin
 from murmur.coordinator.store.results import add_metrics
 from murmur.coordinator.store.run_steps import add_version, end_run
@@ -112,6 +114,10 @@ def test_the_model_of_a_site_that_left_needs_one_more_round(sites: Consortium):
         sites.pool(run)
     changes = """--set rounds=1 --set 'cohort.clients=["a","b","c"]' --set cohort.min=3"""
     assert f"`murmur run clone {run} {changes} --init {run}@0`" in refusal.value.detail
+
+    with pytest.raises(Conflict) as with_data, naming_data_in_remedy(Path("study")):
+        raise refusal.value
+    assert with_data.value.detail == refusal.value.detail.replace("@0`", "@0 --data study`")
 
 
 @pytest.mark.parametrize("wanted", [{}, {"sites": [*"abc"]}])

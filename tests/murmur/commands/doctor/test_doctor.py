@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from murmur.commands.doctor.command import certificate, check_responds, database, schema
+from murmur.commands.doctor.command import check_certificate, check_database, check_responds, check_schema
 from murmur.commands.doctor.machine_report import check_disk, check_memory, network_file_system
 from murmur.coordinator import tls
 from murmur.coordinator.store import Store
@@ -87,23 +87,23 @@ def test_a_network_file_system_is_known_by_the_innermost_mount():
 def test_a_database_of_this_release_of_an_older_and_of_a_newer_one(tmp_path: Path):
     path = tmp_path / "murmur.db"
     Store(f"sqlite:///{path}", clock=lambda: 0.0).close()
-    (found,) = database(f"sqlite:///{path}")
+    (found,) = check_database(f"sqlite:///{path}")
     assert found.level == "green" and revisions()[0] in found.said
     older = min(revisions()[1] - {revisions()[0]})
-    assert schema(older).level == "yellow" and "migrates" in schema(older).todo
-    assert schema("9999").level == "red"
+    assert check_schema(older).level == "yellow" and "migrates" in check_schema(older).todo
+    assert check_schema("9999").level == "red"
     before = path.read_bytes()
-    [*database(f"sqlite:///{path}")]
+    [*check_database(f"sqlite:///{path}")]
     assert path.read_bytes() == before
     with pytest.raises(sqlite3.OperationalError):
-        [*database(f"sqlite:///{tmp_path / 'none.db'}")]
+        [*check_database(f"sqlite:///{tmp_path / 'none.db'}")]
     assert not (tmp_path / "none.db").exists()
 
 
 def test_an_old_sqlite_is_a_finding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     Store(f"sqlite:///{tmp_path / 'murmur.db'}", clock=lambda: 0.0).close()
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 34, 1))
-    old, schema = database(f"sqlite:///{tmp_path / 'murmur.db'}")
+    old, schema = check_database(f"sqlite:///{tmp_path / 'murmur.db'}")
     assert (old.level, schema.level) == ("red", "green") and "3.37 or newer is needed" in old.said
 
 
@@ -119,13 +119,13 @@ def test_a_file_that_is_not_a_database_is_a_finding_and_no_traceback(tmp_path: P
 def test_a_certificate_is_reported_before_it_expires(tmp_path: Path):
     now = dt.datetime.now(dt.UTC)
     fresh = tls.ensure(tmp_path / "fresh", ("localhost",), now=now)
-    assert certificate(fresh.chain, self_issued=True).level == "green"
+    assert check_certificate(fresh.chain, self_issued=True).level == "green"
     soon = tls.ensure(tmp_path / "soon", ("localhost",), now=now - (tls.SERVER_DAYS - 10) * DAY)
-    assert certificate(soon.chain, self_issued=True).level == "yellow"
+    assert check_certificate(soon.chain, self_issued=True).level == "yellow"
     over = tls.ensure(tmp_path / "over", ("localhost",), now=now - (tls.SERVER_DAYS + 1) * DAY)
-    found = certificate(over.chain, self_issued=False)
+    found = check_certificate(over.chain, self_issued=False)
     assert (found.level, found.todo) == ("red", "renew it and restart the coordinator")
-    assert "it renews the certificate" in certificate(over.chain, self_issued=True).todo
+    assert "it renews the certificate" in check_certificate(over.chain, self_issued=True).todo
 
 
 def test_a_folder_without_anything_says_how_to_begin(tmp_path: Path):
@@ -147,7 +147,7 @@ def test_a_database_of_an_older_release_is_upgraded_without_a_start(tmp_path: Pa
     old = sqlite3.connect(path)
     old.executescript((ROOT / "tests" / "fixtures" / "release-0.1.0" / "murmur.sql").read_text())
     old.close()
-    assert [f.level for f in database(f"sqlite:///{path}")] == ["yellow", "yellow"]  # for the journal, too
+    assert [f.level for f in check_database(f"sqlite:///{path}")] == ["yellow", "yellow"]  # for the journal, too
     assert f"database schema: {head}, before it was " in murmur(*migrate).out
-    assert [f.level for f in database(f"sqlite:///{path}")] == ["green"]
+    assert [f.level for f in check_database(f"sqlite:///{path}")] == ["green"]
     assert murmur(*migrate[:-1], tmp_path / "none").code == 1
