@@ -31,7 +31,7 @@ def test_a_run_shows_its_charts_and_escapes_what_others_named():
     found = parsed(html)
     assert len(found.findall(".//{*}svg")) >= 1 and "accuracy" in "".join(found.itertext())
     assert "1 of 4 rounds" in "".join(found.itertext())
-    assert ".murmur{" in html and "prefers-color-scheme" in html
+    assert ".murmur {" in html and "prefers-color-scheme" in html
     hostile = overview("http://x", RunPage(runs=(view(id="<b onclick=x>"),), total=1))
     assert "<b onclick" not in hostile and parsed(hostile).find(".//td").text == "<b onclick=x>"
 

@@ -9,11 +9,12 @@ import pytest
 from murmur.web.pages.rendering import STATIC
 
 CSS = (STATIC / "app.css").read_text()
+COLOURS = (STATIC / "colours.css").read_text()
 SCRIPT = (STATIC / "app.js").read_text()
 
 
 def colours(scheme: str) -> dict[str, str]:
-    light, dark = CSS.split("@media (prefers-color-scheme: dark)")
+    light, dark = COLOURS.split("@media (prefers-color-scheme: dark)")
     found = dict(re.findall(r"--([\w-]+): (#[0-9a-f]{6});", light))
     return found | (
         dict(re.findall(r"--([\w-]+): (#[0-9a-f]{6});", dark.split("\n}\n")[0])) if scheme == "dark" else {}
@@ -50,7 +51,7 @@ def test_black_on_white_is_the_largest_contrast() -> None:
 
 
 def test_style_and_script_fetch_nothing_from_elsewhere() -> None:
-    for source in (CSS, SCRIPT, (STATIC / "pictures.css").read_text()):
+    for source in (CSS, COLOURS, SCRIPT, (STATIC / "pictures.css").read_text()):
         assert not re.search(r"https?:|url\(|@import|import\(", re.sub(r"//.*|/\*.*?\*/", "", source))
 
 

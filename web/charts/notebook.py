@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from functools import cache
 from importlib import import_module
@@ -100,17 +99,5 @@ def _chart(name: str, pairs: Sequence[tuple[float, float]], ink: str) -> Markup:
 @cache
 def _style() -> Markup:
     """Return a style element with the pages' colours, for elements inside `.murmur`, and the styles of charts."""
-    # The first two `:root` rules of app.css have the colours of the light and the dark theme.
-    light, dark = re.findall(r":root \{(.*?)\}", (STATIC / "app.css").read_text(), re.DOTALL)[:2]
-    notebook_css = (
-        f".murmur{{{light} background:var(--surface);color:var(--ink);font-family:system-ui,sans-serif;"
-        "max-width:900px;padding:.2em 1em 1em}"
-        f"@media(prefers-color-scheme:dark){{.murmur{{{dark}}}}}"
-        ".murmur .charts{display:grid;grid-template-columns:repeat(auto-fit,minmax(320px,1fr));gap:1.2em}"
-        ".murmur figure{margin:0}.murmur span,.murmur caption{color:var(--ink-3)}.murmur figcaption b{color:var(--pen)}"
-        ".murmur td,.murmur th{text-align:left;padding:.2em 1em .2em 0}.murmur caption{text-align:left}"
-        ".murmur .result{margin:1em 0}.murmur .num{text-align:right}.murmur .warn{color:var(--warn)}"
-        ".murmur .scroll{overflow-x:auto}.murmur table.result{color:inherit;font-size:14px}"
-        ".murmur td.num{white-space:nowrap}.murmur .dim{color:var(--ink-2);font-size:13px}"
-    )
-    return Markup("<style>{}</style>").format(Markup(notebook_css + (STATIC / "pictures.css").read_text()))
+    sheets = [(STATIC / name).read_text() for name in ("colours.css", "notebook.css", "pictures.css")]
+    return Markup("<style>{}</style>").format(Markup("".join(sheets)))

@@ -146,7 +146,7 @@ def test_an_audit_log_is_searched_in_the_language_that_it_is_read_in(browse: Cal
 
 def test_the_language_is_chosen_by_a_button_and_kept(admin: TestClient) -> None:
     page = admin.get("/runs?state=failed").text
-    assert '<html lang="en">' in page and 'name="back" value="/runs?state=failed"' in page
+    assert '<html lang="en"' in page and 'name="back" value="/runs?state=failed"' in page
     answer = admin.post("/language", data={"language": "zh-Hans", "back": "/runs?state=failed"})
     assert (answer.status_code, answer.headers["location"]) == (303, "/runs?state=failed")
     assert "运行" in admin.get("/runs").text
