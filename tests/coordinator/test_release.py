@@ -1,4 +1,6 @@
-"""Upgrade from the previous release: its data folder, taken during two runs, leads to the right models.
+"""Upgrade from the first release, 0.1.0: its data folder, taken during two runs, leads to the right models.
+
+That takes every migration. `tests/e2e/test_upgrade.py` starts from a recent release.
 
 The models are known numbers, from the updates that `fixtures/make_release.py` and these tests send:
 
@@ -48,10 +50,10 @@ def postgres_template() -> str:
 @pytest.fixture
 def released(tmp_path: Path, database: str) -> tuple[str, dict[str, Any]]:
     """The URL of a database with the old release's rows, and its agents' state; blobs are in `tmp_path`."""
-    known = restore(tmp_path)
+    saved = restore(tmp_path)
     if database.startswith("postgresql"):
         copy_rows(tmp_path / "murmur.db", database)
-    return database, known
+    return database, saved
 
 
 def copy_rows(old: Path, url: str) -> None:
@@ -62,13 +64,13 @@ def copy_rows(old: Path, url: str) -> None:
     with target.begin() as c, source.connect() as rows:
         config.attributes["connection"] = c
         command.upgrade(config, "0001")
-        there, here = MetaData(), MetaData()
-        there.reflect(c)
-        here.reflect(rows)
-        for table in there.sorted_tables:
+        target_schema, source_schema = MetaData(), MetaData()
+        target_schema.reflect(c)
+        source_schema.reflect(rows)
+        for table in target_schema.sorted_tables:
             if table.name == "alembic_version":
                 continue
-            values = [dict(row) for row in rows.execute(select(here.tables[table.name])).mappings()]
+            values = [dict(row) for row in rows.execute(select(source_schema.tables[table.name])).mappings()]
             if values:
                 c.execute(insert(table), values)
         c.execute(text("SELECT setval(pg_get_serial_sequence('event', 'id'), (SELECT max(id) FROM event))"))
@@ -79,48 +81,49 @@ def copy_rows(old: Path, url: str) -> None:
 @pytest.fixture
 def upgraded(released: tuple[str, dict[str, Any]], tmp_path: Path) -> Iterator[tuple[World, dict[str, Any]]]:
     """This release's coordinator, started with the old folder a day later."""
-    url, known = released
+    url, saved = released
     world = World(tmp_path, url)
-    world.now = known["now"] + DAY_S
+    world.now = saved["now"] + DAY_S
     world.store.rounds.resume()
-    yield world, known
+    yield world, saved
     world.store.close()
 
 
 def revision(url: str) -> str:
     engine = create_engine(url.replace("postgresql://", "postgresql+psycopg://"))
     with engine.connect() as c:
-        found = c.scalar(text("SELECT version_num FROM alembic_version"))
+        number = c.scalar(text("SELECT version_num FROM alembic_version"))
     engine.dispose()
-    return str(found)
+    return str(number)
 
 
 def test_the_fixture_has_the_schema_of_its_release(released: tuple[str, dict[str, Any]]):
-    url, known = released
+    url, saved = released
     assert revision(url) == "0001"
     engine = create_engine(url)
-    assert "run" in inspect(engine).get_table_names() and known["plain"]["run"] == "run0"
+    assert "run" in inspect(engine).get_table_names() and saved["plain"]["run"] == "run0"
     engine.dispose()
 
 
-def test_runs_and_versions_of_the_previous_release_are_listed(upgraded: tuple[World, dict[str, Any]]):
+def test_runs_and_versions_of_the_first_release_are_listed(upgraded: tuple[World, dict[str, Any]]):
     """Their tasks, results and order are worked out from its rows."""
     world, _ = upgraded
     with world.store.db.read() as c:
         versions = c.execute(select(tables.version.c.created_at, tables.version.c.ordered_at)).all()
         metrics = c.execute(select(tables.metric).order_by(tables.metric.c.version)).all()
     assert versions and all(row.created_at == row.ordered_at for row in versions)
-    found = {r.id: r for r in world.store.runs.page(RunQuery(task="t", sort="best.accuracy")).runs}
-    assert set(found) == {r.id for r in world.store.runs.all()} and len(found) == 2
+    listed = {r.id: r for r in world.store.runs.page(RunQuery(task="t", sort="best.accuracy")).runs}
+    assert set(listed) == {r.id for r in world.store.runs.all()} and len(listed) == 2
     assert metrics, "the fixture has measured versions"
     for m in metrics:
-        run, fall = found[m.run], lower_is_better(m.name)
+        run = listed[m.run]
+        best_of = min if lower_is_better(m.name) else max
         values = {p.version: p.value for p in metrics if (p.run, p.name) == (m.run, m.name)}
         assert run.latest[m.name] == values[max(values)]
-        assert run.best[m.name].value == (min if fall else max)(values.values())
+        assert run.best[m.name].value == best_of(values.values())
 
 
-def test_the_seed_of_a_masked_run_of_the_previous_release_counts_as_used(
+def test_the_seed_of_a_masked_run_of_the_first_release_counts_as_used(
     released: tuple[str, dict[str, Any]], tmp_path: Path
 ):
     url, largest = released[0], (1 << 63) - 1
@@ -137,25 +140,25 @@ def test_the_seed_of_a_masked_run_of_the_previous_release_counts_as_used(
     store.close()
 
 
-def everybody(world: World, known: dict[str, Any]) -> dict[str, Member]:
-    return {name: recall(world, name, agent, agent.get("said", {})) for name, agent in known["agents"].items()}
+def everybody(world: World, saved: dict[str, Any]) -> dict[str, Member]:
+    return {name: recall(world, name, agent, agent.get("said", {})) for name, agent in saved["agents"].items()}
 
 
 def model(world: World, run: str, n: int) -> np.ndarray[Any, Any]:
     versions = world.store.runs.versions(run)
     assert versions[0].n == n
-    found = world.model(run)
-    return np.concatenate([found["b"].reshape(-1), found["w"].reshape(-1)])
+    tensors = world.model(run)
+    return np.concatenate([tensors["b"].reshape(-1), tensors["w"].reshape(-1)])
 
 
-def test_a_plain_run_of_the_previous_release_ends_in_the_right_model(upgraded: tuple[World, dict[str, Any]]):
-    world, known = upgraded
-    run, agents = known["plain"]["run"], everybody(world, known["plain"])
+def test_a_plain_run_of_the_first_release_ends_in_the_right_model(upgraded: tuple[World, dict[str, Any]]):
+    world, saved = upgraded
+    run, agents = saved["plain"]["run"], everybody(world, saved["plain"])
     b, c, d = agents["b"], agents["c"], agents["d"]
     np.testing.assert_array_equal(model(world, run, 1), 2.5)
     data = plain_file(MODEL.update(), 3.0)
     state = world.conversation.upload_state("b", b.assignment.id, b.assignment.fence)
-    assert (state.offset, state.size) == (len(data) // 2, len(data)), "the upload goes on where it stood"
+    assert (state.offset, state.size) == (len(data) // 2, len(data)), "the upload resumes at its offset"
     b.upload_plain(3.0, 1.0)
     c.upload_plain(0.5, 4.0)
     assert d.poll() is not None
@@ -182,11 +185,11 @@ def test_a_plain_run_of_the_previous_release_ends_in_the_right_model(upgraded: t
     assert "starts_late" in {note.code for note in report.notes}
 
 
-def test_a_masked_run_of_the_previous_release_ends_in_the_right_model(upgraded: tuple[World, dict[str, Any]]):
-    world, known = upgraded
-    run, agents = known["masked"]["run"], everybody(world, known["masked"])
-    said = known["masked"]["agents"]["k"]["said"]
-    mask_again(world, agents["k"], said["inbox"], 0.5, 1)
+def test_a_masked_run_of_the_first_release_ends_in_the_right_model(upgraded: tuple[World, dict[str, Any]]):
+    world, saved = upgraded
+    run, agents = saved["masked"]["run"], everybody(world, saved["masked"])
+    inbox = saved["masked"]["agents"]["k"]["said"]["inbox"]
+    mask_again(world, agents["k"], inbox, 0.5, 1)
     agents["l"].upload_masked(-0.25, 2)
     agents["m"].upload_masked(0.25, 1)
     for stage in ("agree", "reveal"):
@@ -209,7 +212,7 @@ def mask_again(world: World, agent: Member, inbox: str, value: float, weight: in
     aux = block.encode(weight=weight, clipped=0, metrics={"loss": (2.0 * weight, weight)}, integers=np.zeros(0, int))
     pieces = agent.session.mask([np.full(context.dim, value, np.float32)], weight=weight, aux=aux)
     data = layout.header() + b"".join(bytes(piece) for piece in pieces)
-    assert world.blobs.has(hashlib.sha256(data).hexdigest()), "the masks are not those of the previous release"
+    assert world.blobs.has(hashlib.sha256(data).hexdigest()), "the masks are not those of the first release"
     agent.seen = StepKind.INBOX
 
 
@@ -221,7 +224,7 @@ def together(world: World, agents: list[Member]) -> None:
     world.tick()
 
 
-def test_every_row_of_the_previous_release_is_still_there(upgraded: tuple[World, dict[str, Any]], tmp_path: Path):
+def test_every_row_of_the_first_release_is_still_there(upgraded: tuple[World, dict[str, Any]], tmp_path: Path):
     """An upgrade adds columns and tables, and does not change existing values."""
     world, _ = upgraded
     old = create_engine("sqlite://")

@@ -61,6 +61,12 @@ def examples(language: str, *pages: Path) -> list[Example]:
     return found
 
 
+def example_with(text: str, language: str, page: Path) -> Example:
+    """The page's only code block in a language that has this text."""
+    (example,) = (example for example in examples(language, page) if text in example.text)
+    return example
+
+
 def write_site(folder: Path) -> None:
     """tasks.py as the docs print it, and a table for it."""
     task = examples("python", ROOT / "docs" / "tasks.md")[0].text

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -16,22 +15,29 @@ from murmur import Client
 
 from ..forked import running
 from ..waiting import wait_until
-from .examples import ROOT, examples, run, write_site
+from .examples import ROOT, example_with, examples, run, write_site
 from .processes import succeeds
 
 SITES = ("st-mary", "north", "south")
+MODELS = ROOT / "docs" / "models.md"
+INTEGRATIONS = ROOT / "docs" / "integrations.md"
+USERS = ROOT / "docs" / "users.md"
+RUN_IN_DOCS = "heart-13bb58bf"
 pytestmark = pytest.mark.slow
 
 
-def commands(page: str, **replaced: str) -> Iterator[list[str]]:
-    """The `murmur` commands of a page, with names and places of this test."""
-    for example in examples("sh", ROOT / page):
-        for command in example.commands():
-            if command[0] == "murmur":
-                words = "\0".join(command[1:])
-                for old, new in replaced.items():
-                    words = words.replace(old, new)
-                yield words.split("\0")
+def commands(page: Path, replacements: Mapping[str, str]) -> Iterator[list[str]]:
+    """The arguments of a page's `murmur` commands, with this test's names instead of the page's."""
+    for example in examples("sh", page):
+        for program, *arguments in example.commands():
+            if program == "murmur":
+                yield [replaced(argument, replacements) for argument in arguments]
+
+
+def replaced(argument: str, replacements: Mapping[str, str]) -> str:
+    for old, new in replacements.items():
+        argument = argument.replace(old, new)
+    return argument
 
 
 @pytest.mark.release
@@ -50,52 +56,64 @@ def test_the_commands_of_the_docs_run(tmp_path: Path, monkeypatch: pytest.Monkey
         succeeds(["model", "pull", "heart", "--to", "model.safetensors"])
         with Client() as coordinator:
             newest = coordinator.versions()[0]
-        use_models(newest.run, str(newest.n))
+        use_models(newest.run, newest.n)
         use_api(newest.run)
         audit(newest.run)
+        export_metrics(newest.run)
 
 
 def join_a_site(stack: ExitStack, name: str) -> None:
     """Invite, enroll and approve an organization, and start its agent."""
-    line = succeeds(["coordinator", "invite", name]).split("'")[1]
-    home, task = ["--dir", f"{name}-client"], ["--task", "heart=tasks.py:Heart", "--option", "heart.data=patients.csv"]
-    succeeds(["client", "enroll", line, "--name", name, *task, *home])
+    invitation = succeeds(["coordinator", "invite", name]).split("'")[1]
+    home = ["--dir", f"{name}-client"]
+    task = ["--task", "heart=tasks.py:Heart", "--option", "heart.data=patients.csv"]
+    succeeds(["client", "enroll", invitation, "--name", name, *task, *home])
     succeeds(["coordinator", "approve", name])
     stack.enter_context(running("client", "join", *home, log=Path(f"{name}.log")))
 
 
-def use_models(run_id: str, n: str) -> None:
-    """Every command of docs/models.md and its example for Python."""
-    names = {"heart-13bb58bf": run_id, "@25": f"@{n}", ", 25,": f", {n},"}
+def use_models(run_id: str, version: int) -> None:
+    """Run the example for Python and every command of the page about models."""
+    promotion = example_with("coordinator.promote(", "python", MODELS)
     with Client() as coordinator:
         for alias in ("production", "staging"):
-            coordinator.promote(run_id, int(n) - 1, alias)
-        run(examples("python", ROOT / "docs" / "models.md")[1], {}, **{k: v for k, v in names.items() if k != "@25"})
-        coordinator.promote(run_id, int(n) - 1, "staging")
-    for command in commands("docs/models.md", **names):
+            coordinator.promote(run_id, version - 1, alias)
+        run(promotion, {}, **{RUN_IN_DOCS: run_id, ", 25,": f", {version},"})
+        coordinator.promote(run_id, version - 1, "staging")  # the example has removed it
+
+    for command in commands(MODELS, {RUN_IN_DOCS: run_id, "@25": f"@{version}"}):
         succeeds(command)
     assert Path("heart/README.md").exists() and Path("heart.onnx").exists() and Path("small.safetensors").exists()
 
 
 def use_api(run_id: str) -> None:
-    """The example of docs/integrations.md starts a run and follows it to its end."""
-    names: dict[str, Any] = {}
-    run(examples("python", ROOT / "docs" / "integrations.md")[0], names)
-    assert names["newest"].run == names["run"] != run_id
+    """Run the example that starts a run and follows it to its end."""
+    variables: dict[str, Any] = {}
+    run(example_with("start_run(", "python", INTEGRATIONS), variables)
+    assert variables["newest"].run == variables["run"] != run_id
 
 
 def audit(run_id: str) -> None:
-    """The commands of docs/users.md and of an export; the user is removed last."""
-    found = [*commands("docs/users.md", RUN=run_id, **{"murmur-client": "st-mary-client"})]
+    """Run the commands of the page about users and audits. The user is removed last."""
     Path("models").mkdir()
     succeeds(["model", "pull", f"{run_id}@0", "--to", "models/first.safetensors"])
-    for command in sorted(found, key=lambda command: "--remove" in command):
-        if "--withdraw" in command:
-            listed = json.loads(succeeds(["coordinator", "token", "--list", "--json"]))
-            command[-1] = next(token["id"] for token in listed if token["name"] == "nightly export")
+
+    page_commands = commands(USERS, {"RUN": run_id, "murmur-client": "st-mary-client"})
+    for command in sorted(page_commands, key=lambda command: "--remove" in command):
+        if "ID" in command:
+            command[command.index("ID")] = token_id("nightly export")
         printed = succeeds(command)
         if "--export" in command:
             for month in ("02", "03"):
                 Path(f"log-2026-{month}.jsonl").write_text(printed)
-    succeeds(next(command for command in commands("docs/integrations.md", RUN=run_id) if "csv" in command))
-    assert re.search(r",train_loss,", Path("run.csv").read_text())
+
+
+def token_id(name: str) -> str:
+    tokens = json.loads(succeeds(["coordinator", "token", "--list", "--json"]))
+    return next(token["id"] for token in tokens if token["name"] == name)
+
+
+def export_metrics(run_id: str) -> None:
+    (command,) = (command for command in commands(INTEGRATIONS, {"RUN": run_id}) if "export" in command)
+    succeeds(command)
+    assert ",train_loss," in Path("run.csv").read_text()

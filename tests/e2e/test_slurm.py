@@ -1,5 +1,6 @@
 """Real processes: one of three masked sites gets two ranks from Slurm."""
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -8,6 +9,7 @@ from safetensors.numpy import load_file
 
 from .. import slurm
 from ..command import murmur
+from ..waiting import wait_until
 from .sites import NAMES, Sites, begun
 
 pytestmark = [
@@ -53,6 +55,7 @@ class Task:
         return torch.nn.functional.mse_loss(output, target, reduction="sum")
 """
 CLUSTER_SITE = NAMES[0]
+WITH_SLURM = 'checkpoint_s = 0.5\ntrainer = {launcher = ["srun", "--ntasks=2"]}\n'
 
 
 @pytest.fixture(scope="module")
@@ -86,42 +89,63 @@ def waits(sites: Sites, run: str) -> list[tuple[str, str]]:
     return [(wait["client"], wait["reason_data"]["code"]) for wait in sites.told("run", "show", run)["waits"]]
 
 
-@pytest.mark.release
-def test_a_queue_and_scancel_change_nothing_and_no_job_remains(tmp_path: Path, cluster: slurm.Slurm):
-    for folder in ("forked", "launched"):
-        (tmp_path / folder).mkdir()
+@pytest.fixture
+def sites(tmp_path: Path, cluster: slurm.Slurm) -> Iterator[Sites]:
+    """A coordinator whose first site will use the cluster. Jobs wait in its queue until a test releases them."""
+    (tmp_path / "launched").mkdir()
+    cluster.hold_jobs(True)
+    with begun(tmp_path / "launched", RECIPE, {CLUSTER_SITE: cluster.variables}) as started:
+        yield started
+    wait_until(lambda: not cluster.jobs(), 10, "an empty queue for the next test")
+
+
+@pytest.fixture
+def model_without_slurm(tmp_path: Path) -> np.ndarray:
+    (tmp_path / "forked").mkdir()
     with begun(tmp_path / "forked", RECIPE) as sites:
-        expected = final_model(sites, sites.run(join(sites, "processes = 2\n"))["run"]["id"])
+        return final_model(sites, sites.run(join(sites, "processes = 2\n"))["run"]["id"])
 
-    with begun(tmp_path / "launched", RECIPE, {CLUSTER_SITE: cluster.variables}) as sites:
-        steps, gate = sites.folder / "steps", sites.folder / "gate"
-        steps.touch()
-        gate.touch()
-        cluster.hold_jobs(True)
-        task = join(sites, 'checkpoint_s = 0.5\ntrainer = {launcher = ["srun", "--ntasks=2"]}\n')
-        assert not cluster.jobs()
 
-        run = sites.run(task)["run"]["id"]
-        sites.until(lambda: waits(sites, run) == [(CLUSTER_SITE, "queued")], "the queue")
-        assert "waiting for its cluster since" in murmur("run", "show", run, "--data", sites.data).out
-        cluster.hold_jobs(False)
-        sites.until(lambda: steps.stat().st_size == 30, "the 30th of 40 steps")
-        cluster.run("scancel", *cluster.jobs())
-        sites.until(lambda: steps.stat().st_size > 30, "the next job")
+@pytest.mark.release
+def test_a_queue_and_scancel_do_not_change_the_model(
+    model_without_slurm: np.ndarray, sites: Sites, cluster: slurm.Slurm
+):
+    steps = sites.folder / "steps"
+    steps.touch()
+    (sites.folder / "gate").touch()
+    task = join(sites, WITH_SLURM)
+    assert not cluster.jobs()
 
-        assert np.abs(final_model(sites, run) - expected).max() < 1e-6
-        trials = 2 * 5  # the checks of each job call the loss too
-        repeated = 5 + 3 + 1  # between two checkpoints, until both ranks agree, and the interrupted step
-        assert 40 < steps.stat().st_size - trials <= 40 + repeated
-        sites.until(lambda: not cluster.jobs(), "the end of the last job", 10)
+    run = sites.run(task)["run"]["id"]
+    sites.until(lambda: waits(sites, run) == [(CLUSTER_SITE, "queued")], "the queue")
+    assert "waiting for its cluster since" in murmur("run", "show", run, "--data", sites.data).out
+    cluster.hold_jobs(False)
+    sites.until(lambda: steps.stat().st_size == 30, "the 30th of 40 steps")
+    cluster.run("scancel", *cluster.jobs())
+    sites.until(lambda: steps.stat().st_size > 30, "the next job")
 
-        # A waiting job ends when the site stops, and when its agent is killed.
-        cluster.hold_jobs(True)
-        sites.run(task, "--set", "seed=1")
-        sites.until(cluster.jobs, "a job")
-        murmur("client", "stop", "--dir", sites.folder / CLUSTER_SITE)
-        sites.until(lambda: not cluster.jobs(), "the end after a stop", 10)
-        murmur("client", "resume", "--dir", sites.folder / CLUSTER_SITE)
-        sites.until(cluster.jobs, "another job")
-        sites.kill(CLUSTER_SITE)
-        sites.until(lambda: not cluster.jobs(), "the end after a kill", 10)
+    assert np.abs(final_model(sites, run) - model_without_slurm).max() < 1e-6
+    trials = 2 * 5  # the checks of each job call the loss too
+    repeated = 5 + 3 + 1  # between two checkpoints, until both ranks agree, and the interrupted step
+    assert 40 < steps.stat().st_size - trials <= 40 + repeated
+    sites.until(lambda: not cluster.jobs(), "the end of the last job", 10)
+
+
+@pytest.mark.release
+def test_a_waiting_job_ends_when_the_site_stops_and_returns_when_it_resumes(sites: Sites, cluster: slurm.Slurm):
+    sites.run(join(sites, WITH_SLURM))
+    sites.until(cluster.jobs, "a job")
+
+    murmur("client", "stop", "--dir", sites.folder / CLUSTER_SITE)
+    sites.until(lambda: not cluster.jobs(), "the end after a stop", 10)
+    murmur("client", "resume", "--dir", sites.folder / CLUSTER_SITE)
+    sites.until(cluster.jobs, "another job")
+
+
+@pytest.mark.release
+def test_a_waiting_job_ends_when_its_agent_is_killed(sites: Sites, cluster: slurm.Slurm):
+    sites.run(join(sites, WITH_SLURM))
+    sites.until(cluster.jobs, "a job")
+
+    sites.kill(CLUSTER_SITE)
+    sites.until(lambda: not cluster.jobs(), "the end after a kill", 10)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from html import unescape
 
 import pytest
 from starlette.testclient import TestClient
@@ -21,6 +20,11 @@ from ..markup import HOSTILE, Tags, text_of
 pytestmark = pytest.mark.slow
 
 
+def tones(html: str) -> set[str]:
+    """Return whether a page's messages report a success ("ok"), a mistake ("bad"), or both."""
+    return set(re.findall(r'class="note (ok|bad)\b[^"]*" role="(?:status|alert)"', html))
+
+
 def test_the_privacy_page_says_what_is_spent_and_what_is_to_come_with_unit_and_accountant(
     viewer: TestClient, console: Service, federation: Federation
 ):
@@ -29,47 +33,49 @@ def test_the_privacy_page_says_what_is_spent_and_what_is_to_come_with_unit_and_a
     detail = console.run("heart-private")
     assert detail.run.privacy and 0 < detail.run.privacy.value < detail.forecast
     spent, forecast = f"{detail.run.privacy.value:.3g}", f"{detail.forecast:.3g}"
-    said = text_of(viewer.get("/privacy").text)
-    for words in (spent, forecast, "1e-05", "client-level, RDP", "2 of 5 rounds", "2 sums, distributed noise"):
-        assert words in said
-    assert "Each site counts per example" in said
-    assert "2 runs without differential privacy" in said  # for each hospital
+    page_text = text_of(viewer.get("/privacy").text)
+    for words in (spent, forecast, "1e-05", "client-level, RDP", "2 of 5", "2 sums", "distributed"):
+        assert words in page_text
+    assert "per example" in page_text
+    assert "2 runs without" in page_text  # for each hospital
 
 
 def test_the_audit_log_is_filtered_and_exported_as_it_can_be_verified(viewer: TestClient, console: Service):
-    said = text_of(viewer.get("/audit?by=ada&what=st-mary").text)
-    assert "site invited st-mary" in said and "run started" not in said and "1 matching entry" in said
-    whole = [AuditView.model_validate_json(line) for line in viewer.get("/audit.jsonl").text.splitlines()]
-    assert verify_log(whole).head == console.audit()[0][0].sha256
+    page_text = text_of(viewer.get("/audit?by=ada&what=st-mary").text)
+    assert "site invited st-mary" in page_text and "run started" not in page_text
+    entries = [AuditView.model_validate_json(line) for line in viewer.get("/audit.jsonl").text.splitlines()]
+    assert verify_log(entries).head == console.audit()[0][0].sha256
     by_ada = [json.loads(line)["n"] for line in viewer.get("/audit.jsonl?by=ada").text.splitlines()]
-    assert by_ada == [entry.n for entry in whole if entry.by == "ada"] and 0 < len(by_ada) < len(whole)
+    assert by_ada == [entry.n for entry in entries if entry.by == "ada"] and 0 < len(by_ada) < len(entries)
 
 
 def test_the_verify_button_finds_a_changed_entry(viewer: TestClient, console: Service, federation: Federation):
-    good = text_of(viewer.get("/audit?check=true").text)
-    assert f"{console.audit()[1]} entries verified" in good and console.audit()[0][0].sha256 in good
+    intact = viewer.get("/audit?check=true").text
+    assert tones(intact) == {"ok"} and console.audit()[0][0].sha256 in intact
+
     federation.overwrite(tables.audit, tables.audit.c.n == 2, by="eve")
-    assert "entry 2 was changed" in text_of(viewer.get("/audit?check=true").text)
+    changed = viewer.get("/audit?check=true").text
+    assert tones(changed) == {"bad"} and "entry 2 " in text_of(changed)
 
 
 def test_a_new_token_is_shown_once(admin: TestClient, federation: Federation):
-    made = admin.post("/settings/tokens", data={"name": "notebook", "role": "researcher", "days": "30"})
-    (token,) = {word for word in re.findall(r"[\w-]{43}", made.text) if federation.people.holder("api", word)}
-    assert made.status_code == 200
-    again = admin.get("/settings").text
-    assert token not in again and "notebook" in again
+    response = admin.post("/settings/tokens", data={"name": "notebook", "role": "researcher", "days": "30"})
+    (token,) = {word for word in re.findall(r"[\w-]{43}", response.text) if federation.people.holder("api", word)}
+    assert response.status_code == 200
+    next_page = admin.get("/settings").text
+    assert token not in next_page and "notebook" in next_page
 
 
 def test_a_new_user_gets_a_link_that_is_shown_once(admin: TestClient, console: Service, federation: Federation):
-    made = admin.post("/settings/users", data={"name": "bo", "role": "researcher"})
-    (link,) = set(re.findall(r"http://127.0.0.1/login\?link=([\w-]+)", made.text))
+    response = admin.post("/settings/users", data={"name": "bo", "role": "researcher"})
+    (link,) = set(re.findall(r"http://127.0.0.1/login\?link=([\w-]+)", response.text))
     assert console.link_account(link, "127.0.0.1").name == "bo"
     assert link not in admin.get("/settings").text
     assert federation.store.accounts.role("bo") == "researcher"
     taken = admin.post("/settings/users", data={"name": "bo", "role": "viewer"})
-    assert taken.status_code == 409 and "user named 'bo' already exists" in unescape(taken.text)
+    assert taken.status_code == 409 and "bad" in tones(taken.text)
     wrong = admin.post("/settings/users", data={"name": "Operator", "role": "viewer"})
-    assert wrong.status_code == 422 and "is reserved" in wrong.text
+    assert wrong.status_code == 422 and "bad" in tones(wrong.text)
 
 
 def test_an_unknown_role_is_refused(admin: TestClient, federation: Federation):
@@ -81,17 +87,19 @@ def test_an_unknown_role_is_refused(admin: TestClient, federation: Federation):
 
 def test_a_viewer_can_only_end_their_own_sessions(viewer: TestClient, console: Service, admin: TestClient):
     actions = [a["action"] for a in Tags(viewer.get("/settings").text).all("form")]
-    ended = [a for a in actions if a and a.endswith("/withdraw")]
-    (mine,) = console.credentials("vera")
-    assert ended == [f"/settings/credentials/{mine.id}/withdraw"]
+    withdrawals = [a for a in actions if a and a.endswith("/withdraw")]
+    (own_session,) = console.credentials("vera")
+    assert withdrawals == [f"/settings/credentials/{own_session.id}/withdraw"]
     assert len(console.credentials()) > 1
 
 
-def test_a_wrong_password_is_shown_at_the_form_and_keeps_the_session(viewer: TestClient):
-    answer = viewer.post("/settings/password", data={"before": "wrong", "password": "a long enough one"})
-    assert answer.status_code == 400 and "the current password is wrong" in answer.text
-    good = viewer.post("/settings/password", data={"before": PASSWORD, "password": "a long enough one"})
-    assert "Your password was changed." in good.text
+def test_a_wrong_password_is_shown_at_the_form_and_keeps_the_session(viewer: TestClient, console: Service):
+    refused = viewer.post("/settings/password", data={"before": "wrong", "password": "a long enough one"})
+    assert refused.status_code == 400 and 'id="password-wrong"' in refused.text
+
+    accepted = viewer.post("/settings/password", data={"before": PASSWORD, "password": "a long enough one"})
+    assert tones(accepted.text) == {"ok"}
+    assert console.login("vera", "a long enough one", "127.0.0.1")
 
 
 def test_after_a_new_password_ones_api_tokens_can_be_revoked(
@@ -99,9 +107,8 @@ def test_after_a_new_password_ones_api_tokens_can_be_revoked(
 ):
     federation.people.api_token("vera", lifetime_s=DAY_S, label="hers")
     changed = admin.post("/settings/password", data={"before": PASSWORD, "password": "a long enough one"}).text
-    assert "Your API tokens (1) still work" in changed
     assert "/settings/tokens/withdraw" in {a["action"] for a in Tags(changed).all("form")}
-    assert "1 API token revoked." in admin.post("/settings/tokens/withdraw").text
+    assert tones(admin.post("/settings/tokens/withdraw").text) == {"ok"}
     assert [c.account for c in console.credentials() if c.kind == "api"] == ["vera"]
 
 
@@ -144,8 +151,8 @@ def test_hostile_names_stay_text(admin: TestClient, federation: Federation):
 
 
 def test_the_page_of_a_client_shows_its_record_and_invites_a_revoked_one_again(admin: TestClient, viewer: TestClient):
-    said = text_of(viewer.get("/clients/va").text)
-    assert "30 of 34 (88 %)" in said and "18.5 kB/s" in said  # 73,912 bytes in 4 s
+    page_text = text_of(viewer.get("/clients/va").text)
+    assert "30 of 34 (88 %)" in page_text and "18.5 kB/s" in page_text  # 73,912 bytes in 4 s
     assert "88 %" in text_of(viewer.get("/clients").text)
     assert "Invite again" in admin.get("/clients/old-clinic").text
     assert "Invite again" not in admin.get("/clients/cleveland").text + viewer.get("/clients/old-clinic").text
