@@ -32,9 +32,9 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         paths = [importable(options.other.resolve(), Path(folder, "other")), importable(ROOT, Path(folder, "this"))]
         for part in options.only:
-            other, this = (measure(path, ["--only", part, *passed_on]) for path in paths)
-            for name, (value, unit) in this.items():
-                before = other.get(name, (None,))[0]
+            other_figures, own_figures = (measure(path, ["--only", part, *passed_on]) for path in paths)
+            for name, (value, unit) in own_figures.items():
+                before = other_figures.get(name, (None,))[0]
                 ratio = f"{before / value:.1f}" if before and value else ""
                 print(
                     f"| `{name}` | {format_value(before, unit)} | {format_value(value, unit)} | {ratio} |", flush=True
@@ -57,11 +57,11 @@ def importable(checkout: Path, folder: Path) -> Path:
 def measure(path: Path, arguments: list[str]) -> dict[str, tuple[float | None, str]]:
     command = [sys.executable, "-m", "benchmarks.coordinator", "--json", *arguments]
     environment = os.environ | {"PYTHONPATH": str(path)}
-    done = subprocess.run(command, cwd=path, env=environment, stdout=subprocess.PIPE)
-    if done.returncode:  # the other parts are still of interest
+    process = subprocess.run(command, cwd=path, env=environment, stdout=subprocess.PIPE)
+    if process.returncode:  # the other parts are still of interest
         print(f"| {' '.join(arguments)} failed in {path.name} | | | |")
         return {}
-    result = json.loads(done.stdout)
+    result = json.loads(process.stdout)
     return {row["name"]: (row["value"], row["unit"]) for row in result["aims"] + result["figures"]}
 
 

@@ -41,13 +41,15 @@ def compare(tasks: dict[str, Any], recipe: Recipe, federated: Path, folder: Path
     models = {f"{site} alone": train_alone(task, site, recipe, folder / site) for site, task in tasks.items()}
     models |= {POOLED: train_pooled(tasks, recipe, folder / POOLED), FEDERATED: Weights(federated)}
     by_site = [predictions(task, recipe, [*models.values()], site) for site, task in tasks.items()]
-    people = np.concatenate([own[0].people * len(tasks) + at for at, own in enumerate(by_site)])
-    together = {name: Predictions.joined(parts, people) for name, *parts in zip(models, *by_site, strict=True)}
+    people = np.concatenate(
+        [site_predictions[0].people * len(tasks) + site_number for site_number, site_predictions in enumerate(by_site)]
+    )
+    pooled = {name: Predictions.joined(parts, people) for name, *parts in zip(models, *by_site, strict=True)}
     print(f"{len(people)} test examples of {len({*people})} people")
-    for metric in [*by_name(measure(together[FEDERATED]).metrics)][:2]:
+    for metric in [*by_name(measure(pooled[FEDERATED]).metrics)][:2]:
         print(f"\n| Model | {METRICS[metric]} | Federated minus this |\n|---|---|---|")
-        for name, one in together.items():
-            scores = measure(together[FEDERATED], one)
+        for name, model_predictions in pooled.items():
+            scores = measure(pooled[FEDERATED], model_predictions)
             difference = estimate_text(by_name(scores.differences)[metric]) * (name != FEDERATED)
             print(f"| {name} | {estimate_text(by_name(scores.against)[metric])} | {difference} |")
 
@@ -118,9 +120,9 @@ def cost(task: Any, recipe: Recipe, folder: Path) -> None:
     seconds: dict[str, list[float]] = {"bare": [], "round": []}
     for n in range(REPEATS):
         for name, times in seconds.items():
-            started = time.process_time()
+            start_s = time.process_time()
             bare() if name == "bare" else run_job(task, replace(job, id=str(n)), session=session)
-            times.append(round(time.process_time() - started, 3))
+            times.append(round(time.process_time() - start_s, 3))
     print(seconds, f"ratio of the best {min(seconds['round']) / min(seconds['bare']):.2f}")
 
 
@@ -129,10 +131,10 @@ def main() -> None:
     parser.add_argument("recipe", type=Path)
     parser.add_argument("sites", nargs="+", type=Path, help="the file or folder of each site")
     parser.add_argument("--option", action="append", default=[], help="NAME=VALUE, for the task of each site")
-    chosen = parser.add_mutually_exclusive_group(required=True)
-    chosen.add_argument("--model", type=Path, help="the result of a run with this recipe, to compare")
-    chosen.add_argument("--cost", action="store_true", help="time the first site's round and a bare loop")
-    chosen.add_argument("--script-rates", nargs="+", type=float, help="compare the recipe with a pooled script")
+    modes = parser.add_mutually_exclusive_group(required=True)
+    modes.add_argument("--model", type=Path, help="the result of a run with this recipe, to compare")
+    modes.add_argument("--cost", action="store_true", help="time the first site's round and a bare loop")
+    modes.add_argument("--script-rates", nargs="+", type=float, help="compare the recipe with a pooled script")
     options = parser.parse_args()
     recipe, shared = load_recipe(options.recipe), parse_values(options.option)
     tasks = {

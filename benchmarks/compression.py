@@ -55,9 +55,9 @@ class Bench:
     def __init__(self, data: str, images: int, base: str | None = None) -> None:
         from task import images_of  # pyright: ignore[reportMissingImports]: beside the example
 
-        found = images_of(str(Path(data).resolve()))
-        self.images, self.classes = (t[:images] for t in found["train"].tensors)
-        self.tests, self.test_classes = found["test"].tensors
+        dataset = images_of(str(Path(data).resolve()))
+        self.images, self.classes = (t[:images] for t in dataset["train"].tensors)
+        self.tests, self.test_classes = dataset["test"].tensors
         self.given = base
         torch.manual_seed(0)
 
@@ -110,29 +110,29 @@ class Bench:
                 optimizer.zero_grad()
         return model
 
-    def measured(self, name: str, model: nn.Module, said: str = "") -> list[Figure]:
+    def measured(self, name: str, model: nn.Module, remark: str = "") -> list[Figure]:
         """A model's accuracy on the test images, and its CPU time for a thousand of them."""
-        began = time.process_time()
+        start_s = time.process_time()
         with torch.no_grad():
-            right = sum(
+            correct_count = sum(
                 int((model(x).argmax(1) == y).sum())
                 for x, y in zip(self.tests.split(500), self.test_classes.split(500), strict=True)
             )
-        cost = 1e3 * (time.process_time() - began) / (len(self.tests) / 1000)
-        note(f"{name}: {100 * right / len(self.tests):.2f} %, {cost:.0f} ms")
+        cost = 1e3 * (time.process_time() - start_s) / (len(self.tests) / 1000)
+        note(f"{name}: {100 * correct_count / len(self.tests):.2f} %, {cost:.0f} ms")
         return [
-            Figure(name=name, value=100 * right / len(self.tests), unit="%", note=said),
+            Figure(name=name, value=100 * correct_count / len(self.tests), unit="%", note=remark),
             Figure(name=f"{name}_cpu", value=cost, unit="ms per 1,000 images"),
         ]
 
 
 def as_rounded(model: nn.Module) -> nn.Module:
     """A copy with the weights that a file with this many levels would restore."""
-    found = copy.deepcopy(model)
-    for p in found.parameters():
+    rounded_model = copy.deepcopy(model)
+    for p in rounded_model.parameters():
         if p.ndim > 1:
             p.data = round_to_int8(p.data)
-    return found
+    return rounded_model
 
 
 def size(tensors: dict[str, Tensor]) -> int:
@@ -145,18 +145,18 @@ def in_bits(bits: int) -> Callable[[Bench], list[Figure]]:
 
     def measure(bench: Bench) -> list[Figure]:
         plain, trained = bench.plain, copy.deepcopy(bench.base)
-        found = bench.measured("original", plain)
+        figures = bench.measured("original", plain)
         with patch.object(compression, "LEVELS", 2 ** (bits - 1) - 1):
             bench.train(trained, epochs=1, shaping=Shaping(trained, Train(qat=True)))
-            found += bench.measured(f"int{bits}_ptq", as_rounded(plain))
-            found += bench.measured(f"int{bits}_qat", as_rounded(trained), "the same base and steps, rounded in each")
+            figures += bench.measured(f"int{bits}_ptq", as_rounded(plain))
+            figures += bench.measured(f"int{bits}_qat", as_rounded(trained), "the same base and steps, rounded in each")
         if bits == 8:
             weights = dict(plain.state_dict())
-            found += [
+            figures += [
                 Figure(name="original_bytes", value=size(weights) / 1e3, unit="KB"),
                 Figure(name="int8_bytes", value=size(quantize_weights(weights, frozenset())) / 1e3, unit="KB"),
             ]
-        return found
+        return figures
 
     return measure
 
@@ -167,7 +167,7 @@ def by_torchao(bench: Bench) -> list[Figure]:
     from torchao.quantization.qat import QATConfig, QATStep  # pyright: ignore[reportMissingImports]: as above
 
     int4 = ao.IntxWeightOnlyConfig(weight_dtype=torch.int4, granularity=ao.PerAxis(0))  # pyright: ignore[reportAttributeAccessIssue]: it has no stub
-    found: list[Figure] = []
+    figures: list[Figure] = []
     for name, config in (
         ("ao_int8_weights", ao.Int8WeightOnlyConfig()),
         ("ao_int8_dynamic", ao.Int8DynamicActivationInt8WeightConfig()),
@@ -175,31 +175,31 @@ def by_torchao(bench: Bench) -> list[Figure]:
     ):
         model: Any = copy.deepcopy(bench.plain)
         ao.quantize_(model, config)
-        found += bench.measured(name, model)
+        figures += bench.measured(name, model)
     model = copy.deepcopy(bench.base)
     ao.quantize_(model, QATConfig(int4, step=QATStep.PREPARE))
     bench.train(model, epochs=1)
     ao.quantize_(model, QATConfig(int4, step=QATStep.CONVERT))
-    return found + bench.measured("ao_int4_qat", model)
+    return figures + bench.measured("ao_int4_qat", model)
 
 
 def student(bench: Bench) -> list[Figure]:
     """The small network, trained from labels alone and with the large one as teacher, for the same number of epochs."""
     teacher = bench.base
     with torch.no_grad():
-        said = torch.cat([teacher(x) for x in bench.images.split(500)])
+        teacher_logits = torch.cat([teacher(x) for x in bench.images.split(500)])
 
-    def taught(output: Tensor, rows: Tensor) -> Tensor:
-        soft = divergence(output, said[rows], 3.0) / len(rows)
-        return 0.1 * cross_entropy(output, bench.classes[rows]) + 0.9 * soft
+    def distillation_loss(output: Tensor, rows: Tensor) -> Tensor:
+        soft_loss = divergence(output, teacher_logits[rows], 3.0) / len(rows)
+        return 0.1 * cross_entropy(output, bench.classes[rows]) + 0.9 * soft_loss
 
     torch.manual_seed(1)
     start = bench.small()
-    alone = bench.train(copy.deepcopy(start), epochs=6, lr=0.02)
-    learned = bench.train(copy.deepcopy(start), epochs=6, lr=0.02, loss=taught)
-    found = bench.measured("teacher", teacher) + bench.measured("student_alone", alone)
-    found += bench.measured("student_taught", learned)
-    return [*found, Figure(name="student_bytes", value=size(dict(learned.state_dict())) / 1e3, unit="KB")]
+    plain_student = bench.train(copy.deepcopy(start), epochs=6, lr=0.02)
+    distilled_student = bench.train(copy.deepcopy(start), epochs=6, lr=0.02, loss=distillation_loss)
+    figures = bench.measured("teacher", teacher) + bench.measured("student_alone", plain_student)
+    figures += bench.measured("student_taught", distilled_student)
+    return [*figures, Figure(name="student_bytes", value=size(dict(distilled_student.state_dict())) / 1e3, unit="KB")]
 
 
 PARTS: dict[str, Callable[[Bench], list[Figure]]] = {

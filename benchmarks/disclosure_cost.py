@@ -56,9 +56,9 @@ def series(case: Case, folder: Path, seed: int) -> Counter[str]:
     padded = study_text(study.model_copy(update={"differences": "pad"}))
     sites, rng, totals = Federation(folder, padded, tables), random.Random(seed), Counter[str]()
     terms = [name for name in study.columns if name not in {outcome, study.person, *others}]
-    drawn = [rng.sample(terms, min(len(terms), rng.randint(2, 5))) for _ in range(20)]
+    term_lists = [rng.sample(terms, min(len(terms), rng.randint(2, 5))) for _ in range(20)]
     sites.stats()
-    for names in [*([name] for name in terms), *drawn]:
+    for names in [*([name] for name in terms), *term_lists]:
         try:
             fit = sites.fit(f"{outcome} ~ {' + '.join(names)}")
         except OperatorError as error:

@@ -77,12 +77,12 @@ def _fill_buffer(parameters: int, buffer: bytearray) -> None:
         random.fill(memoryview(buffer)[: 8 * words])
 
 
-def _median_times(works: list[Work], clock: Callable[[], float], runs: int) -> list[float]:
+def _median_times(candidates: list[Work], clock: Callable[[], float], runs: int) -> list[float]:
     """Return the median seconds of each work. They take turns, after one run each to warm up."""
-    seconds: list[list[float]] = [[] for _ in works]
+    seconds: list[list[float]] = [[] for _ in candidates]
     for _ in range(1 + runs):
-        for work, own_seconds in zip(works, seconds, strict=True):
-            started = clock()
+        for work, own_seconds in zip(candidates, seconds, strict=True):
+            start_s = clock()
             work()
-            own_seconds.append(clock() - started)
+            own_seconds.append(clock() - start_s)
     return [median(own_seconds[1:]) for own_seconds in seconds]

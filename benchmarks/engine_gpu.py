@@ -58,10 +58,10 @@ def _model(
 
         def took_s(steps: int, settings: dict[str, Any] = settings, session: Session = session) -> float:
             train = job.train.model_copy(update={"steps": steps, **settings})
-            begun = time.perf_counter()
+            start_s = time.perf_counter()
             run_job(task, replace(job, train=train), session=session)
             torch.cuda.synchronize()
-            return time.perf_counter() - begun
+            return time.perf_counter() - start_s
 
         first_s = took_s(few)  # the last one also includes compilation
         torch.cuda.reset_peak_memory_stats()
@@ -71,11 +71,11 @@ def _model(
         torch.cuda.empty_cache()
     bare_s = _bare(task, job, few, many)
     flops = _flops(task, batch)
-    achieved = flops / seconds["bf16"]
-    said = f"{card}, batches of {batch}, bf16 autocast; (a job of {many} steps less one of {few}) / {many - few}"
+    flops_per_s = flops / seconds["bf16"]
+    note = f"{card}, batches of {batch}, bf16 autocast; (a job of {many} steps less one of {few}) / {many - few}"
     peak = next((value for part, value in PEAK.items() if part in card), None)
     return [
-        Figure(name=f"{name}_vs_bare", value=bare_s / seconds["bf16"], unit="x bare", at_least=0.95, note=said),
+        Figure(name=f"{name}_vs_bare", value=bare_s / seconds["bf16"], unit="x bare", at_least=0.95, note=note),
         Figure(name=f"{name}_amp", value=seconds["fp32"] / seconds["bf16"], unit="x fp32", at_least=2, note="tf32 off"),
         Figure(name=f"{name}_compile", value=seconds["bf16"] / seconds["compiled"], unit="x eager"),
         Figure(
@@ -83,8 +83,8 @@ def _model(
         ),
         Figure(name=f"{name}_step", value=1e3 * seconds["bf16"], unit="ms"),
         Figure(name=f"{name}_examples", value=batch / seconds["bf16"], unit="/s"),
-        Figure(name=f"{name}_tflops", value=achieved / 1e12, unit="TFLOP/s", note="forward and backward, by torch"),
-        Figure(name=f"{name}_mfu", value=100 * achieved / peak if peak else None, unit="% of peak", note=card),
+        Figure(name=f"{name}_tflops", value=flops_per_s / 1e12, unit="TFLOP/s", note="forward and backward, by torch"),
+        Figure(name=f"{name}_mfu", value=100 * flops_per_s / peak if peak else None, unit="% of peak", note=card),
         Figure(name=f"{name}_memory", value=seconds["bf16 memory"], unit="GB", note="at most, of torch's allocator"),
         Figure(name=f"{name}_memory_fp32", value=seconds["fp32 memory"], unit="GB"),
     ]
@@ -98,8 +98,8 @@ def _bare(task: Any, job: Job, few: int, many: int) -> float:
     inputs, target = task.data("train").tensors
 
     def took_s(steps: int) -> float:
-        begun, done, epoch = time.perf_counter(), 0, 0
-        while done < steps:
+        start_s, steps_done, epoch = time.perf_counter(), 0, 0
+        while steps_done < steps:
             for batch in epoch_order(job, epoch, len(inputs)).split(job.train.batch_size):
                 x, y = inputs[batch].to(device), target[batch].to(device)
                 with torch.autocast("cuda", dtype=torch.bfloat16):
@@ -107,12 +107,12 @@ def _bare(task: Any, job: Job, few: int, many: int) -> float:
                 loss.backward()
                 optimizer.step()
                 optimizer.zero_grad()
-                done += 1
-                if done == steps:
+                steps_done += 1
+                if steps_done == steps:
                     break
             epoch += 1
         torch.cuda.synchronize()
-        return time.perf_counter() - begun
+        return time.perf_counter() - start_s
 
     took_s(few)
     return (took_s(many) - took_s(few)) / (many - few)

@@ -59,9 +59,9 @@ class Watched:
     def __init__(self) -> None:
         self.before = self.most = _anonymous()
         self._over = threading.Event()
-        self._thread = threading.Thread(target=self._look, daemon=True)
+        self._thread = threading.Thread(target=self._track_peak, daemon=True)
 
-    def _look(self) -> None:
+    def _track_peak(self) -> None:
         while not self._over.wait(0.002):
             self.most = max(self.most, _anonymous())
 
@@ -69,11 +69,11 @@ class Watched:
         """Run `work`; returns the additional bytes, and its result."""
         self._thread.start()
         try:
-            found = work()
+            result = work()
         finally:
             self._over.set()
             self._thread.join()
-        return max(self.most, _anonymous()) - self.before, found
+        return max(self.most, _anonymous()) - self.before, result
 
 
 def _anonymous() -> int:
@@ -85,22 +85,22 @@ def _anonymous() -> int:
 
 def measure(folder: Path, layers: int = FULL) -> list[Figure]:
     """Memory of the larger process, in model sizes: after loading its part, a training step, and writing the update."""
-    with tempfile.TemporaryDirectory(dir=folder) as own:
-        initial_model(Deep(layers), 7, Path(own) / "model")
-        command = [sys.executable, "-m", "benchmarks.engine_memory", own, str(layers)]
+    with tempfile.TemporaryDirectory(dir=folder) as temporary:
+        initial_model(Deep(layers), 7, Path(temporary) / "model")
+        command = [sys.executable, "-m", "benchmarks.engine_memory", temporary, str(layers)]
         environment = os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
         ranks = [
             subprocess.Popen([*command, str(r)], env=environment, stdout=subprocess.PIPE, text=True) for r in range(2)
         ]
-        told = [json.loads(rank.communicate()[0]) for rank in ranks]
+        rank_peaks = [json.loads(rank.communicate()[0]) for rank in ranks]
     model = 4 * layers * WIDTH**2
-    most = {name: max(one[name] for one in told) / model for name in told[0]}
-    said = f"{model / 1e6:.0f} MB over 2 processes (shard = 2), the larger of the two; anonymous memory above the start"
+    largest = {name: max(peaks[name] for peaks in rank_peaks) / model for name in rank_peaks[0]}
+    note = f"{model / 1e6:.0f} MB over 2 processes (shard = 2), the larger of the two; anonymous memory above the start"
     return [
-        Figure(name="memory_loaded", value=most["load"], unit="x the model", note=said),
-        Figure(name="memory_trained", value=most["train"], unit="x the model", note="with the gradients"),
-        Figure(name="memory_gathered", value=most["gather"], unit="x the model", below=1.0, note=said),
-        Figure(name="memory_most", value=most["all"], unit="x the model", below=1.5, note="a whole job, SGD"),
+        Figure(name="memory_loaded", value=largest["load"], unit="x the model", note=note),
+        Figure(name="memory_trained", value=largest["train"], unit="x the model", note="with the gradients"),
+        Figure(name="memory_gathered", value=largest["gather"], unit="x the model", below=1.0, note=note),
+        Figure(name="memory_most", value=largest["all"], unit="x the model", below=1.5, note="a whole job, SGD"),
     ]
 
 
@@ -132,9 +132,14 @@ def _as_rank(folder: Path, layers: int, rank: int) -> dict[str, float]:
     load, _ = Watched().of(lambda: session.load(task, job))
     loaded = _anonymous() - start
     train, _ = Watched().of(lambda: run_job(task, job, session=session))
-    after = _anonymous() - start
-    gathered, _ = Watched().of(gather)
-    return {"load": load, "train": loaded + train, "gather": after + gathered, "all": max(load, loaded + train)}
+    memory_after = _anonymous() - start
+    gather_peak, _ = Watched().of(gather)
+    return {
+        "load": load,
+        "train": loaded + train,
+        "gather": memory_after + gather_peak,
+        "all": max(load, loaded + train),
+    }
 
 
 if __name__ == "__main__":

@@ -47,8 +47,8 @@ class Recurrent(SmallCnn):
             rebalancing.UNBALANCED = float("inf")  # a task is created in each rank
 
     def model(self) -> nn.Module:
-        wide = nn.Flatten(), nn.Linear(784, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 32)
-        return nn.Sequential(*wide, *(_Loop(32) for _ in range(4)), nn.Linear(32, 10))
+        wide_layers = nn.Flatten(), nn.Linear(784, 512), nn.ReLU(), nn.Linear(512, 512), nn.ReLU(), nn.Linear(512, 32)
+        return nn.Sequential(*wide_layers, *(_Loop(32) for _ in range(4)), nn.Linear(32, 10))
 
 
 class _Loop(nn.Module):
@@ -94,8 +94,8 @@ class _Bottleneck(nn.Module):
         )  # fmt: skip
         self.around: nn.Module = nn.Identity()
         if stride != 1 or width != 4 * planes:
-            short = nn.Conv2d(width, 4 * planes, 1, stride=stride, bias=False)
-            self.around = nn.Sequential(short, nn.BatchNorm2d(4 * planes))
+            shortcut = nn.Conv2d(width, 4 * planes, 1, stride=stride, bias=False)
+            self.around = nn.Sequential(shortcut, nn.BatchNorm2d(4 * planes))
 
     def forward(self, images: Tensor) -> Tensor:
         return functional.relu(self.body(images) + self.around(images))
@@ -148,6 +148,6 @@ class _Block(nn.Module):
         batch, length, width = hidden.shape
         parts: Any = self.attend(self.before(hidden)).view(batch, length, 3, self.heads, width // self.heads)
         query, key, value = parts.permute(2, 0, 3, 1, 4)
-        seen = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
-        hidden = hidden + self.join(seen.transpose(1, 2).reshape(batch, length, width))
+        attended = functional.scaled_dot_product_attention(query, key, value, is_causal=True)
+        hidden = hidden + self.join(attended.transpose(1, 2).reshape(batch, length, width))
         return hidden + self.narrow(functional.gelu(self.widen(self.after(hidden)), approximate="tanh"))

@@ -85,9 +85,9 @@ class _Grid:
         self._all.spent_s = value
 
     def send_and_receive(self, messages: Iterable[Any], *, timeout: float | None = None) -> list[Any]:
-        return self._all(lambda: [self._one(message) for message in messages])
+        return self._all(lambda: [self._reply_to(message) for message in messages])
 
-    def _one(self, message: Any) -> Any:
+    def _reply_to(self, message: Any) -> Any:
         from flwr.app import Error, Message
         from flwr.client.mod.secure_aggregation.secaggplus_mod import secaggplus_mod
         from flwr.common.secure_aggregation.secaggplus_constants import RECORD_KEY_CONFIGS
@@ -101,25 +101,27 @@ class _Grid:
             return Message(Error(code=1, reason="dropped out"), reply_to=message)
         training = Stopwatch()
 
-        def train(asked: Any, _: Any) -> Any:
-            return training(lambda: self._trained(asked, i))
+        def train(instruction: Any, _: Any) -> Any:
+            return training(lambda: self._fit_reply(instruction, i))
 
-        timed = self.masking if masks else Stopwatch()
-        found = timed(lambda: secaggplus_mod(message, self._contexts[i], train))
-        timed.spent_s -= training.spent_s
+        stopwatch = self.masking if masks else Stopwatch()
+        reply = stopwatch(lambda: secaggplus_mod(message, self._contexts[i], train))
+        stopwatch.spent_s -= training.spent_s
         if masks:
-            sent = found.content.config_records[RECORD_KEY_CONFIGS][SecKey.MASKED_PARAMETERS]
-            self.upload_bytes += sum(map(len, cast("list[bytes]", sent)))
-        return found
+            masked_parameters = reply.content.config_records[RECORD_KEY_CONFIGS][SecKey.MASKED_PARAMETERS]
+            self.upload_bytes += sum(map(len, cast("list[bytes]", masked_parameters)))
+        return reply
 
-    def _trained(self, asked: Any, i: int) -> Any:
+    def _fit_reply(self, instruction: Any, i: int) -> Any:
         from flwr.app import Message
         from flwr.common import Code, FitRes, Status, ndarrays_to_parameters
         from flwr.compat.common import recorddict_compat as compat
 
         parameters = ndarrays_to_parameters([self._updates[i % len(self._updates)]])
-        done = FitRes(status=Status(Code.OK, ""), parameters=parameters, num_examples=self._weights[i], metrics={})
-        return Message(compat.fitres_to_recorddict(done, keep_input=True), reply_to=asked)
+        fit_result = FitRes(
+            status=Status(Code.OK, ""), parameters=parameters, num_examples=self._weights[i], metrics={}
+        )
+        return Message(compat.fitres_to_recorddict(fit_result, keep_input=True), reply_to=instruction)
 
 
 def _stages() -> tuple[str, ...]:
@@ -140,9 +142,9 @@ def _manager(n: int) -> Any:
     proxy: Callable[[str], Any] = type("Proxy", (ClientProxy,), dict.fromkeys(names, unused))
     manager = SimpleClientManager()
     for i in range(n):
-        made = proxy(str(i + 1))
-        made.node_id = i + 1
-        manager.register(made)
+        client_proxy = proxy(str(i + 1))
+        client_proxy.node_id = i + 1
+        manager.register(client_proxy)
     return manager
 
 

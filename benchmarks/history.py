@@ -48,8 +48,8 @@ def fill(store: Store, runs: int) -> None:
     now = time.time()
     with store.db.write() as t:
         for name in CLIENTS:
-            about = {"public_key": name.encode() * 32, "state": "active", "info": {"tasks": ["t"]}}
-            t.execute(insert(tables.client).values(id=name, created_at=now, **about))
+            fields = {"public_key": name.encode() * 32, "state": "active", "info": {"tasks": ["t"]}}
+            t.execute(insert(tables.client).values(id=name, created_at=now, **fields))
     for first in range(0, runs, 500):
         rows: dict[Table, list[dict[str, Any]]] = {}
         for i in range(first, min(runs, first + 500)):
@@ -62,33 +62,49 @@ def fill(store: Store, runs: int) -> None:
         pass
 
 
-def _rows(i: int, at: float) -> Iterator[tuple[Table, dict[str, Any]]]:
+def _rows(i: int, created_at: float) -> Iterator[tuple[Table, dict[str, Any]]]:
     run, dp, best = f"run-{i}", bool(i % 2), 0.7 + i * 37 % 200 / 1000
-    about = {"name": f"model-{i % 100}", "task": "t", "state": "finished", "recipe": RECIPES[dp], "created_by": "admin"}
+    fields = {
+        "name": f"model-{i % 100}",
+        "task": "t",
+        "state": "finished",
+        "recipe": RECIPES[dp],
+        "created_by": "admin",
+    }
     yield (
         tables.run,
-        {"id": run, "created_at": at, "finished_at": at, "dp": dp, "epsilon": SPENT if dp else None, **about},
+        {
+            "id": run,
+            "created_at": created_at,
+            "finished_at": created_at,
+            "dp": dp,
+            "epsilon": SPENT if dp else None,
+            **fields,
+        },
     )
     values = {"version": ROUNDS, "value": best, "best_version": ROUNDS, "best": best}
     yield tables.result, {"run": run, "name": "accuracy", **values}
     for n in range(ROUNDS + 1):
         file = {"sha256": hashlib.sha256(f"{run}@{n}".encode()).hexdigest(), "bytes": 4096}
-        times = dict.fromkeys(("created_at", "ordered_at"), at)
+        times = dict.fromkeys(("created_at", "ordered_at"), created_at)
         yield tables.version, {"run": run, "n": n, "contributors": CLIENTS if n else (), **file, **times}
         yield tables.metric, {"run": run, "version": n, "name": "accuracy", "value": best * n / ROUNDS, "count": 100}
     for n in range(1, ROUNDS + 1):
-        times = dict.fromkeys(("opened_at", "closed_at"), at)
+        times = dict.fromkeys(("opened_at", "closed_at"), created_at)
         yield tables.round_, {"run": run, "n": n, "kind": "train", "attempt": 1, **times}
-        yield tables.attempt, {"run": run, "round": n, "n": 1, "state": "committed", "state_at": at, **times}
+        yield tables.attempt, {"run": run, "round": n, "n": 1, "state": "committed", "state_at": created_at, **times}
         for client in CLIENTS:
             id, part = f"{run}.{n}.1.{client}", {"run": run, "round": n, "attempt": 1, "client": client}
-            yield tables.assignment, {"id": id, "state": "counted", "offered_at": at, "progress_at": at, **part}
-            yield tables.update, {"assignment": id, "sha256": "0" * 64, "bytes": 4096, "received_at": at}
+            yield (
+                tables.assignment,
+                {"id": id, "state": "counted", "offered_at": created_at, "progress_at": created_at, **part},
+            )
+            yield tables.update, {"assignment": id, "sha256": "0" * 64, "bytes": 4096, "received_at": created_at}
 
 
 def measure(folder: Path, runs: int) -> list[Figure]:
-    with tempfile.TemporaryDirectory(dir=folder) as own:
-        app = create_app(Settings(data=Path(own), insecure_http=True))
+    with tempfile.TemporaryDirectory(dir=folder) as temporary:
+        app = create_app(Settings(data=Path(temporary), insecure_http=True))
         p: Parts = app.state.parts
         fill(p.store, runs)
         name, link = p.service.add_user("admin", "admin", "benchmark")
@@ -99,9 +115,9 @@ def measure(folder: Path, runs: int) -> list[Figure]:
         http.post("/login", data={"link": link})
 
         def cpu_ms(path: str) -> float:
-            p.store.records, began = Records(p.store.db), time.process_time()
+            p.store.records, start_s = Records(p.store.db), time.process_time()
             http.get(path).raise_for_status()
-            return (time.process_time() - began) * 1000
+            return (time.process_time() - start_s) * 1000
 
         figures = [Figure(name=path, value=median([cpu_ms(path) for _ in range(3)]), unit="ms") for path in PATHS]
         p.store.close()
@@ -111,12 +127,12 @@ def measure(folder: Path, runs: int) -> list[Figure]:
 def main(arguments: list[str] | None = None) -> None:
     parser = options("history", __doc__)
     parser.add_argument("--runs", type=int, default=20_000, help="ended runs in the database [%(default)s]")
-    given = parser.parse_args(arguments)
-    if given.runs < 3:
-        parser.error(f"--runs {given.runs}: the pages need at least three runs")
-    folder = Path(given.dir)
-    figures = measure(folder, 100 if given.quick else given.runs)
-    print_report(document(figures, folder=folder, quick=given.quick), given.form)
+    parsed = parser.parse_args(arguments)
+    if parsed.runs < 3:
+        parser.error(f"--runs {parsed.runs}: the pages need at least three runs")
+    folder = Path(parsed.dir)
+    figures = measure(folder, 100 if parsed.quick else parsed.runs)
+    print_report(document(figures, folder=folder, quick=parsed.quick), parsed.form)
 
 
 if __name__ == "__main__":

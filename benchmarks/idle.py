@@ -28,46 +28,51 @@ def measure(scale: Scale) -> list[Figure]:
 
 async def _measure(coordinator: Coordinator, agents: list[Agent], seconds: float, *, settle_s: float) -> list[Figure]:
     await asyncio.sleep(2)  # wait until the aggregation worker has imported torch
-    alone = coordinator.memory()
+    idle_memory = coordinator.memory()
     await each(agents, lambda agent: agent.connect(coordinator.port))
-    answered = 0
+    answer_count = 0
 
     async def park(agent: Agent) -> None:
-        nonlocal answered
+        nonlocal answer_count
         while True:
             await agent.poll()
-            answered += 1
+            answer_count += 1
 
-    began, used = time.monotonic(), coordinator.cpu_s()
-    parked = [asyncio.ensure_future(park(agent)) for agent in agents]
+    start_s, start_cpu_s = time.monotonic(), coordinator.cpu_s()
+    open_polls = [asyncio.ensure_future(park(agent)) for agent in agents]
     try:
         await at_rest(coordinator, settle_s)
-        note(f"idle: {len(agents)} polls at rest after {time.monotonic() - began:.1f} s, measuring for {seconds:g} s")
-        cost = (coordinator.cpu_s() - used) / (len(agents) + answered)
-        before, cpu, start = answered, coordinator.cpu_s(), time.monotonic()
+        note(f"idle: {len(agents)} polls at rest after {time.monotonic() - start_s:.1f} s, measuring for {seconds:g} s")
+        cost = (coordinator.cpu_s() - start_cpu_s) / (len(agents) + answer_count)
+        answers_before, cpu, start = answer_count, coordinator.cpu_s(), time.monotonic()
         await asyncio.sleep(seconds)
-        took = time.monotonic() - start
-        share = (coordinator.cpu_s() - cpu) / took
+        elapsed_s = time.monotonic() - start
+        share = (coordinator.cpu_s() - cpu) / elapsed_s
         memory = coordinator.memory()
     finally:
-        for task in parked:
+        for task in open_polls:
             task.cancel()
-        done = await asyncio.gather(*parked, return_exceptions=True)
+        outcomes = await asyncio.gather(*open_polls, return_exceptions=True)
         for agent in agents:
             agent.close()
-    broken = [error for error in done if not isinstance(error, asyncio.CancelledError)]
-    if broken:
-        raise RuntimeError(f"{len(broken)} of {len(agents)} polls failed, the first one with {broken[0]!r}")
-    per_agent = (memory["anonymous"] - alone["anonymous"]) * 1000 / len(agents)
-    steady = share * 100 + (0 if answered > before else len(agents) / WAIT_S * cost * 100)
-    of = f"{len(agents):,} parked polls, over {took:.0f} s"
+    errors = [error for error in outcomes if not isinstance(error, asyncio.CancelledError)]
+    if errors:
+        raise RuntimeError(f"{len(errors)} of {len(agents)} polls failed, the first one with {errors[0]!r}")
+    per_agent = (memory["anonymous"] - idle_memory["anonymous"]) * 1000 / len(agents)
+    steady = share * 100 + (0 if answer_count > answers_before else len(agents) / WAIT_S * cost * 100)
+    conditions = f"{len(agents):,} parked polls, over {elapsed_s:.0f} s"
     return [
-        Figure(name="idle_rss", value=memory["rss"], unit="MB", below=400, note=of),
-        Figure(name="idle_cpu", value=share * 100, unit="% of a core", below=3, note=of),
+        Figure(name="idle_rss", value=memory["rss"], unit="MB", below=400, note=conditions),
+        Figure(name="idle_cpu", value=share * 100, unit="% of a core", below=3, note=conditions),
         Figure(name="idle_per_agent", value=per_agent, unit="KB", note="of anonymous memory"),
         Figure(name="idle_poll_cost", value=cost * 1000, unit="ms", note="CPU of taking in one poll and parking it"),
         Figure(name="idle_cpu_with_repolls", value=steady, unit="% of a core", note=f"one each {WAIT_S} s"),
-        Figure(name="idle_answered", value=(answered - before) / took, unit="polls/s", note="0 when all stay parked"),
-        Figure(name="idle_rss_without_agents", value=alone["rss"], unit="MB"),
+        Figure(
+            name="idle_answered",
+            value=(answer_count - answers_before) / elapsed_s,
+            unit="polls/s",
+            note="0 when all stay parked",
+        ),
+        Figure(name="idle_rss_without_agents", value=idle_memory["rss"], unit="MB"),
         Figure(name="idle_rss_of_the_summing_process", value=coordinator.helpers_rss_mb(), unit="MB"),
     ]

@@ -43,9 +43,9 @@ def measure(scale: Scale) -> list[Figure]:
         _check(coordinator, layout)
         first_round = 4  # two versions and both moments
         per_round = (_models_on_disk(coordinator, layout) - first_round) / (ROUNDS - 1)
-        about = f"{millions} million parameters" + (f", limited to {scale.limit_mb} MB" if scale.limit_mb else "")
+        note = f"{millions} million parameters" + (f", limited to {scale.limit_mb} MB" if scale.limit_mb else "")
         return [
-            Figure(name="worker_peak_rss", value=peak_mb, unit="MB", below=500, note=about),
+            Figure(name="worker_peak_rss", value=peak_mb, unit="MB", below=500, note=note),
             Figure(name="disk_per_round", value=round(per_round, 1), unit="models"),
             Figure(name="large_model_round", value=round_times(coordinator, run)[0], unit="s"),
             Figure(name="large_model_serving_rss", value=coordinator.memory()["peak"], unit="MB"),
@@ -65,11 +65,11 @@ def _models_on_disk(coordinator: Coordinator, layout: Layout) -> float:
     """The size of all blobs as it is an hour later."""
     with closing(sqlite3.connect(coordinator.data / "murmur.db", timeout=30)) as database, database:
         database.execute("UPDATE version SET created_at = created_at - 3600")
-    until = time.monotonic() + CLEANUP_S
+    deadline_s = time.monotonic() + CLEANUP_S
     while True:
         with suppress(FileNotFoundError):  # deleted while counting
             models = sum(path.stat().st_size for path in coordinator.data.glob("blobs/sha256/*/*")) / layout.nbytes
-            if models < 1 + ROUNDS + 2.5 or time.monotonic() > until:
+            if models < 1 + ROUNDS + 2.5 or time.monotonic() > deadline_s:
                 return models
         time.sleep(0.2)
 

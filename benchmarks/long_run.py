@@ -31,44 +31,47 @@ def measure(scale: Scale) -> list[Figure]:
         with coordinator:
             store = Store(coordinator.url, clock=time.time)
             begin(store, CLIENTS, rounds=2 * last)  # after the start, which would refuse a run without model files
-            found: dict[str, list[float]] = {}
-            for begun, until in ((1, first), (first + 1, last)):
-                commit(store, begun, until, CLIENTS)
+            readings: dict[str, list[float]] = {}
+            for first_round, last_round in ((1, first), (first + 1, last)):
+                commit(store, first_round, last_round, CLIENTS)
                 for name, seconds in _read(coordinator, reads).items():
-                    found.setdefault(name, []).append(seconds * 1e3)
-                found.setdefault("memory", []).append(coordinator.memory()["anonymous"])
-                note(f"long run: {until} rounds, {', '.join(f'{n} {v[-1]:.1f}' for n, v in found.items())}")
+                    readings.setdefault(name, []).append(seconds * 1e3)
+                readings.setdefault("memory", []).append(coordinator.memory()["anonymous"])
+                note(f"long run: {last_round} rounds, {', '.join(f'{n} {v[-1]:.1f}' for n, v in readings.items())}")
         store.close()
-    said = f"after {last:,} rounds; {first} before"
+    conditions = f"after {last:,} rounds; {first} before"
     figures = [
-        Figure(name=f"long_run_{name}", value=after, unit="ms", at_most=2 * before, note=f"CPU time, {said}")
-        for name, (before, after) in found.items()
+        Figure(name=f"long_run_{name}", value=after, unit="ms", at_most=2 * before, note=f"CPU time, {conditions}")
+        for name, (before, after) in readings.items()
         if name != "memory"
     ]
-    grown = found["memory"][1] - found["memory"][0]
-    return [*figures, Figure(name="long_run_memory_growth", value=grown, unit="MB", at_most=20, note=said)]
+    memory_growth = readings["memory"][1] - readings["memory"][0]
+    return [
+        *figures,
+        Figure(name="long_run_memory_growth", value=memory_growth, unit="MB", at_most=20, note=conditions),
+    ]
 
 
 def _read(coordinator: Coordinator, reads: int) -> dict[str, float]:
     """CPU seconds of one read of each kind."""
     access = find_access(coordinator.data)
-    found: dict[str, float] = {}
+    readings: dict[str, float] = {}
     with httpx.Client(base_url=access.url, timeout=60) as http, coordinator.admin() as admin:
         link = admin.add_user(f"viewer{time.monotonic_ns()}", "viewer").partition("link=")[2]
         http.post("/login", data={"link": link}, headers={"origin": access.url})
-        asked: dict[str, Callable[[], Any]] = {
+        readers: dict[str, Callable[[], Any]] = {
             "state": lambda: admin.run(RUN, rounds=1),
             "overview": lambda: http.get("/").raise_for_status(),
             "page": lambda: http.get(f"/runs/{RUN}").raise_for_status(),
         }
-        for name, read in asked.items():
+        for name, read in readers.items():
             read()
-            before = coordinator.cpu_s()
+            start_cpu_s = coordinator.cpu_s()
             for _ in range(reads):
                 read()
-            found[name] = (coordinator.cpu_s() - before) / reads
+            readings[name] = (coordinator.cpu_s() - start_cpu_s) / reads
         admin.run(RUN)  # all of it, which is sent in pieces
-    return found
+    return readings
 
 
 def begin(store: Store, clients: int, *, rounds: int) -> None:
@@ -85,23 +88,25 @@ def begin(store: Store, clients: int, *, rounds: int) -> None:
 
 def commit(store: Store, first: int, last: int, clients: int) -> None:
     """Write the rows of the rounds `first` to `last` as they are once they are committed; the next one is open."""
-    who = [f"c{k}" for k in range(clients)]
+    contributors = [f"c{k}" for k in range(clients)]
     with store.db.write() as t:
         now, run, numbers = t.now, {"run": RUN}, range(first, last + 1)
-        opened = {"opened_at": now, "closed_at": None}
-        rounds = [run | opened | {"n": n, "kind": "train", "attempt": 1} for n in range(first + 1, last + 2)]
+        open_fields = {"opened_at": now, "closed_at": None}
+        rounds = [run | open_fields | {"n": n, "kind": "train", "attempt": 1} for n in range(first + 1, last + 2)]
         t.execute(insert(tables.round_), rounds)
-        attempts = [run | opened | {"round": r["n"], "n": 1, "state": "selecting", "state_at": now} for r in rounds]
+        attempts = [
+            run | open_fields | {"round": r["n"], "n": 1, "state": "selecting", "state_at": now} for r in rounds
+        ]
         t.execute(insert(tables.attempt), attempts)
         t.execute(update(tables.round_).where(tables.round_.c.n <= last).values(closed_at=now))
-        over = {"state": "committed", "closed_at": now}
-        t.execute(update(tables.attempt).where(tables.attempt.c.round <= last).values(**over))
+        closed_fields = {"state": "committed", "closed_at": now}
+        t.execute(update(tables.attempt).where(tables.attempt.c.round <= last).values(**closed_fields))
         part = run | {"attempt": 1, "state": "counted", "phases": [["training", now], ["sent", now]]}
         part |= {"offered_at": now, "progress_at": now, "heard_at": now}
-        parts = [part | {"id": f"{RUN}.{n}.1.{c}", "round": n, "client": c} for n in numbers for c in who]
+        parts = [part | {"id": f"{RUN}.{n}.1.{c}", "round": n, "client": c} for n in numbers for c in contributors]
         t.execute(insert(tables.assignment), parts)
-        made = run | {"bytes": 1, "contributors": who, "created_at": now}
-        t.execute(insert(tables.version), [made | {"n": n, "sha256": f"{n:064x}"} for n in numbers])
+        version_fields = run | {"bytes": 1, "contributors": contributors, "created_at": now}
+        t.execute(insert(tables.version), [version_fields | {"n": n, "sha256": f"{n:064x}"} for n in numbers])
         values = [(n, name, value) for n in numbers for name, value in (("loss", 1 / n), ("accuracy", 1 - 1 / n))]
-        measured = [run | {"version": n, "name": name, "value": value, "count": 3.0} for n, name, value in values]
-        t.execute(insert(tables.metric), measured)
+        metric_rows = [run | {"version": n, "name": name, "value": value, "count": 3.0} for n, name, value in values]
+        t.execute(insert(tables.metric), metric_rows)

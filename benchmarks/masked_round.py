@@ -47,17 +47,17 @@ class Stopwatch:
         self.spent_s = 0.0
 
     def __call__(self, work: Callable[[], Found]) -> Found:
-        began = time.process_time()
+        start_s = time.process_time()
         try:
             return work()
         finally:
-            self.spent_s += time.process_time() - began
+            self.spent_s += time.process_time() - start_s
 
 
 def terms(n: int, dim: int, *, total: int = 0, degree: int = 0, threshold: int = 0, ring_bits: int = 32) -> Context:
     """A recipe's default terms for n clients. total: sum of their weights in the previous round."""
     cohort = tuple(f"c{i:04}" for i in range(n))
-    most = Strategy().weight_cap
+    weight_cap = Strategy().weight_cap
     return Context(
         run="benchmark",
         round=2,
@@ -72,10 +72,10 @@ def terms(n: int, dim: int, *, total: int = 0, degree: int = 0, threshold: int =
         threshold=threshold or default_threshold(n),
         min_clients=3,
         clip_value=Secure().clip_value,
-        max_weight=most,
+        max_weight=weight_cap,
         ring_bits=ring_bits,
         degree=degree,
-        total_weight=weight_bound(total, cohort, cohort, most),
+        total_weight=weight_bound(total, cohort, cohort, weight_cap),
     )
 
 
@@ -93,9 +93,9 @@ def play(
     adverts = {u: control(client.advertise) for u, client in clients.items()}
     roster = server.roster(adverts)
     shares = {u: control(lambda client=client: client.share(roster)) for u, client in clients.items()}
-    staying = [u for i, u in enumerate(context.cohort) if i not in dropped]
+    remaining = [u for i, u in enumerate(context.cohort) if i not in dropped]
     layout = masked_layout(context.dim, context.aux, context.ring_bits)
-    uploads = {u: folder / u for u in staying}
+    uploads = {u: folder / u for u in remaining}
     for i, u in enumerate(context.cohort):
         if u not in uploads:
             continue
@@ -107,24 +107,24 @@ def play(
         body = masking(lambda stream=stream: b"".join(stream))
         with uploads[u].open("wb") as file:
             write_chunks(file, layout, [body])
-    survivors = server.survivors(adverts, shares, staying)
-    agrees = {u: control(lambda u=u: clients[u].agree(survivors)) for u in staying}
-    signed = {u: server.signatures(u, adverts, agrees) for u in staying}
-    reveals = {u: control(lambda u=u: clients[u].reveal(signed[u])) for u in staying}
+    survivors = server.survivors(adverts, shares, remaining)
+    agreements = {u: control(lambda u=u: clients[u].agree(survivors)) for u in remaining}
+    signatures = {u: server.signatures(u, adverts, agreements) for u in remaining}
+    reveals = {u: control(lambda u=u: clients[u].reveal(signatures[u])) for u in remaining}
 
     def sums() -> Array:
         ring, aux = ring_sum(uploads.values(), context.dim, context.aux, context.ring_bits)
         server.unmask(adverts=adverts, shares=shares, survivors=survivors, reveals=reveals, ring_sum=ring, aux_sum=aux)
         return mean(ring, weight=BLOCK.decode(aux).weight, dtype=np.float32, **context.bounds)
 
-    found = summing(sums)
+    result = summing(sums)
     sizes = [path.stat().st_size for path in uploads.values()]
     for path in uploads.values():
         path.unlink()
     return Spent(
         control_s=control.spent_s / len(clients),
-        mask_s=masking.spent_s / len(staying),
+        mask_s=masking.spent_s / len(remaining),
         server_s=summing.spent_s,
         upload_bytes=sum(sizes) / len(sizes),
-        mean=found,
+        mean=result,
     )

@@ -98,13 +98,17 @@ def split(data: Path, name: str, folder: Path, *, merged: bool) -> dict[str, Pat
     for row in rows:
         site = row[header.index(TRIALS[name][0])]
         sites[str(sum(site.encode()) % 4) if merged else site].append(row)
-    for at, site in enumerate(sorted(filter(None, sites))):
-        with (table := folder / f"{at}.csv").open("w", newline="") as file:
+    for site_number, site in enumerate(sorted(filter(None, sites))):
+        with (table := folder / f"{site_number}.csv").open("w", newline="") as file:
             csv.writer(file).writerows([header, *sites[site]])
-        own = {"poor": POOR} if name == "ist" else {}
-        mapping, _, proposal = propose(load_study(study), Mapping(study=str(study), table=str(table), columns=own))
+        extra_columns = {"poor": POOR} if name == "ist" else {}
+        mapping, _, proposal = propose(
+            load_study(study), Mapping(study=str(study), table=str(table), columns=extra_columns)
+        )
         maps[site] = table.with_suffix(".toml")
-        maps[site].write_text(mapping_text(mapping.model_copy(update={"columns": own | proposal.columns}), {}))
+        maps[site].write_text(
+            mapping_text(mapping.model_copy(update={"columns": extra_columns | proposal.columns}), {})
+        )
     return maps
 
 
@@ -142,14 +146,16 @@ def regression(study: LocalStudy, key: str, reference: Numbers, folder: Path) ->
     fit = study.fit(FITS[key][0], **FITS[key][1])
     numbers = fit.model_dump(include={"rows", "events", "deviance"})
     terms = fit.proportional_hazards if key.endswith("hazards") else fit.estimates
-    numbers["terms"] = {one.term.split(":")[0] if key.endswith("hazards") else one.term: dict(one) for one in terms}
+    numbers["terms"] = {
+        estimate.term.split(":")[0] if key.endswith("hazards") else estimate.term: dict(estimate) for estimate in terms
+    }
     numbers["concordance_within_sites"] = fit.concordance
-    for one in fit.heterogeneity[:1]:
-        numbers |= dict(one) | {"p_of_q": one.p}
-        numbers |= {"fixed": [one.fixed, one.fixed_error], "random": [one.random, one.random_error]}
+    for estimate in fit.heterogeneity[:1]:
+        numbers |= dict(estimate) | {"p_of_q": estimate.p}
+        numbers |= {"fixed": [estimate.fixed, estimate.fixed_error], "random": [estimate.random, estimate.random_error]}
     if key in SMALLER:
-        smaller = study.fit(SMALLER[key])
-        chi2, df = smaller.deviance - fit.deviance, len(fit.estimates) - len(smaller.estimates)
+        smaller_fit = study.fit(SMALLER[key])
+        chi2, df = smaller_fit.deviance - fit.deviance, len(fit.estimates) - len(smaller_fit.estimates)
         numbers["against_smaller_model"] = {"chi2": chi2, "df": df, "p": chi2_p(chi2, df)}
     if pressures := reference.get("risk_at_age_70"):
         numbers["risk_at_age_70"] = _risks(fit, [*pressures], folder)
@@ -173,32 +179,32 @@ def answer(key: str, reference: Numbers, folder: Path, maps: dict[str, Path]) ->
     return regression(study, key, reference, folder) if key in FITS else {}
 
 
-def compare(ours: Any, exact: Any, path: str) -> Iterator[tuple[str, str]]:
+def compare(actual: Any, exact: Any, path: str) -> Iterator[tuple[str, str]]:
     """For each number of a reference: `equal`, `hidden`, `lacking` or `different`, and where it is."""
     if isinstance(exact, dict | list):
-        own, parts = _by_name(ours), _by_name(exact)
+        actual_parts, parts = _by_name(actual), _by_name(exact)
         for name, part in parts.items():
-            yield from compare(HIDDEN if ours == HIDDEN else own.get(name), part, f"{path}/{name}")
-    elif ours is None or ours == HIDDEN:
-        yield ours or "lacking", path
+            yield from compare(HIDDEN if actual == HIDDEN else actual_parts.get(name), part, f"{path}/{name}")
+    elif actual is None or actual == HIDDEN:
+        yield actual or "lacking", path
     else:
         exact = float("inf") if exact is None else exact  # a median that is never reached
-        low, high = (ours.low, ours.high) if isinstance(ours, Between) else (ours, ours)
+        low, high = (actual.low, actual.high) if isinstance(actual, Between) else (actual, actual)
         is_near = low <= exact <= high or min(abs(exact - low), abs(exact - high)) < TOLERANCE * max(1, abs(exact))
-        yield ("equal", path) if is_near else ("different", f"{path}: {ours}, not {exact}")
+        yield ("equal", path) if is_near else ("different", f"{path}: {actual}, not {exact}")
 
 
 def verdict(key: str, reference: Numbers, folder: Path, maps: dict[str, Path]) -> tuple[str, str]:
     try:
-        ours = answer(key, reference, folder, maps)
+        actual = answer(key, reference, folder, maps)
     except OperatorError as error:
         return "small cell" if re.search(r"has fewer than \d+ people", error.detail) else "refused", error.detail
-    numbers = [*compare(ours, {name: part for name, part in reference.items() if name not in SETTINGS}, "")]
+    numbers = [*compare(actual, {name: part for name, part in reference.items() if name not in SETTINGS}, "")]
     counts = Counter(state for state, _ in numbers)
     details = [", ".join(f"{n} {state}" for state, n in counts.items())]
-    details += [path for state, path in numbers if state != "equal" and ours][:6]
+    details += [path for state, path in numbers if state != "equal" and actual][:6]
     if counts["different"] or counts["lacking"]:
-        return "DIFFERENT" if counts["different"] else "partly" if ours else "not offered", "; ".join(details)
+        return "DIFFERENT" if counts["different"] else "partly" if actual else "not offered", "; ".join(details)
     return "match, with hidden cells" if counts[HIDDEN] else "match", "; ".join(details)
 
 
@@ -210,14 +216,14 @@ def _risks(fit: RegressionResult, pressures: list[str], folder: Path) -> dict[st
 
 def _by_name(values: Any) -> Numbers:
     """With patsy's names of terms and categories in the same form as Murmur's."""
-    named: Numbers = {}
+    by_name: Numbers = {}
     pairs: Any = values.items() if isinstance(values, dict) else enumerate(values if isinstance(values, list) else ())
     for name, value in pairs:
         name = re.sub(r"C\((\w+).*?\)+(?=\[)", r"\1", str(name)).replace("Intercept", "constant").replace("]:", "] × ")
         name = re.sub(r"rcs\((\w+), (\d)\)", lambda m: f"{m[1]} (spline {int(m[2]) + 2})", name)
         name = re.sub(r"\[T\.(.*?)\]", r": \1", name).removesuffix(" (spline 1)").removesuffix(".0").lower()
-        named[re.sub(r"\bn\b", "no", re.sub(r"\by\b", "yes", name))] = value
-    return named
+        by_name[re.sub(r"\bn\b", "no", re.sub(r"\by\b", "yes", name))] = value
+    return by_name
 
 
 def main() -> None:
@@ -227,9 +233,9 @@ def main() -> None:
     parser.add_argument("prefixes", nargs="*", default=[""])
     arguments, totals = parser.parse_args(), Counter[str]()
     references = json.loads(arguments.expected.read_text())
-    chosen = [key for key in references if key.startswith((*arguments.prefixes,))]
+    selected_keys = [key for key in references if key.startswith((*arguments.prefixes,))]
     for name, merged in product(TRIALS, (True, False)):
-        if keys := [key for key in chosen if key.startswith(f"{name}/") and (key in MERGED) == merged]:
+        if keys := [key for key in selected_keys if key.startswith(f"{name}/") and (key in MERGED) == merged]:
             with TemporaryDirectory() as folder:
                 maps = split(arguments.data, name, Path(folder), merged=merged)
                 for key in keys:

@@ -117,9 +117,9 @@ def _cache_in(site: Path) -> dict[str, str]:
 
 
 def _cpu_seconds(work: Callable[[], object]) -> float:
-    started = time.process_time()
+    start_s = time.process_time()
     work()
-    return time.process_time() - started
+    return time.process_time() - start_s
 
 
 def _in_new_process(name: str, measure: Callable[..., float], *arguments: Any) -> None:

@@ -66,16 +66,16 @@ class Coordinator:
         return self._process.pid
 
     def start(self, *, wait: bool = True) -> None:
-        ready = self.data / "operator.json"
-        ready.unlink(missing_ok=True)
+        access_file = self.data / "operator.json"
+        access_file.unlink(missing_ok=True)
         command = [sys.executable, "-m", "murmur", "coordinator", "serve", "--insecure-http"]
         command += ["--data", str(self.data), "--port", str(self.port)]
         command += ["--database", self.url, "--blobs", str(self._blobs)] if self._postgres else []
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(command, stdout=log, stderr=log)
-        until = time.monotonic() + START_S
-        while wait and not ready.exists():
-            if self._process.poll() is not None or time.monotonic() > until:
+        deadline_s = time.monotonic() + START_S
+        while wait and not access_file.exists():
+            if self._process.poll() is not None or time.monotonic() > deadline_s:
                 raise RuntimeError(f"the coordinator did not start:\n{self.log()}")
             time.sleep(0.02)
 
@@ -125,9 +125,9 @@ class Coordinator:
     def memory(self) -> dict[str, float]:
         """Resident memory in MB: total, anonymous, and the peak since `forget_peak`."""
         lines = Path(f"/proc/{self.pid}/status").read_text().splitlines()
-        found = {name: value for name, _, value in (line.partition(":") for line in lines)}
+        fields = {name: value for name, _, value in (line.partition(":") for line in lines)}
         names = {"rss": "VmRSS", "anonymous": "RssAnon", "peak": "VmHWM"}
-        return {name: int(found[key].split()[0]) * 1024 / 1e6 for name, key in names.items()}
+        return {name: int(fields[key].split()[0]) * 1024 / 1e6 for name, key in names.items()}
 
     def forget_peak(self) -> None:
         Path(f"/proc/{self.pid}/clear_refs").write_text("5")
@@ -149,25 +149,25 @@ class Coordinator:
 
 def allow_files(connections: int) -> None:
     """Raise the limit of open sockets for this process and its children; exits with a message if that fails."""
-    wanted = connections + SPARE_FILES
+    needed_files = connections + SPARE_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft >= wanted:
+    if soft >= needed_files:
         return
-    if hard != resource.RLIM_INFINITY and hard < wanted:
+    if hard != resource.RLIM_INFINITY and hard < needed_files:
         raise SystemExit(
-            f"{connections} agents need {wanted} open files in each process; the hard limit here is {hard}: "
-            f"raise it (ulimit -Hn {wanted}, or LimitNOFILE= of the unit), or measure fewer with --agents"
+            f"{connections} agents need {needed_files} open files in each process; the hard limit here is {hard}: "
+            f"raise it (ulimit -Hn {needed_files}, or LimitNOFILE= of the unit), or measure fewer with --agents"
         )
-    resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (needed_files, hard))
 
 
 async def at_rest(coordinator: Coordinator, most_s: float) -> None:
     """Wait until the coordinator's CPU usage shows that it has processed everything, at most `most_s`."""
-    until = time.monotonic() + most_s
-    while time.monotonic() < until:
-        before = coordinator.cpu_s()
+    deadline_s = time.monotonic() + most_s
+    while time.monotonic() < deadline_s:
+        start_cpu_s = coordinator.cpu_s()
         await asyncio.sleep(1)
-        if coordinator.cpu_s() - before < AT_REST:
+        if coordinator.cpu_s() - start_cpu_s < AT_REST:
             return
 
 
@@ -178,5 +178,7 @@ def free_port() -> int:
 
 
 def _children(pid: int) -> Sequence[int]:
-    found = [int(n) for task in Path(f"/proc/{pid}/task").iterdir() for n in (task / "children").read_text().split()]
-    return [child for child in found if Path(f"/proc/{child}").exists()]
+    child_pids = [
+        int(n) for task in Path(f"/proc/{pid}/task").iterdir() for n in (task / "children").read_text().split()
+    ]
+    return [child for child in child_pids if Path(f"/proc/{child}").exists()]

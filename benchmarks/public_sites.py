@@ -30,43 +30,45 @@ Row = dict[str, str]
 
 def hippocampus(source: Path, sites: Path) -> None:
     """The first 120 cases, in blocks, because neighboring files may be one person's."""
-    about = {"channel_names": {"0": "MRI"}, "labels": {"background": 0, "anterior": 1, "posterior": 2}}
+    description = {"channel_names": {"0": "MRI"}, "labels": {"background": 0, "anterior": 1, "posterior": 2}}
     for kind in ("images", "labels"):
-        for at, file in enumerate(sorted(source.glob(f"{kind}*/hippocampus_*.nii.gz"))[:120]):
-            folder = sites / SITES[at // 40] / f"{kind}{'Tr' if at % 40 < 30 else 'Ts'}"
+        for position, file in enumerate(sorted(source.glob(f"{kind}*/hippocampus_*.nii.gz"))[:120]):
+            folder = sites / SITES[position // 40] / f"{kind}{'Tr' if position % 40 < 30 else 'Ts'}"
             folder.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(file, folder / file.name)
-            (folder.parent / "dataset.json").write_text(json.dumps(about))
+            (folder.parent / "dataset.json").write_text(json.dumps(description))
 
 
 def xray(source: Path, sites: Path) -> None:
     """MedMNIST's images as PNG files, in its splits, without repeated ones."""
-    arrays, rng, seen = np.load(source), np.random.default_rng(0), set[bytes]()
+    arrays, rng, seen_images = np.load(source), np.random.default_rng(0), set[bytes]()
     for split in ("train", "test", "val"):
-        for at, (pixels, label) in enumerate(zip(arrays[f"{split}_images"], arrays[f"{split}_labels"], strict=True)):
+        for position, (pixels, label) in enumerate(
+            zip(arrays[f"{split}_images"], arrays[f"{split}_labels"], strict=True)
+        ):
             name = [*SHARES][label.item()]
-            if pixels.tobytes() not in seen:
-                seen.add(pixels.tobytes())
+            if pixels.tobytes() not in seen_images:
+                seen_images.add(pixels.tobytes())
                 (folder := sites / rng.choice(SITES, p=SHARES[name]) / split / name).mkdir(parents=True, exist_ok=True)
-                Image.fromarray(pixels).save(folder / f"{at}.png")
+                Image.fromarray(pixels).save(folder / f"{position}.png")
 
 
-def medquad(keep: Callable[[Row], bool], most: int, source: Path, sites: Path) -> None:
+def medquad(keep: Callable[[Row], bool], limit: int, source: Path, sites: Path) -> None:
     """For each website, its first rows of those to keep."""
     sites.mkdir(parents=True, exist_ok=True)
     for site, website in WEBSITES.items():
-        rows = islice(filter(keep, _questions(source / website)), most)
+        rows = islice(filter(keep, _questions(source / website)), limit)
         (sites / f"{site}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 def _questions(folder: Path) -> Iterator[Row]:
     """Those with an answer that is new."""
-    seen = {""}
+    seen_questions = {""}
     for file in sorted(folder.glob("*.xml")):
         for pair in ElementTree.parse(file).iter("QAPair"):
             question, answer = (" ".join(pair.findtext(part, "").split()) for part in ("Question", "Answer"))
-            if answer not in seen:
-                seen.add(answer)
+            if answer not in seen_questions:
+                seen_questions.add(answer)
                 kind = next(pair.iter("Question")).get("qtype", "")
                 yield {"document": file.stem, "kind": kind, "question": question, "answer": answer}
 

@@ -60,8 +60,8 @@ def measure(command: str, data: Path) -> dict[str, str]:
     """Run a command; returns each figure with its unit, by name."""
     note(command)
     arguments = [str(data) if word == "fashion_mnist.npz" else word for word in shlex.split(command)[1:]]
-    done = subprocess.run([sys.executable, *arguments, "--json"], cwd=ROOT, stdout=subprocess.PIPE, check=True)
-    result = json.loads(done.stdout)
+    process = subprocess.run([sys.executable, *arguments, "--json"], cwd=ROOT, stdout=subprocess.PIPE, check=True)
+    result = json.loads(process.stdout)
 
     figures: dict[str, str] = {}
     for figure in result["aims"] + result["figures"]:

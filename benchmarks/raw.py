@@ -24,11 +24,11 @@ def serve(folder: Path) -> None:
         while True:
             connection, _ = listener.accept()
             with connection:
-                word, _, what = _line(connection).partition(" ")
+                word, _, argument = _line(connection).partition(" ")
                 if word == "up":
-                    connection.sendall(_receive(connection, int(what), folder).encode())
+                    connection.sendall(_receive(connection, int(argument), folder).encode())
                 else:
-                    _send(connection, Path(what))
+                    _send(connection, Path(argument))
 
 
 def _receive(connection: socket.socket, size: int, folder: Path) -> str:

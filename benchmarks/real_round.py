@@ -27,10 +27,10 @@ def measure(scale: Scale) -> list[Figure]:
         for kind, secure in (("plain", False), ("masked", True)):
             run = start_run(coordinator, MODEL_BYTES, clients=clients, rounds=10_000, secure=secure)
             wait_for_round(coordinator, run, 1)
-            first = _sent(Path(name) / "site0")
-            newest = coordinator.ask_database("SELECT max(n) FROM version WHERE run = ?", run)
-            wait_for_round(coordinator, run, newest + rounds)
-            requests, assignments = (b - a for a, b in zip(first, _sent(Path(name) / "site0"), strict=True))
+            first = _count_requests(Path(name) / "site0")
+            newest_version = coordinator.ask_database("SELECT max(n) FROM version WHERE run = ?", run)
+            wait_for_round(coordinator, run, newest_version + rounds)
+            requests, assignments = (b - a for a, b in zip(first, _count_requests(Path(name) / "site0"), strict=True))
             with coordinator.admin() as admin:
                 admin.stop_run(run)
             figures.append(Figure(name=f"real_{kind}", value=median(round_times(coordinator, run)), unit="s"))
@@ -38,7 +38,7 @@ def measure(scale: Scale) -> list[Figure]:
         return [*figures, Figure(name="journal_entry", value=_journal_ms(Path(name)), unit="ms")]
 
 
-def _sent(site: Path) -> tuple[int, int]:
+def _count_requests(site: Path) -> tuple[int, int]:
     """Requests and assignments so far, from the site's own record."""
     with closing(Record(site / FILE)) as record:
         requests = sum(message.tries for message in record.outgoing.sent()) + sum(
@@ -54,7 +54,7 @@ def _journal_ms(folder: Path) -> float:
     journal = PeerJournal(folder)
     took_s: list[float] = []
     for _ in range(21):
-        began = time.perf_counter()
+        start_s = time.perf_counter()
         journal.join(os.urandom(32).hex())
-        took_s.append(time.perf_counter() - began)
+        took_s.append(time.perf_counter() - start_s)
     return 1e3 * median(took_s)

@@ -32,32 +32,34 @@ async def _measure(coordinator: Coordinator, agents: list[Agent], kills: int, si
     await each(agents, lambda agent: agent.connect(coordinator.port))
     polls = [asyncio.ensure_future(agent.work()) for agent in agents]
     name = await asyncio.to_thread(start_run, coordinator, size, clients=len(agents))
-    works = list(await asyncio.gather(*polls))
-    asked = {work["id"] for work in works}
-    firsts: list[float] = []
-    alls: list[float] = []
+    assignments = list(await asyncio.gather(*polls))
+    assignment_ids = {work["id"] for work in assignments}
+    first_back_s: list[float] = []
+    all_back_s: list[float] = []
     for _ in range(kills):
-        waiting = [asyncio.ensure_future(_survive(coordinator, *one)) for one in zip(agents, works, strict=True)]
+        waiting = [
+            asyncio.ensure_future(_survive(coordinator, *pair)) for pair in zip(agents, assignments, strict=True)
+        ]
         await asyncio.sleep(1)
         await asyncio.to_thread(coordinator.kill)
-        began = time.monotonic()
+        start_s = time.monotonic()
         coordinator.start(wait=False)
-        found = await asyncio.gather(*waiting)
-        works = [work for _, work in found]
-        firsts.append(min(at for at, _ in found) - began)
-        alls.append(max(at for at, _ in found) - began)
-        if {work["id"] for work in works} != asked:
+        returns = await asyncio.gather(*waiting)
+        assignments = [work for _, work in returns]
+        first_back_s.append(min(returned_at for returned_at, _ in returns) - start_s)
+        all_back_s.append(max(returned_at for returned_at, _ in returns) - start_s)
+        if {work["id"] for work in assignments} != assignment_ids:
             raise RuntimeError("after the kill the clients were asked for something else")
-        note(f"recovery: first answer after {firsts[-1]:.2f} s, all {len(agents)} after {alls[-1]:.2f} s")
+        note(f"recovery: first answer after {first_back_s[-1]:.2f} s, all {len(agents)} after {all_back_s[-1]:.2f} s")
     for agent in agents:
         agent.close()
     state = coordinator.ask_database("SELECT state FROM run WHERE id = ?", name)
     if state != "running":
         raise RuntimeError(f"the run is {state}")
-    said = f"median of {kills} kills, {len(agents)} clients, a model of {size / 1e6:.0f} MB"
+    conditions = f"median of {kills} kills, {len(agents)} clients, a model of {size / 1e6:.0f} MB"
     return [
-        Figure(name="recovery", value=median(firsts), unit="s", below=3, note=said),
-        Figure(name="recovery_of_all", value=median(alls), unit="s", note="until the last client was answered"),
+        Figure(name="recovery", value=median(first_back_s), unit="s", below=3, note=conditions),
+        Figure(name="recovery_of_all", value=median(all_back_s), unit="s", note="until the last client was answered"),
     ]
 
 
@@ -73,6 +75,6 @@ async def _survive(coordinator: Coordinator, agent: Agent, work: dict[str, Any])
     while True:
         with contextlib.suppress(OSError):
             await agent.connect(coordinator.port)
-            found = await agent.work()
-            return time.monotonic(), found
+            assignment = await agent.work()
+            return time.monotonic(), assignment
         await asyncio.sleep(RETRY_S)

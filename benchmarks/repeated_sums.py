@@ -38,23 +38,23 @@ def refused_months(sites: list[list[bytes]], seed: int) -> int:
     arrivals = [[generator.randrange(MONTHS) for _ in rows] for rows in sites]
     histories = [SumHistory() for _ in sites]
 
-    refused = 0
+    refusal_count = 0
     for month in range(MONTHS):
         assignment = run_from_same_model(f"month-{month}")
         sketches: list[RowSketch] = []
         for rows, months in zip(sites, arrivals, strict=True):
-            present = [row for row, arrival in zip(rows, months, strict=True) if arrival <= month]
-            sketches.append(RowSketch.of(present, len(present)))
+            present_rows = [row for row, arrival in zip(rows, months, strict=True) if arrival <= month]
+            sketches.append(RowSketch.of(present_rows, len(present_rows)))
 
         try:
             for history, sketch in zip(histories, sketches, strict=True):
                 history.check_rows(assignment, sketch)
         except PrivacyRefusal:
-            refused += 1
+            refusal_count += 1
         else:
             for history, sketch in zip(histories, sketches, strict=True):
                 history.add(entries_of_sum(assignment, "abcd", sketch))
-    return refused
+    return refusal_count
 
 
 def run_from_same_model(run: str) -> Assignment:

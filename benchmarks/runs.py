@@ -57,12 +57,12 @@ def recipe(*, clients: int, rounds: int = 1, secure: bool = False) -> Recipe:
     return parse_recipe(values | {"cohort": {"min": clients, "patience_s": PATIENCE_S, "attempts": 1}})
 
 
-def start_run(coordinator: Coordinator, model_bytes: int, **about: Any) -> str:
+def start_run(coordinator: Coordinator, model_bytes: int, **recipe_fields: Any) -> str:
     """Start a run with a new model of this size; returns its id."""
     model = coordinator.data.parent / "model.safetensors"
     write_model(model, model_bytes)
     with coordinator.admin() as admin:
-        return admin.start_run(recipe(**about), model)
+        return admin.start_run(recipe(**recipe_fields), model)
 
 
 def update_of(model_bytes: int, value: float) -> tuple[bytes, str]:

@@ -63,8 +63,8 @@ def main() -> None:
         for width in WIDTHS:
             simulate([Script(file, [width])], train={"epochs": 50}, progress=False)
             pairs = json.loads(file.with_suffix(".json").read_text())
-            step_ms = 1000 * statistics.median(alone for alone, _ in pairs)
-            ratio = statistics.median(federated / alone for alone, federated in pairs)
+            step_ms = 1000 * statistics.median(plain_s for plain_s, _ in pairs)
+            ratio = statistics.median(federated / plain_s for plain_s, federated in pairs)
             print(f"width {width}: a step takes {step_ms:.2f} ms alone, and {ratio:.3f} times that under Murmur")
 
 

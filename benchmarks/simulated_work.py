@@ -86,8 +86,8 @@ def read(path: str) -> Data:
         images, classes = torch.rand(60_000, 1, 28, 28, generator=generator), torch.arange(60_000) % CLASSES
         return Data(train=(images, classes), test=(images[:10_000], classes[:10_000]))
     with np.load(Path(path).expanduser(), allow_pickle=False) as file:
-        found = [(_images(file[f"x_{name}"]), _classes(file[f"y_{name}"])) for name in ("train", "test")]
-    return Data(train=found[0], test=found[1])
+        splits = [(_images(file[f"x_{name}"]), _classes(file[f"y_{name}"])) for name in ("train", "test")]
+    return Data(train=splits[0], test=splits[1])
 
 
 def _images(pixels: np.ndarray[Any, Any]) -> Tensor:

@@ -60,8 +60,8 @@ def main(arguments: list[str] | None = None) -> None:
         figures += gpu(options)
     if "cohorts" in options.only:
         figures += cohorts(options)
-    found = document(figures, folder=Path(tempfile.gettempdir()), quick=options.quick, packages=PACKAGES)
-    print_report(found, options.form or "plain")
+    results = document(figures, folder=Path(tempfile.gettempdir()), quick=options.quick, packages=PACKAGES)
+    print_report(results, options.form or "plain")
 
 
 def measure(work: Work, options: argparse.Namespace) -> list[Figure]:
@@ -71,38 +71,42 @@ def measure(work: Work, options: argparse.Namespace) -> list[Figure]:
     """
     cohort = 4 if options.quick else work.cohort
     rounds = 1 + (2 if options.quick else options.rounds) // 2
-    found: dict[tuple[str, int], dict[str, Any]] = {}
-    there = ("bare", *(way for way in options.backends if way != "ray" or find_spec("ray")))
-    ways = [(way, threads) for way in there for threads in THREADS]
-    for way, threads in (*ways, *reversed(ways)):
-        asked = {"way": way, "work": work.name, "threads": threads, "cohort": cohort, "rounds": rounds}
-        took = _in_a_process(asked, options)
-        note(f"{work.name} {way} on {threads}: {min(took['seconds']):.4g} s")
-        took["seconds"] += found.get((way, threads), {"seconds": []})["seconds"]
-        found[way, threads] = took
+    results: dict[tuple[str, int], dict[str, Any]] = {}
+    available = ("bare", *(way for way in options.backends if way != "ray" or find_spec("ray")))
+    variants = [(way, threads) for way in available for threads in THREADS]
+    for way, threads in (*variants, *reversed(variants)):
+        request = {"way": way, "work": work.name, "threads": threads, "cohort": cohort, "rounds": rounds}
+        result = _in_a_process(request, options)
+        note(f"{work.name} {way} on {threads}: {min(result['seconds']):.4g} s")
+        result["seconds"] += results.get((way, threads), {"seconds": []})["seconds"]
+        results[way, threads] = result
 
     def best(way: str) -> dict[str, Any]:
-        return min((found[way, threads] for threads in THREADS), key=lambda f: min(f["seconds"]))
+        return min((results[way, threads] for threads in THREADS), key=lambda f: min(f["seconds"]))
 
-    fastest_s = {way: min(best(way)["seconds"]) for way in there}
+    fastest_s = {way: min(best(way)["seconds"]) for way in available}
     steps = cohort * -(-IMAGES // BATCH)
-    said = f"fastest of {len(best('bare')['seconds'])} rounds, each on the better of 1 and 2 threads"
-    name, compared = work.name, list[Figure]()
+    conditions = f"fastest of {len(best('bare')['seconds'])} rounds, each on the better of 1 and 2 threads"
+    name, comparisons = work.name, list[Figure]()
     if options.peers:
-        compared += peers(work, fastest_s["vectorized"], data=options.data, cohort=cohort, rounds=rounds)
-    if "vectorized" in there:
+        comparisons += peers(work, fastest_s["vectorized"], data=options.data, cohort=cohort, rounds=rounds)
+    if "vectorized" in available:
         speed, unit = fastest_s["bare"] / fastest_s["vectorized"], "x the bare loop"
-        compared.append(Figure(name=f"{name}_vectorized", value=speed, unit=unit, at_least=work.at_least, note=said))
-    if "sequential" in there:
+        comparisons.append(
+            Figure(name=f"{name}_vectorized", value=speed, unit=unit, at_least=work.at_least, note=conditions)
+        )
+    if "sequential" in available:
         overhead = 100 * (fastest_s["sequential"] / fastest_s["bare"] - 1)
-        compared.append(Figure(name=f"{name}_sequential_overhead", value=overhead, unit="%", at_most=5, note=said))
+        comparisons.append(
+            Figure(name=f"{name}_sequential_overhead", value=overhead, unit="%", at_most=5, note=conditions)
+        )
     return [
-        *compared,
+        *comparisons,
         *(Figure(name=f"{name}_{way}_s", value=seconds, unit="s") for way, seconds in fastest_s.items()),
         *(
-            Figure(name=f"{name}_{way}_{threads}_{what}", value=value, unit=unit)
-            for (way, threads), f in found.items()
-            for what, value, unit in (
+            Figure(name=f"{name}_{way}_{threads}_{quantity}", value=value, unit=unit)
+            for (way, threads), f in results.items()
+            for quantity, value, unit in (
                 ("min", min(f["seconds"]), "s"),
                 ("median", median(f["seconds"]), "s"),
                 ("steps", steps / median(f["seconds"]), "/s"),
@@ -120,85 +124,96 @@ def gpu(options: argparse.Namespace) -> list[Figure]:
     if not torch.cuda.is_available():
         note("gpu: left out, torch finds no CUDA device here")
         return [Figure(name="gpu", value=None, unit="", note="torch finds no CUDA device here: not measured")]
-    found: list[Figure] = []
+    figures: list[Figure] = []
     for work in WORKS:
-        asked = {"work": work.name, "threads": 1, "device": "cuda", "cohort": 4 if options.quick else work.cohort}
-        asked["rounds"] = 3 if options.quick else ON_A_GPU
-        bare, ours = (_in_a_process(asked | {"way": way}, options) for way in ("bare", "vectorized"))
-        name, said = f"{work.name}_gpu", f"fastest of {asked['rounds']} rounds on {torch.cuda.get_device_name()}"
-        times = min(bare["seconds"]) / min(ours["seconds"])
-        found.append(Figure(name=name, value=times, unit="x the bare loop", at_least=work.on_a_gpu, note=said))
-        for way, took in ("bare", bare), ("vectorized", ours):
-            found += [
-                Figure(name=f"{name}_{way}_min", value=min(took["seconds"]), unit="s"),
-                Figure(name=f"{name}_{way}_median", value=median(took["seconds"]), unit="s"),
-                Figure(name=f"{name}_{way}_accuracy", value=took["accuracy"], unit=f"after {asked['rounds']} rounds"),
+        request = {"work": work.name, "threads": 1, "device": "cuda", "cohort": 4 if options.quick else work.cohort}
+        request["rounds"] = 3 if options.quick else ON_A_GPU
+        bare, vectorized = (_in_a_process(request | {"way": way}, options) for way in ("bare", "vectorized"))
+        name, conditions = (
+            f"{work.name}_gpu",
+            f"fastest of {request['rounds']} rounds on {torch.cuda.get_device_name()}",
+        )
+        times = min(bare["seconds"]) / min(vectorized["seconds"])
+        figures.append(Figure(name=name, value=times, unit="x the bare loop", at_least=work.on_a_gpu, note=conditions))
+        for way, result in ("bare", bare), ("vectorized", vectorized):
+            figures += [
+                Figure(name=f"{name}_{way}_min", value=min(result["seconds"]), unit="s"),
+                Figure(name=f"{name}_{way}_median", value=median(result["seconds"]), unit="s"),
+                Figure(
+                    name=f"{name}_{way}_accuracy", value=result["accuracy"], unit=f"after {request['rounds']} rounds"
+                ),
             ]
-    return found
+    return figures
 
 
 def cohorts(options: argparse.Namespace) -> list[Figure]:
     """Cost of a round by number of clients, and the overhead per client."""
     sizes = COHORTS[:2] if options.quick else COHORTS
-    each: list[Figure] = []
+    cohort_figures: list[Figure] = []
     for cohort in sizes:
-        asked = {"way": "vectorized", "work": "W2", "threads": 1, "cohort": cohort, "rounds": 4}
-        took = min(_in_a_process(asked, options)["seconds"])
-        each.append(Figure(name=f"cohort_{cohort}", value=1e6 * took / cohort, unit="us a client", note="W2, 1 thread"))
+        request = {"way": "vectorized", "work": "W2", "threads": 1, "cohort": cohort, "rounds": 4}
+        fastest_s = min(_in_a_process(request, options)["seconds"])
+        cohort_figures.append(
+            Figure(name=f"cohort_{cohort}", value=1e6 * fastest_s / cohort, unit="us a client", note="W2, 1 thread")
+        )
     few, many = (100, 300) if options.quick else NOTHING
-    asked = {"way": "nothing", "work": "W2", "threads": 1, "rounds": 5}
-    turn = _slope("cpu_s", asked, "cohort", (few, many), options)
-    said = f"CPU, from {few} to {many} clients of one example and a model of two weights"
-    found = [Figure(name="client_turn", value=1e6 * turn, unit="us", below=50, note=said), *each]
-    linear = (each[-1].value or 0.0) / (each[0].value or 1.0)
-    said = f"what a client costs among {sizes[-1]} by what it costs among {sizes[0]}"
-    found.append(Figure(name="cohort_linear", value=linear, unit="x", at_most=1.25, note=said))
+    request = {"way": "nothing", "work": "W2", "threads": 1, "rounds": 5}
+    turn = _slope("cpu_s", request, "cohort", (few, many), options)
+    note = f"CPU, from {few} to {many} clients of one example and a model of two weights"
+    figures = [Figure(name="client_turn", value=1e6 * turn, unit="us", below=50, note=note), *cohort_figures]
+    linear = (cohort_figures[-1].value or 0.0) / (cohort_figures[0].value or 1.0)
+    note = f"what a client costs among {sizes[-1]} by what it costs among {sizes[0]}"
+    figures.append(Figure(name="cohort_linear", value=linear, unit="x", at_most=1.25, note=note))
     few, many = (100, 1_000) if options.quick else REGISTERED
-    memory = _slope("peak_mb", asked | {"cohort": 100}, "clients", (few, many), options)
-    said = f"from {few} to {many} clients that share their data, of whom 100 are asked"
-    return [*found, Figure(name="client_registered", value=1e3 * memory, unit="kB", below=1, note=said)]
+    memory = _slope("peak_mb", request | {"cohort": 100}, "clients", (few, many), options)
+    note = f"from {few} to {many} clients that share their data, of whom 100 are asked"
+    return [*figures, Figure(name="client_registered", value=1e3 * memory, unit="kB", below=1, note=note)]
 
 
-def _slope(what: str, asked: dict[str, Any], by: str, sizes: tuple[int, int], options: argparse.Namespace) -> float:
+def _slope(
+    quantity: str, request: dict[str, Any], setting: str, sizes: tuple[int, int], options: argparse.Namespace
+) -> float:
     """Increase of a figure per additional client."""
-    few, many = (_in_a_process(asked | {by: n}, options)[what] for n in sizes)
+    few, many = (_in_a_process(request | {setting: n}, options)[quantity] for n in sizes)
     return (many - few) / (sizes[1] - sizes[0])
 
 
-def part(asked: dict[str, Any]) -> dict[str, Any]:
+def part(request: dict[str, Any]) -> dict[str, Any]:
     """Run one workload in this process: seconds of each round after the first, peak memory, accuracy.
 
     cpu_s: of this process in the fastest round, None if other processes train.
     """
-    torch.set_num_threads(asked["threads"])
-    work, data = next(w for w in WORKS if w.name == asked["work"]), read(asked["data"])
-    cohort, rounds = asked["cohort"], asked["rounds"]
-    if asked["way"] == "nothing":
+    torch.set_num_threads(request["threads"])
+    work, data = next(w for w in WORKS if w.name == request["work"]), read(request["data"])
+    cohort, rounds = request["cohort"], request["rounds"]
+    if request["way"] == "nothing":
         x = torch.ones(1, 1)
-        tasks = [Images(lambda: nn.Linear(1, 2), x, torch.zeros(1, dtype=torch.int64))] * asked.get("clients", cohort)
+        tasks = [Images(lambda: nn.Linear(1, 2), x, torch.zeros(1, dtype=torch.int64))] * request.get("clients", cohort)
     else:
         tasks = data.clients(work.model)
         tasks = [tasks[k % CLIENTS] for k in range(max(CLIENTS, cohort))]
-    if asked["way"] == "bare":
-        module, seconds, cpu = _bare(work, tasks, cohort, rounds, asked.get("device", "cpu"))
+    if request["way"] == "bare":
+        module, seconds, cpu = _bare(work, tasks, cohort, rounds, request.get("device", "cpu"))
     else:
-        backend: Any = "vectorized" if asked["way"] == "nothing" else asked["way"]
+        backend: Any = "vectorized" if request["way"] == "nothing" else request["way"]
         cpu = [time.process_time()]
 
         def on_round(_: Round) -> None:
             cpu.append(time.process_time())
 
         recipe = _recipe(cohort, rounds)
-        history = simulate(tasks, recipe, backend=backend, workers=asked["threads"], on_round=on_round)
+        history = simulate(tasks, recipe, backend=backend, workers=request["threads"], on_round=on_round)
         module, seconds = tasks[0].model(), [r.seconds for r in history.rounds]
         module.load_state_dict(history.state_dict())
-    own, workers = (resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-    found = {"seconds": seconds[1:], "peak_mb": own / 1e3, "cpu_s": min(b - a for a, b in pairwise(cpu[1:]))}
-    if asked["way"] == "processes":
-        found |= {"peak_mb": (own + asked["threads"] * workers) / 1e3, "cpu_s": None}
-    elif asked["way"] == "ray":  # its workers are no children of this process
-        found |= {"peak_mb": None, "cpu_s": None}
-    return found | {"accuracy": 0.0 if asked["way"] == "nothing" else data.accuracy(module)}
+    own_peak_kb, workers = (
+        resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
+    )
+    result = {"seconds": seconds[1:], "peak_mb": own_peak_kb / 1e3, "cpu_s": min(b - a for a, b in pairwise(cpu[1:]))}
+    if request["way"] == "processes":
+        result |= {"peak_mb": (own_peak_kb + request["threads"] * workers) / 1e3, "cpu_s": None}
+    elif request["way"] == "ray":  # its workers are no children of this process
+        result |= {"peak_mb": None, "cpu_s": None}
+    return result | {"accuracy": 0.0 if request["way"] == "nothing" else data.accuracy(module)}
 
 
 def _bare(
@@ -215,30 +230,30 @@ def _bare(
         initial_model(tasks[0], 0, Path(folder, "model"))
         module.load_state_dict(load_file(Path(folder, "model")))
     for n in range(1, rounds + 1):
-        asked = select(names, cohort, seed=0, round=n, attempt=1)
-        began = time.monotonic()
-        bare_round(module, [by_name[name] for name in asked], asked, n)
+        selected = select(names, cohort, seed=0, round=n, attempt=1)
+        start_s = time.monotonic()
+        bare_round(module, [by_name[name] for name in selected], selected, n)
         if device != "cpu":
             torch.cuda.synchronize()
-        seconds.append(time.monotonic() - began)
+        seconds.append(time.monotonic() - start_s)
         cpu.append(time.process_time())
     return module.cpu(), seconds, cpu
 
 
 def _recipe(cohort: int, rounds: int) -> Recipe:
     train = {"epochs": 1, "batch_size": BATCH, "lr": RATE}
-    plain = {"name": "benchmark", "task": "benchmark", "secure": {"on": False}, "metrics": ()}
-    return parse_recipe(plain | {"rounds": rounds, "cohort": {"size": cohort, "min": 1}, "train": train})
+    plain_fields = {"name": "benchmark", "task": "benchmark", "secure": {"on": False}, "metrics": ()}
+    return parse_recipe(plain_fields | {"rounds": rounds, "cohort": {"size": cohort, "min": 1}, "train": train})
 
 
-def _in_a_process(asked: dict[str, Any], options: argparse.Namespace) -> dict[str, Any]:
-    command = [sys.executable, "-m", "benchmarks.simulation", "--part", json.dumps(asked | {"data": options.data})]
+def _in_a_process(request: dict[str, Any], options: argparse.Namespace) -> dict[str, Any]:
+    command = [sys.executable, "-m", "benchmarks.simulation", "--part", json.dumps(request | {"data": options.data})]
     # the targets for CPUs must not be measured on a GPU
-    there = {} if "device" in asked else {"CUDA_VISIBLE_DEVICES": ""}
-    done = subprocess.run(command, capture_output=True, text=True, env=os.environ | there)
-    if done.returncode:
-        raise RuntimeError(f"{asked} failed:\n{done.stderr[-3000:]}")
-    return json.loads(done.stdout)
+    variables = {} if "device" in request else {"CUDA_VISIBLE_DEVICES": ""}
+    process = subprocess.run(command, capture_output=True, text=True, env=os.environ | variables)
+    if process.returncode:
+        raise RuntimeError(f"{request} failed:\n{process.stderr[-3000:]}")
+    return json.loads(process.stdout)
 
 
 def _options(arguments: list[str] | None) -> argparse.Namespace:

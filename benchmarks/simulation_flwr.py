@@ -26,18 +26,18 @@ ASKED = json.loads(sys.argv[1])
 
 
 def main() -> None:
-    client, server, rounds, ended = ClientApp(), ServerApp(), Rounds(), list[dict[str, Any]]()
-    asked = ASKED  # captured by the functions below, which are sent to the actors
+    client, server, rounds, final_weights = ClientApp(), ServerApp(), Rounds(), list[dict[str, Any]]()
+    request = ASKED  # captured by the functions below, which are sent to the actors
 
     @client.train()
     def train(message: Message, context: Context) -> Message:
-        given: Any = message.content
-        k, n = cast(int, context.node_config["partition-id"]), int(given["config"]["server-round"])
-        model = MODELS[asked["work"]]()
-        model.load_state_dict(given["arrays"].to_torch_state_dict())
-        data = loaded(f"{asked['folder']}/data")
-        optimizer = torch.optim.SGD(model.parameters(), lr=asked["rate"])
-        for batch in data["orders"][n - 1, k].split(asked["batch"]):
+        received: Any = message.content
+        k, n = cast(int, context.node_config["partition-id"]), int(received["config"]["server-round"])
+        model = MODELS[request["work"]]()
+        model.load_state_dict(received["arrays"].to_torch_state_dict())
+        data = loaded(f"{request['folder']}/data")
+        optimizer = torch.optim.SGD(model.parameters(), lr=request["rate"])
+        for batch in data["orders"][n - 1, k].split(request["batch"]):
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(model(data["x"][k, batch]), data["y"][k, batch]).backward()
             optimizer.step()
@@ -50,22 +50,22 @@ def main() -> None:
             return super().configure_train(server_round, arrays, config, grid)
 
         def aggregate_train(self, server_round: int, replies: Any) -> Any:
-            found = super().aggregate_train(server_round, replies)
+            aggregate = super().aggregate_train(server_round, replies)
             rounds.end()
-            return found
+            return aggregate
 
     @server.main()
     def serve(grid: Grid, context: Context) -> None:
-        strategy = Timed(fraction_train=asked["cohort"] / asked["clients"], fraction_evaluate=0.0)
-        first = ArrayRecord(load_file(f"{asked['folder']}/first"))
-        result = strategy.start(grid=grid, initial_arrays=first, num_rounds=asked["rounds"])
-        ended.append(result.arrays.to_torch_state_dict())
+        strategy = Timed(fraction_train=request["cohort"] / request["clients"], fraction_evaluate=0.0)
+        first = ArrayRecord(load_file(f"{request['folder']}/first"))
+        result = strategy.start(grid=grid, initial_arrays=first, num_rounds=request["rounds"])
+        final_weights.append(result.arrays.to_torch_state_dict())
 
     resources: Any = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}, "init_args": {"num_cpus": 2}}
-    run_simulation(server, client, asked["clients"], backend_config=resources)
-    model = MODELS[asked["work"]]()
-    model.load_state_dict(ended[0])
-    rounds.write(asked, model, "flwr", "ray", "torch")
+    run_simulation(server, client, request["clients"], backend_config=resources)
+    model = MODELS[request["work"]]()
+    model.load_state_dict(final_weights[0])
+    rounds.write(request, model, "flwr", "ray", "torch")
 
 
 if __name__ == "__main__":

@@ -188,9 +188,9 @@ def _matrix_product_speed() -> float:
     matrix = torch.rand(size, size)
     seconds: list[float] = []
     for _ in range(20):
-        started = time.process_time()
+        start_s = time.process_time()
         torch.mm(matrix, matrix)
-        seconds.append(time.process_time() - started)
+        seconds.append(time.process_time() - start_s)
     return size**3 / median(seconds)
 
 

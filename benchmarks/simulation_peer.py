@@ -28,11 +28,11 @@ class Rounds:
         self.seconds.append(time.monotonic() - self._began)
         self.cpu_s.append(cpu_s() - self._cpu_s)
 
-    def write(self, asked: dict[str, Any], module: torch.nn.Module, *packages: str) -> None:
+    def write(self, request: dict[str, Any], module: torch.nn.Module, *packages: str) -> None:
         versions = {name: importlib.metadata.version(name) for name in packages} | {"python": platform.python_version()}
-        save_file({name: t.contiguous() for name, t in module.state_dict().items()}, asked["model"])
-        found = {"seconds": self.seconds, "cpu_s": self.cpu_s, "versions": versions}
-        Path(asked["result"]).write_text(json.dumps(found))
+        save_file({name: t.contiguous() for name, t in module.state_dict().items()}, request["model"])
+        result = {"seconds": self.seconds, "cpu_s": self.cpu_s, "versions": versions}
+        Path(request["result"]).write_text(json.dumps(result))
 
 
 @cache
@@ -44,18 +44,18 @@ def loaded(path: str) -> dict[str, torch.Tensor]:
 
 def cpu_s() -> float:
     """CPU seconds of this process and its running descendants; Linux only."""
-    parents, spent = dict[int, int](), dict[int, float]()
+    parents, cpu_s_by_pid = dict[int, int](), dict[int, float]()
     for folder in Path("/proc").glob("[0-9]*"):
         try:
             fields = (folder / "stat").read_text().rpartition(")")[2].split()
         except OSError:  # it has ended meanwhile
             continue
         parents[int(folder.name)] = int(fields[1])
-        spent[int(folder.name)] = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+        cpu_s_by_pid[int(folder.name)] = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
-    def ours(pid: int) -> bool:
+    def is_descendant(pid: int) -> bool:
         while pid in parents and pid != os.getpid():
             pid = parents[pid]
         return pid == os.getpid()
 
-    return sum(s for pid, s in spent.items() if ours(pid))
+    return sum(s for pid, s in cpu_s_by_pid.items() if is_descendant(pid))

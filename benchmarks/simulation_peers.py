@@ -36,29 +36,31 @@ def peers(
     ours_s: seconds of Murmur's fastest round. rounds: for each of two runs, like Murmur's backends. images: of each
     client.
     """
-    found: list[Figure] = []
+    figures: list[Figure] = []
     with tempfile.TemporaryDirectory() as folder:
         _write(Path(folder), work, data, rounds, clients, images)
         for peer, aims in PEERS.items():
             if (python := _python(peer)) is None:
                 continue
-            asked = {"work": work.name, "folder": folder, "cohort": cohort, "rounds": rounds, "clients": clients}
-            runs = [_run(python, peer, asked | {"batch": BATCH, "rate": RATE}) for _ in range(2)]
-            seconds, cpu_s = ([s for run in runs for s in run[what][1:]] for what in ("seconds", "cpu_s"))
-            said = ", ".join(f"{name} {number}" for name, number in runs[0]["versions"].items())
+            request = {"work": work.name, "folder": folder, "cohort": cohort, "rounds": rounds, "clients": clients}
+            runs = [_run(python, peer, request | {"batch": BATCH, "rate": RATE}) for _ in range(2)]
+            seconds, cpu_s = ([s for run in runs for s in run[quantity][1:]] for quantity in ("seconds", "cpu_s"))
+            conditions = ", ".join(f"{name} {number}" for name, number in runs[0]["versions"].items())
             accuracy = read(data).accuracy(_model(work, runs[0]["model"]))
             name = f"{work.name}_{peer}"
             times = min(seconds) / ours_s
             at_least = aims.get(work.name)
-            found += [
-                Figure(name=f"{name}_vs_vectorized", value=times, unit="x our round", at_least=at_least, note=said),
+            figures += [
+                Figure(
+                    name=f"{name}_vs_vectorized", value=times, unit="x our round", at_least=at_least, note=conditions
+                ),
                 Figure(name=f"{name}_min", value=min(seconds), unit="s"),
                 Figure(name=f"{name}_median", value=median(seconds), unit="s"),
                 Figure(name=f"{name}_cpu_min", value=min(cpu_s), unit="CPU s", note="of all its processes"),
                 Figure(name=f"{name}_accuracy", value=accuracy, unit=f"after {rounds} rounds"),
             ]
-            note(f"{work.name} {peer}: {min(seconds):.4g} s, {said}")
-    return found
+            note(f"{work.name} {peer}: {min(seconds):.4g} s, {conditions}")
+    return figures
 
 
 def _write(folder: Path, work: Work, data: str, rounds: int, clients: int, images: int) -> None:
@@ -66,9 +68,9 @@ def _write(folder: Path, work: Work, data: str, rounds: int, clients: int, image
     x, y = (t[: clients * images] for t in read(data).train)
     orders = [order_of(0, n, name, 0, images) for n in range(1, rounds + 1) for name in numbered_client_names(clients)]
     torch.manual_seed(0)
-    held = {"x": x.reshape(clients, images, *x.shape[1:]), "y": y.reshape(clients, images)}
-    held["orders"] = torch.stack(orders).reshape(rounds, clients, images)
-    save_file({name: t.contiguous() for name, t in held.items()}, folder / "data")
+    arrays = {"x": x.reshape(clients, images, *x.shape[1:]), "y": y.reshape(clients, images)}
+    arrays["orders"] = torch.stack(orders).reshape(rounds, clients, images)
+    save_file({name: t.contiguous() for name, t in arrays.items()}, folder / "data")
     save_file(work.model().state_dict(), folder / "first")
 
 
@@ -76,28 +78,28 @@ def _python(peer: str) -> str | None:
     """The Python interpreter with this simulator; None, with a message, if there is none."""
     python = os.environ.get(f"MURMUR_PEER_{peer.upper()}", sys.executable)
     try:
-        there = subprocess.run([python, "-c", f"import {peer}"], capture_output=True).returncode == 0
+        is_installed = subprocess.run([python, "-c", f"import {peer}"], capture_output=True).returncode == 0
     except OSError as error:
         raise SystemExit(f"MURMUR_PEER_{peer.upper()} = {python}: {error.strerror}") from None
-    if not there:
+    if not is_installed:
         note(f"{peer} is left out: {python} has none; MURMUR_PEER_{peer.upper()} names another Python")
         return None
     return python
 
 
-def _run(python: str, peer: str, asked: dict[str, Any]) -> dict[str, Any]:
-    result = Path(asked["folder"], f"{peer}.json")
+def _run(python: str, peer: str, request: dict[str, Any]) -> dict[str, Any]:
+    result = Path(request["folder"], f"{peer}.json")
     result.unlink(missing_ok=True)  # of the previous run
-    asked = asked | {"result": str(result), "model": str(result.with_suffix(".model"))}
+    request = request | {"result": str(result), "model": str(result.with_suffix(".model"))}
     environment = os.environ | {"PYTHONPATH": str(HERE), "FLWR_TELEMETRY_ENABLED": "0", "OMP_NUM_THREADS": "1"}
     # Without this file in its home folder, Ray asks the metadata services of clouds where it runs.
-    Path(asked["folder"], "ray_bootstrap_config.yaml").write_text("provider: {type: local}")
-    environment |= {"HOME": asked["folder"], "RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
-    command = [python, str(HERE / f"simulation_{peer}.py"), json.dumps(asked)]
-    done = subprocess.run(command, env=environment, cwd=asked["folder"], capture_output=True, text=True)
+    Path(request["folder"], "ray_bootstrap_config.yaml").write_text("provider: {type: local}")
+    environment |= {"HOME": request["folder"], "RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+    command = [python, str(HERE / f"simulation_{peer}.py"), json.dumps(request)]
+    process = subprocess.run(command, env=environment, cwd=request["folder"], capture_output=True, text=True)
     if not result.exists():
-        raise RuntimeError(f"{peer} failed:\n{done.stderr[-3000:]}")
-    return json.loads(result.read_text()) | {"model": asked["model"]}
+        raise RuntimeError(f"{peer} failed:\n{process.stderr[-3000:]}")
+    return json.loads(result.read_text()) | {"model": request["model"]}
 
 
 def _model(work: Work, path: str) -> torch.nn.Module:

@@ -26,11 +26,11 @@ from simulated_models import MODELS
 from simulation_peer import Rounds
 
 
-def main(asked: dict[str, Any]) -> None:
+def main(request: dict[str, Any]) -> None:
     torch.set_num_threads(1)
-    data, rounds = load_file(f"{asked['folder']}/data"), Rounds()
-    module: Any = MODELS[asked["work"]]()
-    module.load_state_dict(load_file(f"{asked['folder']}/first"))
+    data, rounds = load_file(f"{request['folder']}/data"), Rounds()
+    module: Any = MODELS[request["work"]]()
+    module.load_state_dict(load_file(f"{request['folder']}/first"))
     # pfl requires a loss and metrics of a module; the metrics are not used here
     module.loss = lambda x, y: torch.nn.functional.cross_entropy(module(x), y)
     module.metrics = lambda x, y: {}
@@ -46,19 +46,21 @@ def main(asked: dict[str, Any]) -> None:
             rounds.begin()
             return Metrics()
 
-        def after_central_iteration(self, *given: Any, **named: Any) -> tuple[bool, Metrics]:
+        def after_central_iteration(self, *args: Any, **kwargs: Any) -> tuple[bool, Metrics]:
             rounds.end()
             rounds.begin()
             return False, Metrics()
 
-    users = FederatedDataset(user, lambda: int(draw.randint(asked["clients"])))
+    users = FederatedDataset(user, lambda: int(draw.randint(request["clients"])))
     params = NNAlgorithmParams(
-        central_num_iterations=asked["rounds"],
-        evaluation_frequency=asked["rounds"] + 1,  # only the first round, which does not count
-        train_cohort_size=asked["cohort"],
+        central_num_iterations=request["rounds"],
+        evaluation_frequency=request["rounds"] + 1,  # only the first round, which does not count
+        train_cohort_size=request["cohort"],
         val_cohort_size=0,
     )
-    train = NNTrainHyperParams(local_num_epochs=1, local_learning_rate=asked["rate"], local_batch_size=asked["batch"])
+    train = NNTrainHyperParams(
+        local_num_epochs=1, local_learning_rate=request["rate"], local_batch_size=request["batch"]
+    )
     FederatedAveraging().run(
         params,
         SimulatedBackend(users, users, postprocessors=[WeightByUser()]),
@@ -67,7 +69,7 @@ def main(asked: dict[str, Any]) -> None:
         callbacks=[Timed()],
         send_metrics_to_platform=False,
     )
-    rounds.write(asked, module, "pfl", "torch")
+    rounds.write(request, module, "pfl", "torch")
 
 
 if __name__ == "__main__":

@@ -33,11 +33,13 @@ _assignment: TypeAdapter[Assignment] = TypeAdapter(Assignment)
 def measure(scale: Scale) -> list[Figure]:
     """Seconds from one committed version to the next, median over the rounds of a run; plain and masked."""
     rounds, agents = (3, 3) if scale.quick else (12, AGENTS)
-    found = {secure: _rounds(scale, agents, rounds, secure=secure) for secure in (False, True)}
-    said = f"{agents} agents, {rounds} rounds"
+    timings = {secure: _rounds(scale, agents, rounds, secure=secure) for secure in (False, True)}
+    note = f"{agents} agents, {rounds} rounds"
     return [
-        Figure(name="overhead", value=found[False], unit="s", below=0.3, note=said),
-        Figure(name="overhead_masked", value=found[True], unit="s", note=f"{said}; the agents' cryptography included"),
+        Figure(name="overhead", value=timings[False], unit="s", below=0.3, note=note),
+        Figure(
+            name="overhead_masked", value=timings[True], unit="s", note=f"{note}; the agents' cryptography included"
+        ),
     ]
 
 
@@ -58,24 +60,26 @@ async def _measure(coordinator: Coordinator, agents: list[Agent], rounds: int, *
         while True:
             await part(agent, await agent.work())
 
-    working = [asyncio.ensure_future(work_on(agent)) for agent in agents]
-    about = {"clients": len(agents), "rounds": rounds + 1, "secure": secure}
-    name = await asyncio.to_thread(start_run, coordinator, MODEL_BYTES, **about)
-    until = time.monotonic() + LIMIT_S
-    committed = asyncio.ensure_future(asyncio.to_thread(wait_for_version, coordinator, name, rounds + 1, until=until))
-    await asyncio.wait([committed, *working], return_when=asyncio.FIRST_COMPLETED)
-    for one in working:
-        if one.done():
-            raise RuntimeError("an agent failed") from one.exception()
-        one.cancel()
-    await asyncio.gather(*working, return_exceptions=True)
+    workers = [asyncio.ensure_future(work_on(agent)) for agent in agents]
+    recipe_fields = {"clients": len(agents), "rounds": rounds + 1, "secure": secure}
+    name = await asyncio.to_thread(start_run, coordinator, MODEL_BYTES, **recipe_fields)
+    deadline_s = time.monotonic() + LIMIT_S
+    committed = asyncio.ensure_future(
+        asyncio.to_thread(wait_for_version, coordinator, name, rounds + 1, until=deadline_s)
+    )
+    await asyncio.wait([committed, *workers], return_when=asyncio.FIRST_COMPLETED)
+    for worker in workers:
+        if worker.done():
+            raise RuntimeError("an agent failed") from worker.exception()
+        worker.cancel()
+    await asyncio.gather(*workers, return_exceptions=True)
     for agent in agents:
         agent.close()
     if not await committed:
         note(f"overhead: {rounds + 1} rounds took more than {LIMIT_S:.0f} s; the median is that of those that ended")
-    at = coordinator.column("SELECT created_at FROM version WHERE run = ? AND n > 0 ORDER BY n", name)
-    took = [after - before for before, after in itertools.pairwise(at)]
-    return median(took) if took else None
+    commit_times = coordinator.column("SELECT created_at FROM version WHERE run = ? AND n > 0 ORDER BY n", name)
+    round_times = [after - before for before, after in itertools.pairwise(commit_times)]
+    return median(round_times) if round_times else None
 
 
 async def _plain(agent: Agent, work: dict[str, Any]) -> None:
@@ -131,8 +135,8 @@ async def _next(agent: Agent, work: dict[str, Any], after: str, accepted: dict[s
     return step
 
 
-def _expect(step: dict[str, Any], wanted: str) -> str:
+def _expect(step: dict[str, Any], expected_kind: str) -> str:
     """The body of a step, which must be of this kind."""
-    if step["kind"] != wanted:
-        raise RuntimeError(f"the coordinator said {step['kind']}, {wanted} should follow: {step['reason']}")
+    if step["kind"] != expected_kind:
+        raise RuntimeError(f"the coordinator said {step['kind']}, {expected_kind} should follow: {step['reason']}")
     return step["body"]

@@ -49,11 +49,11 @@ def crashes(path: Path) -> tuple[Study, list[Array]]:
     frame = import_module("rdata").read_rda(path, default_encoding="ascii")["nassCDS"].rename(columns=str)
     frame = frame.query("injSeverity <= 4")
     frame = frame.assign(severe=frame.injSeverity >= 3)
-    coded = ["dvcat", "airbag", "seatbelt", "frontal", "sex", "occRole", "deploy", "severe"]
-    frame[coded] = frame[coded].astype(str)
+    categorical = ["dvcat", "airbag", "seatbelt", "frontal", "sex", "occRole", "deploy", "severe"]
+    frame[categorical] = frame[categorical].astype(str)
     ranges = {"ageOFocc": (0, 110), "yearVeh": (1950, 2005), "yearacc": (1995, 2005)}
     columns = {name: Column(type="whole", range=ends) for name, ends in ranges.items()}
-    columns |= {name: Column(categories=tuple(sorted({*frame[name]}))) for name in coded}
+    columns |= {name: Column(categories=tuple(sorted({*frame[name]}))) for name in categorical}
     areas = frame[[*columns]].groupby(frame.caseid.str.split(":").str[0])
     return make_study("crashes", columns, "severe"), [rows.to_numpy(object, na_value=None) for _, rows in areas]
 
@@ -62,28 +62,34 @@ def measure(study: Study, tables: Sequence[Array], seed: int, folder: Path) -> I
     """Each model's area under the ROC curve for one random split."""
     xgboost, draw = import_module("xgboost"), np.random.default_rng(seed)
     masks = [draw.random(len(rows)) < 0.25 for rows in tables]
-    learned = [rows[~mask] for rows, mask in zip(tables, masks, strict=True)]
-    train, test = _pooled(study, learned), _pooled(study, [t[mask] for t, mask in zip(tables, masks, strict=True)])
-    sites = {f"site-{n}": write_site(study, rows, folder / str(n)) for n, rows in enumerate(learned)}
-    names = used = tuple(study.columns)[:-1]
+    training_rows = [rows[~mask] for rows, mask in zip(tables, masks, strict=True)]
+    train, test = (
+        _pooled(study, training_rows),
+        _pooled(study, [t[mask] for t, mask in zip(tables, masks, strict=True)]),
+    )
+    sites = {f"site-{n}": write_site(study, rows, folder / str(n)) for n, rows in enumerate(training_rows)}
+    names = used_columns = tuple(study.columns)[:-1]
 
-    def matrix(columns: dict[str, Array], chosen: Sequence[str]) -> Any:
-        inputs = np.stack([columns[name] for name in chosen], 1)
-        return xgboost.DMatrix(inputs, columns[study.outcome], feature_names=[*chosen])
+    def matrix(columns: dict[str, Array], column_names: Sequence[str]) -> Any:
+        inputs = np.stack([columns[name] for name in column_names], 1)
+        return xgboost.DMatrix(inputs, columns[study.outcome], feature_names=[*column_names])
 
     for kind in RISK_MODELS:
         analysis = risk_model(study, kind, hold_out=False)
         # Masks don't change a bit of these sums.
         version = simulate(sites, algorithm=analysis, rounds=most_sums(analysis), secure="off").state_dict()
         model, _ = load_model(version)
-        used, risk = model.columns, model(test)
+        used_columns, risk = model.columns, model(test)
         yield f"federated {kind}", area(test[study.outcome], risk)
         if kind != "network":
             _check_file(xgboost_json(version), matrix(test, names), risk)
-    for chosen, which in {names: "all columns", used: "same columns"}.items():
+    for column_names, description in {names: "all columns", used_columns: "same columns"}.items():
         for name, options in POOLED.items():
-            fitted = xgboost.train({"objective": "binary:logistic", **options}, matrix(train, chosen), 100)
-            yield f"pooled xgboost, {which}, {name}", area(test[study.outcome], fitted.predict(matrix(test, chosen)))
+            fitted = xgboost.train({"objective": "binary:logistic", **options}, matrix(train, column_names), 100)
+            yield (
+                f"pooled xgboost, {description}, {name}",
+                area(test[study.outcome], fitted.predict(matrix(test, column_names))),
+            )
 
 
 def area(ill: Array, risk: Array) -> float:
@@ -104,7 +110,8 @@ def _check_file(text: str, rows: Any, risk: Array) -> None:
 def _pooled(study: Study, tables: Sequence[Array]) -> dict[str, Array]:
     rows = np.vstack(tables)
     return {
-        name: encode_column(column, rows[:, at].tolist()) for at, (name, column) in enumerate(study.columns.items())
+        name: encode_column(column, rows[:, position].tolist())
+        for position, (name, column) in enumerate(study.columns.items())
     }
 
 
@@ -128,8 +135,8 @@ def main() -> None:
         with TemporaryDirectory() as folder:
             for name, value in measure(study, tables, seed, Path(folder)):
                 areas[name].append(value)
-    for name, found in areas.items():
-        print(f"{name:42} {np.mean(found):.4f}")
+    for name, aucs in areas.items():
+        print(f"{name:42} {np.mean(aucs):.4f}")
 
 
 if __name__ == "__main__":

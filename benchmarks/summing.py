@@ -27,18 +27,18 @@ def measure(scale: Scale) -> list[Figure]:
         masked, dim = _masked_files(Path(folder), size), size // 4
         cohort = [Contribution(client=f"c{i:03}", path=plain[i % FILES], weight=1.0 + i % 7) for i in range(clients)]
         uploads = [masked[i % FILES] for i in range(clients)]
-        found: list[tuple[float, float, float]] = []
+        timings: list[tuple[float, float, float]] = []
         for _ in range(runs):
-            copied = _copy(plain, clients)
-            mean = _timed(lambda: weighted_mean(cohort, layout))
-            ring = _timed(lambda: ring_sum(uploads, dim, 1))
-            found.append((copied, mean, ring))
-            note(f"sum: copy {copied:.2f} s, mean {mean:.2f} s, ring {ring:.2f} s")
-    copies, means, rings = zip(*found, strict=True)
-    said = f"{clients} updates of {size / 1e6:.0f} MB, which are {FILES} files taken in turn, in the page cache"
+            copy_s = _copy(plain, clients)
+            mean = _seconds_for(lambda: weighted_mean(cohort, layout))
+            ring = _seconds_for(lambda: ring_sum(uploads, dim, 1))
+            timings.append((copy_s, mean, ring))
+            note(f"sum: copy {copy_s:.2f} s, mean {mean:.2f} s, ring {ring:.2f} s")
+    copies, means, rings = zip(*timings, strict=True)
+    conditions = f"{clients} updates of {size / 1e6:.0f} MB, which are {FILES} files taken in turn, in the page cache"
     return [
-        Figure(name="sum_plain", value=_ratio(means, copies), unit="x the copy", at_most=3, note=said),
-        Figure(name="sum_masked", value=_ratio(rings, copies), unit="x the copy", at_most=3, note=said),
+        Figure(name="sum_plain", value=_ratio(means, copies), unit="x the copy", at_most=3, note=conditions),
+        Figure(name="sum_masked", value=_ratio(rings, copies), unit="x the copy", at_most=3, note=conditions),
         Figure(name="sum_plain_s", value=median(means), unit="s"),
         Figure(name="sum_masked_s", value=median(rings), unit="s"),
         Figure(name="copy_s", value=median(copies), unit="s", note="between arrays that are resident already"),
@@ -49,7 +49,7 @@ def _copy(paths: list[Path], clients: int) -> float:
     sources = [np.fromfile(path, np.uint8) for path in paths]
     target = np.empty_like(sources[0])
     target.fill(0)
-    return _timed(lambda: [np.copyto(target, sources[i % FILES]) for i in range(clients)])
+    return _seconds_for(lambda: [np.copyto(target, sources[i % FILES]) for i in range(clients)])
 
 
 def _plain_files(folder: Path, size: int) -> list[Path]:
@@ -75,11 +75,11 @@ def _masked_files(folder: Path, size: int) -> list[Path]:
     return paths
 
 
-def _ratio(ours: tuple[float, ...], copies: tuple[float, ...]) -> float:
-    return median([a / b for a, b in zip(ours, copies, strict=True)])
+def _ratio(sums: tuple[float, ...], copies: tuple[float, ...]) -> float:
+    return median([a / b for a, b in zip(sums, copies, strict=True)])
 
 
-def _timed(work: Callable[[], object]) -> float:
-    began = time.monotonic()
+def _seconds_for(work: Callable[[], object]) -> float:
+    start_s = time.monotonic()
     work()
-    return time.monotonic() - began
+    return time.monotonic() - start_s

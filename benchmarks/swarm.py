@@ -113,11 +113,11 @@ class Agent:
     async def work(self) -> dict[str, Any]:
         """Poll until there is an assignment."""
         while True:
-            found = await self.poll()
-            if found["assignment"] is not None:
-                return found["assignment"]
-            if found["next_poll_s"]:
-                await asyncio.sleep(found["next_poll_s"])
+            answer = await self.poll()
+            if answer["assignment"] is not None:
+                return answer["assignment"]
+            if answer["next_poll_s"]:
+                await asyncio.sleep(answer["next_poll_s"])
 
     async def bearer(self, method: str, path: str, body: bytes = b"", headers: str = "") -> Any:
         """Send a request with the token; returns the JSON of the response, None if it has no body."""
@@ -136,18 +136,18 @@ class Agent:
         self, work: dict[str, Any], update: bytes, sha256: str, metrics: dict[str, Any] | None, query: str = ""
     ) -> Any:
         """Deliver an update like real agents: a small one inside the message. metrics: None in a masked round."""
-        at, fence = f"/v1/assignments/{work['id']}", work["fence"]
-        complete: dict[str, Any] = {"fence": fence, "sha256": sha256}
+        path, fence = f"/v1/assignments/{work['id']}", work["fence"]
+        completion: dict[str, Any] = {"fence": fence, "sha256": sha256}
         if metrics is not None:
-            complete |= {"weight": 1.0, "metrics": metrics}
+            completion |= {"weight": 1.0, "metrics": metrics}
         if len(update) <= INLINE_BYTES:
-            return await self.signed(f"{at}/complete{query}", complete | {"data": _b64(update)})
+            return await self.signed(f"{path}/complete{query}", completion | {"data": _b64(update)})
         offer = {"fence": fence, "sha256": sha256, "size": len(update)}
-        state = await self.signed(f"{at}/upload", offer)
+        state = await self.signed(f"{path}/upload", offer)
         if state["offset"] < len(update):
             headers = f"Upload-Offset: {state['offset']}\r\nContent-Type: application/offset+octet-stream\r\n"
-            await self.bearer("PATCH", f"{at}/upload?fence={fence}", update[state["offset"] :], headers)
-        return await self.signed(f"{at}/complete{query}", complete)
+            await self.bearer("PATCH", f"{path}/upload?fence={fence}", update[state["offset"] :], headers)
+        return await self.signed(f"{path}/complete{query}", completion)
 
     def request(self, method: str, path: str, size: int = 0, headers: str = "") -> bytes:
         """The head of a request with the token."""
@@ -188,8 +188,8 @@ def enrol(url: str, count: int) -> list[Agent]:
     store = Store(url, clock=time.time)
     try:
         with store.db.write() as t:
-            ago = t.now - 3600
-            clients = [_client(agent, ago) for agent in agents]
+            hour_ago = t.now - 3600
+            clients = [_client(agent, hour_ago) for agent in agents]
             bearers = [
                 {"token_hash": hash_token(a.token), "client": a.name, "expires_at": t.now + TOKEN_S} for a in agents
             ]
@@ -202,19 +202,19 @@ def enrol(url: str, count: int) -> list[Agent]:
 
 def _client(agent: Agent, seen_at: float) -> dict[str, Any]:
     key = agent.key.public_key().public_bytes_raw()
-    at = {"created_at": seen_at, "seen_at": seen_at}
-    return {"id": agent.name, "public_key": key, "state": "active", "info": INFO, "decided_by": "benchmark", **at}
+    times = {"created_at": seen_at, "seen_at": seen_at}
+    return {"id": agent.name, "public_key": key, "state": "active", "info": INFO, "decided_by": "benchmark", **times}
 
 
 async def each(agents: Iterable[Agent], do: Callable[[Agent], Awaitable[T]], *, at_once: int = CONNECTING) -> list[T]:
     """Call a function for every agent, at most `at_once` at a time."""
     turn = asyncio.Semaphore(at_once)
 
-    async def one(agent: Agent) -> T:
+    async def limited(agent: Agent) -> T:
         async with turn:
             return await do(agent)
 
-    return list(await asyncio.gather(*map(one, agents)))
+    return list(await asyncio.gather(*map(limited, agents)))
 
 
 def run(main: Awaitable[T]) -> T:

@@ -47,9 +47,9 @@ def main() -> None:
     torch.set_num_threads(1)
 
     data = np.load(options.data)
-    images = _scaled(data["x_train"][:image_count])
+    images = _scale_pixels(data["x_train"][:image_count])
     labels = data["y_train"][:image_count].astype(np.int64)
-    accuracy_of = partial(_accuracy, images=_scaled(data["x_test"]), labels=data["y_test"])
+    accuracy_of = partial(_accuracy, images=_scale_pixels(data["x_test"]), labels=data["y_test"])
     torch.manual_seed(0)
     first = {name: tensor.numpy() for name, tensor in fashion.net().state_dict().items()}
     pooled = accuracy_of(_train_pooled(first, images, labels))
@@ -61,9 +61,9 @@ def main() -> None:
         with tempfile.TemporaryDirectory(dir=options.dir) as folder:
             os.environ["BENCH_FOLDER"] = folder
             _write_sites(Path(folder), images, labels, rounds)
-            began = time.time()
+            start_s = time.time()
             curve = [
-                (ended - began, accuracy_of(weights)) for ended, weights in SYSTEMS[name](Path(folder), first, rounds)
+                (end_s - start_s, accuracy_of(weights)) for end_s, weights in SYSTEMS[name](Path(folder), first, rounds)
             ]
         report.note(f"{name}: " + ", ".join(f"{accuracy:.1%} at {seconds:.0f} s" for seconds, accuracy in curve))
         figures += _figures(name, curve, target=pooled - MARGIN)
@@ -71,15 +71,15 @@ def main() -> None:
 
 
 def _figures(name: str, curve: list[tuple[float, float]], target: float) -> list[report.Figure]:
-    reached = next((number for number, (_, accuracy) in enumerate(curve, 1) if accuracy >= target), None)
+    target_round = next((number for number, (_, accuracy) in enumerate(curve, 1) if accuracy >= target), None)
     return [
-        report.Figure(name=f"{name}_rounds", value=reached, unit=""),
-        report.Figure(name=f"{name}_time", value=reached and curve[reached - 1][0], unit="s"),
+        report.Figure(name=f"{name}_rounds", value=target_round, unit=""),
+        report.Figure(name=f"{name}_time", value=target_round and curve[target_round - 1][0], unit="s"),
         report.Figure(name=f"{name}_accuracy", value=100 * curve[-1][1], unit="%"),
     ]
 
 
-def _scaled(pixels: np.ndarray) -> np.ndarray:
+def _scale_pixels(pixels: np.ndarray) -> np.ndarray:
     return pixels.reshape(-1, 1, 28, 28).astype(np.float32) / 255
 
 
@@ -124,24 +124,26 @@ def _murmur(strategy: str, folder: Path, first: Weights, rounds: int) -> Version
         run = admin.start_run(parse_recipe(recipe), file)
         for number in range(1, rounds + 1):
             wait_for_round(coordinator, run, number)
-            ended = time.time()
+            end_s = time.time()
             admin.pull(admin.versions(run, n=number)[0].sha256, file)
             weights = load_file(file)
-            versions.append((ended, [weights[name].copy() for name in first]))
+            versions.append((end_s, [weights[name].copy() for name in first]))
     return versions
 
 
-def _other(system: Callable[[Path, Weights, int], Measured], folder: Path, first: Weights, rounds: int) -> Versions:
+def _other_system(
+    system: Callable[[Path, Weights, int], Measured], folder: Path, first: Weights, rounds: int
+) -> Versions:
     system(folder, first, rounds)
     ends = map(float, (folder / "marks").read_text().split())
-    return [(ended, [*np.load(folder / f"version{number}.npz").values()]) for number, ended in enumerate(ends, 1)]
+    return [(end_s, [*np.load(folder / f"version{number}.npz").values()]) for number, end_s in enumerate(ends, 1)]
 
 
 SYSTEMS = {
     "auto": partial(_murmur, "auto"),
     "murmur": partial(_murmur, "fedavg"),
-    "flower": partial(_other, flower),
-    "flare": partial(_other, flare),
+    "flower": partial(_other_system, flower),
+    "flare": partial(_other_system, flare),
 }
 
 if __name__ == "__main__":

@@ -35,70 +35,85 @@ def measure(scale: Scale) -> list[Figure]:
         coordinator = Coordinator(folder)
         agents = enrol(coordinator.url, runs + 1)
         with coordinator, RawServer(folder) as raw:
-            started = start_run(coordinator, size, clients=len(agents))
-            works = run(_hand_out(coordinator, agents))  # one client more than uploads, so that no sum starts meanwhile
-            found = _measure(coordinator, raw, agents[:runs], works, size)
+            run_id = start_run(coordinator, size, clients=len(agents))
+            assignments = run(
+                _hand_out(coordinator, agents)
+            )  # one client more than uploads, so that no sum starts meanwhile
+            figures = _measure(coordinator, raw, agents[:runs], assignments, size)
             with coordinator.admin() as admin:
-                admin.stop_run(started)
-    return found
+                admin.stop_run(run_id)
+    return figures
 
 
 async def _hand_out(coordinator: Coordinator, agents: list[Agent]) -> list[dict[str, Any]]:
     await each(agents, lambda agent: agent.connect(coordinator.port))
-    works = await asyncio.gather(*(agent.work() for agent in agents))
+    assignments = await asyncio.gather(*(agent.work() for agent in agents))
     for agent in agents:
         agent.close()
-    return works
+    return assignments
 
 
 def _measure(
-    coordinator: Coordinator, raw: RawServer, agents: list[Agent], works: list[dict[str, Any]], size: int
+    coordinator: Coordinator, raw: RawServer, agents: list[Agent], assignments: list[dict[str, Any]], size: int
 ) -> list[Figure]:
     update = coordinator.data.parent / "update"
     write_model(update, size)  # an update has the same layout as this model
     header, wire = len(layout_of(size).header()), update.stat().st_size
     idle = coordinator.memory()["anonymous"]
-    ups: list[tuple[float, float]] = []
-    downs: list[tuple[float, float]] = []
-    completes: list[float] = []
-    grown = dict.fromkeys(("upload", "download"), 0.0)
+    upload_times: list[tuple[float, float]] = []
+    download_times: list[tuple[float, float]] = []
+    completion_times: list[float] = []
+    memory_growth = dict.fromkeys(("upload", "download"), 0.0)
     peak = 0.0
-    for i, (agent, work) in enumerate(zip(agents, works, strict=False)):
+    for i, (agent, work) in enumerate(zip(agents, assignments, strict=False)):
         _mark(update, header, float(i))
         with update.open("rb") as file:
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()
-        theirs = _timed(partial(raw_upload, raw, update, wire, sha256))
+        raw_s = _seconds_for(partial(raw_upload, raw, update, wire, sha256))
         with _Watch(coordinator) as watch:
-            began = time.monotonic()
-            sent = _upload(coordinator, agent, work, update, wire, sha256)
-            done = time.monotonic()
-        grown["upload"], peak = max(grown["upload"], watch.grown), max(peak, watch.peak)
-        ups.append((theirs, done - began))
-        completes.append(done - sent)
+            start_s = time.monotonic()
+            sent_s = _upload(coordinator, agent, work, update, wire, sha256)
+            end_s = time.monotonic()
+        memory_growth["upload"], peak = max(memory_growth["upload"], watch.grown), max(peak, watch.peak)
+        upload_times.append((raw_s, end_s - start_s))
+        completion_times.append(end_s - sent_s)
         blob = coordinator.data / "blobs" / "sha256" / work["model"][:2] / work["model"]
-        theirs = _timed(partial(_raw_download, raw, blob))
+        raw_s = _seconds_for(partial(_raw_download, raw, blob))
         with _Watch(coordinator) as watch:
-            ours = _timed(partial(_download, coordinator, agent, work["model"]))
-        grown["download"], peak = max(grown["download"], watch.grown), max(peak, watch.peak)
-        downs.append((theirs, ours))
-        rates = [f"{wire / s / 1e6:,.0f}" for s in (*ups[-1], *downs[-1])]
+            murmur_s = _seconds_for(partial(_download, coordinator, agent, work["model"]))
+        memory_growth["download"], peak = max(memory_growth["download"], watch.grown), max(peak, watch.peak)
+        download_times.append((raw_s, murmur_s))
+        rates = [f"{wire / s / 1e6:,.0f}" for s in (*upload_times[-1], *download_times[-1])]
         note("transfer, MB/s: upload raw {}, ours {}; download raw {}, ours {}".format(*rates))
-    kept = coordinator.memory()["anonymous"] - idle
-    growth = max(grown["upload"], grown["download"])
-    said = f"{wire / (1 << 20):,.0f} MiB; median of {len(ups)} alternating runs"
+    retained_memory = coordinator.memory()["anonymous"] - idle
+    growth = max(memory_growth["upload"], memory_growth["download"])
+    conditions = f"{wire / (1 << 20):,.0f} MiB; median of {len(upload_times)} alternating runs"
     return [
-        Figure(name="upload", value=median([r / o for r, o in ups]), unit="x bare", at_least=0.9, note=said),
-        Figure(name="download", value=median([r / o for r, o in downs]), unit="x bare", at_least=0.8, note=said),
+        Figure(
+            name="upload", value=median([r / o for r, o in upload_times]), unit="x bare", at_least=0.9, note=conditions
+        ),
+        Figure(
+            name="download",
+            value=median([r / o for r, o in download_times]),
+            unit="x bare",
+            at_least=0.8,
+            note=conditions,
+        ),
         Figure(name="transfer_rss_growth", value=growth, unit="MB", below=80, note="peak RSS above that before it"),
         Figure(name="transfer_peak_rss", value=peak, unit="MB"),
-        Figure(name="upload_rss_growth", value=grown["upload"], unit="MB"),
-        Figure(name="download_rss_growth", value=grown["download"], unit="MB"),
-        Figure(name="transfer_kept", value=kept, unit="MB", note="anonymous, after"),
-        Figure(name="upload_rate", value=median([wire / o / 1e6 for _, o in ups]), unit="MB/s"),
-        Figure(name="upload_rate_bare", value=median([wire / r / 1e6 for r, _ in ups]), unit="MB/s"),
-        Figure(name="upload_complete", value=median(completes), unit="s", note="of it, after the last byte was taken"),
-        Figure(name="download_rate", value=median([wire / o / 1e6 for _, o in downs]), unit="MB/s"),
-        Figure(name="download_rate_bare", value=median([wire / r / 1e6 for r, _ in downs]), unit="MB/s"),
+        Figure(name="upload_rss_growth", value=memory_growth["upload"], unit="MB"),
+        Figure(name="download_rss_growth", value=memory_growth["download"], unit="MB"),
+        Figure(name="transfer_kept", value=retained_memory, unit="MB", note="anonymous, after"),
+        Figure(name="upload_rate", value=median([wire / o / 1e6 for _, o in upload_times]), unit="MB/s"),
+        Figure(name="upload_rate_bare", value=median([wire / r / 1e6 for r, _ in upload_times]), unit="MB/s"),
+        Figure(
+            name="upload_complete",
+            value=median(completion_times),
+            unit="s",
+            note="of it, after the last byte was taken",
+        ),
+        Figure(name="download_rate", value=median([wire / o / 1e6 for _, o in download_times]), unit="MB/s"),
+        Figure(name="download_rate_bare", value=median([wire / r / 1e6 for r, _ in download_times]), unit="MB/s"),
     ]
 
 
@@ -121,15 +136,15 @@ class _Watch:
 
 def _upload(coordinator: Coordinator, agent: Agent, work: dict[str, Any], path: Path, size: int, sha256: str) -> float:
     """Announce, send in the pieces of `clients.link`, complete; returns after the last piece was answered."""
-    at, fence = f"/v1/assignments/{work['id']}", work["fence"]
+    route, fence = f"/v1/assignments/{work['id']}", work["fence"]
     with _Http(coordinator.port, agent) as ask, path.open("rb", buffering=0) as file:
-        ask.signed(f"{at}/upload", {"fence": fence, "sha256": sha256, "size": size})
+        ask.signed(f"{route}/upload", {"fence": fence, "sha256": sha256, "size": size})
         for offset in range(0, size, PIECE_BYTES):
             length = min(PIECE_BYTES, size - offset)
-            ask.patch(f"{at}/upload?fence={fence}", file, offset, length)
-        sent = time.monotonic()
-        ask.signed(f"{at}/complete", {"fence": fence, "sha256": sha256, "weight": 1.0, "metrics": METRICS})
-        return sent
+            ask.patch(f"{route}/upload?fence={fence}", file, offset, length)
+        sent_s = time.monotonic()
+        ask.signed(f"{route}/complete", {"fence": fence, "sha256": sha256, "weight": 1.0, "metrics": METRICS})
+        return sent_s
 
 
 def _download(coordinator: Coordinator, agent: Agent, sha256: str) -> None:
@@ -146,7 +161,7 @@ def raw_upload(raw: RawServer, path: Path, size: int, sha256: str) -> None:
     """Send a file to the bare socket's server, which hashes it, writes it to disk and deletes it."""
     with socket.create_connection(("127.0.0.1", raw.port)) as connection, path.open("rb", buffering=0) as file:
         connection.sendall(f"up {size}\n".encode())
-        _pour(file, connection, size)
+        _send_file(file, connection, size)
         if connection.recv(64, socket.MSG_WAITALL).decode() != sha256:
             raise RuntimeError("the bare socket's server received something else")
 
@@ -163,7 +178,7 @@ def _drain(read_into: Callable[[Any], int]) -> None:
         pass
 
 
-def _pour(file: BinaryIO, connection: socket.socket, size: int) -> None:
+def _send_file(file: BinaryIO, connection: socket.socket, size: int) -> None:
     """Send `size` bytes of a file, in pieces of the same size as agents do."""
     piece = memoryview(bytearray(CHUNK_BYTES))
     while size:
@@ -191,19 +206,19 @@ class _Http:
         lines = self._agent.signature("POST", path, body).strip().split("\r\n")
         headers = {"Murmur-Protocol": str(PROTOCOL_VERSION), **dict(line.split(": ", 1) for line in lines)}
         self._http.request("POST", path, body, headers)
-        self._answered()
+        self._read_answer()
 
     def patch(self, path: str, file: BinaryIO, offset: int, length: int) -> None:
-        about = f"Upload-Offset: {offset}\r\nContent-Type: application/offset+octet-stream\r\n"
-        self._http.sock.sendall(self._agent.request("PATCH", path, length, about))
-        _pour(file, self._http.sock, length)
+        offset_headers = f"Upload-Offset: {offset}\r\nContent-Type: application/offset+octet-stream\r\n"
+        self._http.sock.sendall(self._agent.request("PATCH", path, length, offset_headers))
+        _send_file(file, self._http.sock, length)
         answer = http.client.HTTPResponse(self._http.sock, method="PATCH")
         answer.begin()
         body = answer.read()
         if answer.status >= 300 or json.loads(body)["offset"] != offset + length:
             raise Refused(f"{answer.status}: {body[:300]!r}")
 
-    def _answered(self) -> None:
+    def _read_answer(self) -> None:
         answer = self._http.getresponse()
         body = answer.read()
         if answer.status >= 300:
@@ -216,7 +231,7 @@ def _mark(path: Path, header: int, value: float) -> None:
         os.pwrite(file.fileno(), np.float32(value).tobytes(), header)
 
 
-def _timed(work: Callable[[], object]) -> float:
-    began = time.monotonic()
+def _seconds_for(work: Callable[[], object]) -> float:
+    start_s = time.monotonic()
     work()
-    return time.monotonic() - began
+    return time.monotonic() - start_s

@@ -31,31 +31,31 @@ async def _measure(coordinator: Coordinator, agents: list[Agent], runs: int, sec
     await each(agents, lambda agent: agent.connect(coordinator.port))
     polls = [asyncio.ensure_future(agent.work()) for agent in agents]
     name = await asyncio.to_thread(start_run, coordinator, 4096, clients=len(agents))
-    works = {
+    assignments = {
         work["id"]: (agent, work["fence"]) for agent, work in zip(agents, await asyncio.gather(*polls), strict=True)
     }
-    step = dict.fromkeys(works, 0)
+    step = dict.fromkeys(assignments, 0)
     rates: list[float] = []
     slow_ms: list[float] = []
     syncs: list[float] = []
 
-    async def write(assignment: str, until: float, taken: list[float]) -> None:
-        agent, fence = works[assignment]
+    async def write(assignment: str, deadline_s: float, durations: list[float]) -> None:
+        agent, fence = assignments[assignment]
         path = f"/v1/assignments/{assignment}/progress?fence={fence}"
-        while (start := time.monotonic()) < until:
+        while (start := time.monotonic()) < deadline_s:
             step[assignment] += 1
             body = json.dumps({"phase": "training", "step": step[assignment], "steps": 1 << 30, "bytes": 0}).encode()
             await agent.bearer("POST", path, body)
-            taken.append(time.monotonic() - start)
+            durations.append(time.monotonic() - start)
 
-    await asyncio.gather(*(write(a, time.monotonic() + 0.5, []) for a in works))  # warm-up
+    await asyncio.gather(*(write(a, time.monotonic() + 0.5, []) for a in assignments))  # warm-up
     for _ in range(runs):
         syncs.append(_sync_rate(coordinator.data, min(1.0, seconds)))
-        taken: list[float] = []
-        began = time.monotonic()
-        await asyncio.gather(*(write(a, began + seconds, taken) for a in works))
-        rates.append(len(taken) / (time.monotonic() - began))
-        slow_ms.append(percentile(taken, 0.99) * 1000)
+        durations: list[float] = []
+        start_s = time.monotonic()
+        await asyncio.gather(*(write(a, start_s + seconds, durations) for a in assignments))
+        rates.append(len(durations) / (time.monotonic() - start_s))
+        slow_ms.append(percentile(durations, 0.99) * 1000)
         _check(coordinator, name, step)
         note(f"writes: {rates[-1]:,.0f}/s, p99 {slow_ms[-1]:.0f} ms; the disk syncs {syncs[-1]:,.0f}/s")
     for agent in agents:
@@ -69,19 +69,19 @@ async def _measure(coordinator: Coordinator, agents: list[Agent], runs: int, sec
 
 def _check(coordinator: Coordinator, run: str, step: dict[str, int]) -> None:
     """Check that every acknowledged step is in the database, read by another process."""
-    for assignment, said in step.items():
-        stored = coordinator.ask_database("SELECT step FROM assignment WHERE id = ? AND run = ?", assignment, run)
-        if stored != said:
-            raise RuntimeError(f"{assignment}: step {said} was acknowledged, the database has {stored}")
+    for assignment, reported_step in step.items():
+        stored_step = coordinator.ask_database("SELECT step FROM assignment WHERE id = ? AND run = ?", assignment, run)
+        if stored_step != reported_step:
+            raise RuntimeError(f"{assignment}: step {reported_step} was acknowledged, the database has {stored_step}")
 
 
 def _sync_rate(folder: Path, seconds: float) -> float:
     page = os.urandom(4096)
     count = 0
     with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
-        began = time.monotonic()
-        while time.monotonic() - began < seconds:
+        start_s = time.monotonic()
+        while time.monotonic() - start_s < seconds:
             file.write(page)
             os.fdatasync(file.fileno())
             count += 1
-        return count / (time.monotonic() - began)
+        return count / (time.monotonic() - start_s)

@@ -31,11 +31,11 @@ def main() -> None:
     torch.set_num_threads(1)
     logging.getLogger("murmur").addHandler(logging.FileHandler(arguments.results.with_suffix(".log")))
 
-    done = {tuple(result["trial"]) for result in _read(arguments.results)}
+    finished_trials = {tuple(result["trial"]) for result in _read(arguments.results)}
     for name in arguments.workloads:
         read_data = cache(partial(WORKLOADS[name].read, arguments.data))
         for division, seed in product(WORKLOADS[name].divisions, map(int, arguments.seeds)):
-            if (name, division, seed) not in done:
+            if (name, division, seed) not in finished_trials:
                 result = {"trial": (name, division, seed), **trial(name, read_data(), division, seed)}
                 with arguments.results.open("a") as file:
                     print(json.dumps(result), file=file)

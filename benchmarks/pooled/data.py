@@ -56,13 +56,13 @@ def clothes(folder: Path, rows: int = 4000) -> Data:
     arrays = np.load(folder / "fashion_mnist/fashion_mnist.npz")
     images = np.concatenate([arrays["x_train"][:rows], arrays["x_test"][:4000]])
     labels = np.concatenate([arrays["y_train"][:rows], arrays["y_test"][:4000]])
-    return Data(_halved(images), torch.tensor(labels).long(), np.arange(len(labels)) >= rows)
+    return Data(_half_size(images), torch.tensor(labels).long(), np.arange(len(labels)) >= rows)
 
 
 def mislabelled_clothes(folder: Path) -> Data:
     """Few images, of which a fifth have a random label for training."""
     data = clothes(folder, rows=1200)
-    is_replaced = torch.tensor(_some(len(data.y), 0.2) & ~data.is_test)
+    is_replaced = torch.tensor(_random_mask(len(data.y), 0.2) & ~data.is_test)
     random_labels = torch.randint(10, data.y.shape, generator=torch.Generator().manual_seed(0))
     return replace(data, y=torch.where(is_replaced, random_labels, data.y))
 
@@ -75,12 +75,14 @@ def plays(folder: Path) -> Data:
     beginnings = [text[: len(text) // 400 * 17].encode() for text in texts.values()][:10]
     letters = torch.tensor([*b"".join(beginnings)]).view(-1, 17) - ord("`")
     play = np.repeat(range(10), [len(text) // 17 for text in beginnings])
-    return Data(letters[:, :-1], letters[:, 1:], _some(len(letters), 0.2), play)
+    return Data(letters[:, :-1], letters[:, 1:], _random_mask(len(letters), 0.2), play)
 
 
 def mammograms(folder: Path) -> Data:
     arrays = np.load(folder / "rare_outcomes/23_mammography.npz")
-    return Data(torch.tensor(arrays["X"]).float(), torch.tensor(arrays["y"]).long(), _some(len(arrays["y"]), 0.4))
+    return Data(
+        torch.tensor(arrays["X"]).float(), torch.tensor(arrays["y"]).long(), _random_mask(len(arrays["y"]), 0.4)
+    )
 
 
 def heart(folder: Path) -> Data:
@@ -89,15 +91,17 @@ def heart(folder: Path) -> Data:
     values = rows[:, :10]
     scaled = np.nan_to_num((values - np.nanmean(values, 0)) / np.nanstd(values, 0))
     hospital = np.repeat(range(4), [*map(len, tables)])
-    return Data(torch.tensor(scaled).float(), torch.tensor(rows[:, 13] > 0).long(), _some(len(rows), 0.33), hospital)
+    return Data(
+        torch.tensor(scaled).float(), torch.tensor(rows[:, 13] > 0).long(), _random_mask(len(rows), 0.33), hospital
+    )
 
 
 def answers(folder: Path) -> Data:
     """The first words of medical answers, with the kind of their question."""
     rows = _json_lines(folder / "medquad/medquad.jsonl.gz")
     texts = [re.findall("[a-z]+", row["answer"].lower())[:32] for row in rows]
-    frequent = Counter(word for text in texts for word in text).most_common(999)
-    number_of = {word: number for number, (word, _) in enumerate(frequent, 1)}
+    frequent_words = Counter(word for text in texts for word in text).most_common(999)
+    number_of = {word: number for number, (word, _) in enumerate(frequent_words, 1)}
     words = [[number_of.get(word, 0) for word in text] + [0] * (32 - len(text)) for text in texts]
     return _with_kinds(torch.tensor(words), rows)
 
@@ -119,15 +123,15 @@ def encoded_answers(folder: Path) -> Data:
 def xrays(folder: Path) -> Data:
     arrays = np.load(folder / "pneumonia/pneumoniamnist.npz")
     labels = torch.tensor(arrays["train_labels"]).long().flatten()
-    return Data(_halved(arrays["train_images"]), labels, _some(len(labels), 0.25))
+    return Data(_half_size(arrays["train_images"]), labels, _random_mask(len(labels), 0.25))
 
 
 def glyphs(folder: Path) -> Data:
     arrays = np.load(folder / "omniglot_writers/omniglot_small.npz")
     ink = np.unpackbits(arrays["ink"], axis=1)[:, : 105 * 105].reshape(-1, 1, 105, 105)
     images = functional.avg_pool2d(torch.tensor(ink).float(), 7)
-    labels = torch.tensor(_numbered(arrays["alphabet"].astype(int) * 1000 + arrays["character"]))
-    return Data((images - images.mean()) / images.std(), labels, _some(len(labels), 0.25), arrays["drawer"] % 10)
+    labels = torch.tensor(_to_codes(arrays["alphabet"].astype(int) * 1000 + arrays["character"]))
+    return Data((images - images.mean()) / images.std(), labels, _random_mask(len(labels), 0.25), arrays["drawer"] % 10)
 
 
 def hippocampus(folder: Path) -> Data:
@@ -144,8 +148,8 @@ def hippocampus(folder: Path) -> Data:
 
 
 def _with_kinds(inputs: Tensor, rows: list[Any]) -> Data:
-    kind, source, document = (_numbered([row[key] for row in rows]) for key in ("kind", "source", "document"))
-    return Data(inputs, torch.tensor(kind), _some(document.max() + 1, 0.25)[document], source)
+    kind, source, document = (_to_codes([row[key] for row in rows]) for key in ("kind", "source", "document"))
+    return Data(inputs, torch.tensor(kind), _random_mask(document.max() + 1, 0.25)[document], source)
 
 
 @cache
@@ -154,13 +158,13 @@ def _json_lines(file: Path) -> list[Any]:
         return [*map(json.loads, lines)]
 
 
-def _numbered(values: Any) -> Any:
+def _to_codes(values: Any) -> Any:
     return np.unique(values, return_inverse=True)[1]
 
 
-def _some(rows: int, share: float) -> Any:
+def _random_mask(rows: int, share: float) -> Any:
     return np.random.default_rng(0).random(rows) < share
 
 
-def _halved(images: Any) -> Tensor:
+def _half_size(images: Any) -> Tensor:
     return (functional.avg_pool2d(torch.tensor(images)[:, None] / 255, 2) - 0.4) / 0.3

@@ -27,7 +27,9 @@ def average_precision(output: Tensor, target: Tensor) -> Tensor:
 
 def dice(output: Tensor, target: Tensor) -> Tensor:
     pairs = [(output.argmax(1) == label, target == label) for label in (1, 2)]
-    return torch.stack([2 * (found & true).sum() / (found.sum() + true.sum()) for found, true in pairs]).mean()
+    return torch.stack(
+        [2 * (predicted & actual).sum() / (predicted.sum() + actual.sum()) for predicted, actual in pairs]
+    ).mean()
 
 
 @dataclass(frozen=True)

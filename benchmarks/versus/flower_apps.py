@@ -48,9 +48,9 @@ def mark(round, arrays, config):
 @server.main()
 def main(grid, context):
     first = ndarrays_to_parameters(list(np.load(FOLDER / "first.npz").values()))
-    everybody = {"min_fit_clients": CLIENTS, "min_available_clients": CLIENTS}
+    all_clients = {"min_fit_clients": CLIENTS, "min_available_clients": CLIENTS}
     strategy = FedAvg(
-        **everybody,
+        **all_clients,
         fraction_evaluate=0.0,
         initial_parameters=first,
         evaluate_fn=mark,
