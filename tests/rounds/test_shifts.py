@@ -31,4 +31,8 @@ def test_shifts_stay_within_what_sites_accept() -> None:
 def test_a_mean_gradient_has_more_room_and_does_not_coarsen_the_update() -> None:
     peaks = {"a": 2**-12, "b": 0.0, "control/a": 2**-5, "control/b": 0.0}
     layout = Layout(tuple(TensorSpec(name, "F32", (5000,)) for name in peaks))
-    assert next_shifts(peaks, {}, 8.0, layout) == {"a": 13, "b": 13, "control/a": 4, "control/b": 4}
+    assert next_shifts(peaks, {}, 8.0, layout) == {"a": 13, "b": 13, "control/a": 5, "control/b": 5}
+
+    # Unlike an update's scale, it follows a gradient that shrinks.
+    next_ones = next_shifts(peaks, {"a": 10, "control/a": 2}, 8.0, layout)
+    assert (next_ones["a"], next_ones["control/a"]) == (10, 3)

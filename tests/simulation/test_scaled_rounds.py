@@ -118,3 +118,14 @@ def test_auto_sends_16_bits_and_gets_the_model_of_exact_rounds(
     exact = simulate(sites(), settings, secure=False)
     first = simulate(sites(), recipe(rounds=0), secure=False)
     assert distance(masked, exact) < 0.03 * distance(first, exact)
+
+
+class UnscaledColumn(Site):
+    def __init__(self, number: int) -> None:
+        super().__init__(number)
+        self.x[:, 5] *= 1e4
+
+
+def test_auto_keeps_32_bits_if_one_column_dwarfs_the_other_gradients() -> None:
+    settings = recipe(strategy={"name": "auto"}, train={"optimizer": "Adam", "lr": 1e-4, "batch_size": 32})
+    assert bits(simulate(sites(UnscaledColumn), settings, secure="ideal"))[2] // 2 == 32  # of two vectors
