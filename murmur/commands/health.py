@@ -24,7 +24,7 @@ def coordinator_health(
 
 def client_health(directory: Site = HERE) -> None:
     """Check that this folder's agent is running, whether it is approved or not. Exit code 4 if not."""
-    from murmur.commands.client.site import agent_pid
+    from murmur.clients.agent.process import agent_pid
 
     with exit_on_error():
         pid = agent_pid(directory)

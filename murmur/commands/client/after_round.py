@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
+from murmur.clients.agent.process import agent_pid
 from murmur.clients.settings import Settings
 from murmur.clients.site.stop_switch import AFTER_ROUND, Switch
-from murmur.commands.client.site import agent_pid
 from murmur.commands.output import out
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.commands import command_line

@@ -101,10 +101,9 @@ def _decide(directory: Path, run: str, *, approved: bool) -> None:
     An approval covers only the request that has arrived. So approving a run again without a new request changes
     nothing, and says so.
     """
+    from murmur.clients.agent.process import agent_pid
     from murmur.clients.settings import load_settings
     from murmur.clients.site.record import FILE, Record
-
-    from .site import agent_pid
 
     with exit_on_error(), closing(Record(directory / FILE)) as record:
         # The request of a run that has just started, or got more rounds, may still be on its way.

@@ -128,8 +128,8 @@ def add_task(
     task: Annotated[str, typer.Argument(help=TASK_HELP)], option: Option = None, directory: Site = HERE
 ) -> None:
     """Add a task to client.toml. Paths are relative to the current folder."""
+    from murmur.clients.agent.process import agent_pid
     from murmur.commands.client.enroll import install_task
-    from murmur.commands.client.site import agent_pid
 
     with exit_on_error():
         name = install_task(directory, task, parse_values(option))
@@ -146,8 +146,8 @@ def open_task(
     directory: Site = HERE,
 ) -> None:
     """Add a task whose code runs may offer. Such code runs in a sandbox, and only after you have accepted it."""
+    from murmur.clients.agent.process import agent_pid
     from murmur.commands.client.enroll import install_open_task
-    from murmur.commands.client.site import agent_pid
 
     if bool(data) == bool(study):
         fail("name the data that offered code may read: either --data PATH or --study NAME", USAGE)
@@ -244,7 +244,7 @@ def systemd_service(
     ] = None,
 ) -> None:
     """Print a systemd unit for this agent, for /etc/systemd/system/murmur-agent.service."""
-    from murmur.commands.client.site import systemd_unit
+    from murmur.clients.site.systemd import systemd_unit
 
     with exit_on_error():
         data_folders = tuple(path.absolute() for path in data or ())

@@ -6,11 +6,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from murmur.clients.agent.process import agent_pid as agent_pid
 from murmur.clients.checks.status import check_status
 from murmur.clients.settings import FILE, SitePolicy, load_settings
 from murmur.clients.site.study_assessment import assessment
-from murmur.clients.site.systemd import systemd_unit as systemd_unit
 from murmur.clients.site.totals_question import describe_answer
 from murmur.commands.client.check_report import show_finding
 from murmur.commands.output import FAILED, out, plain, print_json, print_table

@@ -133,7 +133,7 @@ def check_studies(directory: Path, name: str, *, as_json: bool) -> bool:
 
 
 def _next_step(directory: Path, *, fits: bool) -> str:
-    from murmur.commands.client.site import agent_pid
+    from murmur.clients.agent.process import agent_pid
 
     if not fits:
         check_command = shell_command("murmur", "client", "check", dir=directory)

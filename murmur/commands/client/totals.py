@@ -21,9 +21,9 @@ ANSWER_HELP = "who may learn this site's totals and results: yes (anyone who see
 
 def totals(answer: Annotated[str, typer.Argument(help=ANSWER_HELP)] = "", directory: Site = HERE) -> None:
     """Show or change who may learn this site's totals and results. A change applies to later evaluations."""
+    from murmur.clients.agent.process import agent_pid
     from murmur.clients.settings import load_settings
     from murmur.clients.site.totals_question import describe_answer, save_answer
-    from murmur.commands.client.site import agent_pid
 
     with exit_on_error():
         current_answer = load_settings(directory).share_totals

@@ -19,7 +19,7 @@ from murmur.clients.identity import create_identity, load_identity
 from murmur.clients.settings import load_settings
 from murmur.clients.site import systemd
 from murmur.clients.site.record import Record
-from murmur.commands.client import consent, site
+from murmur.commands.client import consent
 from murmur.engine.task.check_result import Report, green, yellow
 from murmur.protocol.messages import Progress
 
@@ -162,7 +162,7 @@ def test_approve_waits_for_the_request_for_more_rounds(client: Path, monkeypatch
     record.request(A.model_copy(update={"rounds": 10}))
     assert "r is approved" in murmur("client", "approve", "r", "--dir", client).out
     assert "no new request has arrived" in murmur("client", "approve", "r", "--dir", client).out
-    monkeypatch.setattr(site, "agent_pid", lambda _: 4711)
+    monkeypatch.setattr("murmur.clients.agent.process.agent_pid", lambda _: 4711)
     monkeypatch.setattr(consent, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: record.request(more)))
     assert "r is approved" in murmur("client", "approve", "r", "--dir", client).out
     assert record.request(more) == "approved"
