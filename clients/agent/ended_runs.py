@@ -16,6 +16,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from murmur.engine.task.local_state import STATES_PER_RUN
+from murmur.protocol.catch_up import Stage
 from murmur.protocol.errors import MurmurError, NotFound
 
 from .agent_state import AgentState
@@ -71,7 +72,13 @@ class EndedRuns:
                 self._delete(run)
             return
         if not answer.round:
-            self._site.local_state.free(run, keep=1 if answer.is_finished else STATES_PER_RUN)
+            needs_only_last = answer.is_finished and self._has_last_round_counted(run)
+            self._site.local_state.free(run, keep=1 if needs_only_last else STATES_PER_RUN)
+
+    def _has_last_round_counted(self, run: str) -> bool:
+        """Return False if the site's last update is in no sum. Further rounds then start from the state before it."""
+        memory = self._site.memory
+        return max(memory.trained_rounds(run), default=0) in memory.trained_rounds(run, stage=Stage.SUMMED)
 
     def _delete(self, run: str) -> None:
         site = self._site

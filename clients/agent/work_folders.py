@@ -31,6 +31,7 @@ from murmur.engine.task.job import Result
 from murmur.engine.task.task_code import code_digest
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.encoding import sha256_hex
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Assignment, Kind, Progress
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.run_kinds import RunKind
@@ -86,6 +87,8 @@ class ResumableWork:
         self.sent_marker = folder / "sent"
         self._result_file = folder / "result.json"
         self._saving = threading.Lock()
+        self._syncing = threading.Lock()
+        self._sync_error: OSError | None = None
 
     def upload(self, assignment: Assignment) -> Path:
         return self.folder / f"upload.{assignment.attempt}.{assignment.fence}"
@@ -127,20 +130,32 @@ class ResumableWork:
         """Record the result after its files are written. A disk error is ignored."""
         if not self.lasting:
             return
-        is_long = result.seconds >= DURABLE_S
+        is_long = self._is_long(result)
         with self._ignoring_disk_errors():
             self.save_facts(durable=is_long)
             stored = {"digest": self.digest, "checksums": self._checksums(), "result": result.to_json()}
             _write(self._result_file, stored, durable=is_long)
 
     def settle(self, result: Result) -> None:
-        """Wait until a kept result is on disk, and delete its checkpoints. Its update may be sent meanwhile."""
-        with self._ignoring_disk_errors():
-            if self.local_state.exists():
-                sync_file(self.local_state)
-            if self.lasting and result.update is not None and result.seconds >= DURABLE_S:
+        """Wait until a result is on disk, and then delete its checkpoints. Its update may be sent meanwhile."""
+        with suppress(OperatorError), self._ignoring_disk_errors():  # the delivery reports the former
+            self.sync_local_state()
+            if not self._result_file.exists():
+                return
+            if result.update is not None and self._is_long(result):
                 sync_file(result.update)
             shutil.rmtree(self.checkpoint, ignore_errors=True)
+
+    def sync_local_state(self) -> None:
+        """Wait until the local state is on disk, if there is one. Raises OperatorError if that has ever failed."""
+        with self._syncing:
+            try:
+                if self.local_state.exists():
+                    sync_file(self.local_state)
+            except OSError as error:
+                self._sync_error = error  # Linux reports it only once
+        if self._sync_error is not None:
+            raise OperatorError(f"the site's disk has failed to store a round's state: {self._sync_error.strerror}")
 
     def result(self) -> Result | None:
         """Return the result of a training that finished before the agent was killed, or None.
@@ -167,6 +182,9 @@ class ResumableWork:
 
     def delete(self) -> None:
         _delete(self.folder)
+
+    def _is_long(self, result: Result) -> bool:
+        return result.seconds >= DURABLE_S or self.has_checkpoint  # the seconds are those since its last start
 
     def _checksums(self) -> dict[str, int]:
         return {path.name: _checksum(path) for path in (self.update, self.local_state) if path.exists()}

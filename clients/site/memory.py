@@ -80,10 +80,10 @@ class Memory:
             )
             _reach(sql, assignment.id, stage, members)
 
-    def trained_rounds(self, run: str, *, without: Collection[str] = ()) -> set[int]:
-        """Return the rounds of a run for which this site has delivered a training that is not lost or in `without`."""
+    def trained_rounds(self, run: str, *, without: Collection[str] = (), stage: Stage = Stage.DELIVERED) -> set[int]:
+        """Return the rounds of a run in which a training has reached this stage, and is not lost or in `without`."""
         query = (
-            f"SELECT assignment, {_ROUND} FROM {_ASSIGNMENTS} WHERE run = ? AND {_STAGE} >= {Stage.DELIVERED} "
+            f"SELECT assignment, {_ROUND} FROM {_ASSIGNMENTS} WHERE run = ? AND {_STAGE} >= {stage} "
             "AND NOT coalesce(lost, 0) AND json_extract(about, '$.kind') = 'train'"
         )
         return {

@@ -17,7 +17,7 @@ import os
 import re
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -95,11 +95,15 @@ class LocalState:
         Only with these parts can the site evaluate an earlier version, such as the best.
         """
         older_rounds = sorted(self._stored_rounds(run), reverse=True)[keep:]
-        self._give_up(run, [round for round in older_rounds if not _has_local_parts(self._path(run, round))])
+        if freed_rounds := [round for round in older_rounds if not _has_local_parts(self._path(run, round))]:
+            self.forget(run, freed_rounds)
+            self.expect(run, min(freed_rounds))  # a restored coordinator may ask for these rounds again
 
     def delete(self, run: str) -> None:
-        """Delete all states of a run."""
-        self._give_up(run, self._stored_rounds(run))
+        """Delete all states of a run. They count as lost, in case a backup brings the run back."""
+        if rounds := self._stored_rounds(run):
+            self.forget(run, rounds)
+            self.expect(run, 1)
         for path in self._folder.glob(f"{glob.escape(run)}.*.aside"):
             path.unlink(missing_ok=True)
 
@@ -127,12 +131,6 @@ class LocalState:
         lost = max((earlier for earlier in self._stored_rounds(run, _LOST) if earlier < round), default=0)
         stored = max((earlier for earlier in self._stored_rounds(run) if earlier < round), default=0)
         return lost if lost > stored else None
-
-    def _give_up(self, run: str, rounds: Collection[int]) -> None:
-        """Delete states so that they count as lost, if a restored coordinator should ask for their rounds again."""
-        if rounds:
-            self.forget(run, rounds)
-            self.expect(run, min(rounds))
 
     def _trim_spare_states(self) -> None:
         """Delete the states that are not among the last two of their run, except for the newest that fit."""

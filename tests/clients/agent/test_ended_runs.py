@@ -10,6 +10,7 @@ import pytest
 from murmur.clients.agent import ended_runs
 from murmur.clients.agent.agent_state import AgentState
 from murmur.clients.agent.ended_runs import EndedRuns
+from murmur.protocol.catch_up import Stage
 from murmur.protocol.errors import MurmurError, NotFound, Unavailable, from_problem
 from murmur.protocol.messages import Assignment, Kind, OpenRound
 from murmur.protocol.recipe import parse_recipe
@@ -27,7 +28,7 @@ def site(party: Party, monkeypatch: pytest.MonkeyPatch) -> AgentState:
     return party.site("alpha")
 
 
-def train(site: AgentState, run: str, tensor: str = "kept/moment") -> Assignment:
+def train(site: AgentState, run: str, tensor: str = "kept/moment", stage: Stage = Stage.SUMMED) -> Assignment:
     """Leave the states of four rounds and a model, and return an assignment with that model."""
     for round in range(1, 5):
         state = site.settings.workdir / "state"
@@ -37,6 +38,7 @@ def train(site: AgentState, run: str, tensor: str = "kept/moment") -> Assignment
     place = {"id": f"{run}.4", "fence": 1, "run": run, "round": 4, "attempt": 1}
     assignment = Assignment(**place, kind=Kind.TRAIN, model=run * 64, model_bytes=1, secure=None, **FIELDS)
     site.record.add_assignment(assignment)
+    site.memory.reach(assignment.id, stage)
     site.models.path(assignment).touch()
     return assignment
 
@@ -90,6 +92,19 @@ def test_personal_layers_of_earlier_versions_stay_until_the_run_is_deleted(site:
     hear(site, {"a": DELETED})
     assert stored_rounds(site, "a") == []
     assert hear(site, {}) == []
+
+
+def test_a_finished_run_keeps_the_state_before_an_update_that_has_not_counted(site: AgentState) -> None:
+    train(site, "a", stage=Stage.DELIVERED)
+    hear(site, {"a": OpenRound(is_finished=True)})
+    assert stored_rounds(site, "a") == [3, 4]
+
+
+def test_the_states_of_a_deleted_run_count_as_lost_from_its_first_round(site: AgentState) -> None:
+    train(site, "a")
+    site.local_state.forget("a", [1, 2])  # as for a large model
+    hear(site, {"a": DELETED})
+    assert site.local_state.lost_before("a", 2)
 
 
 def test_a_freed_state_counts_as_lost_after_a_restore(site: AgentState) -> None:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from murmur.clients.agent.failure_report import describe
 from murmur.engine.task.job import Result
-from murmur.protocol.errors import PeerError, Unavailable
+from murmur.protocol.errors import OperatorError, PeerError, Unavailable
 from murmur.protocol.late_updates import rate_ratio
 from murmur.protocol.messages import Assignment, Kind, LateUpdate, OpenRound
 from murmur.protocol.reasons import Why
@@ -186,3 +189,16 @@ def test_a_result_that_release_0_5_0_has_kept_is_used(party: Party):
     stored = {"digest": work.digest, "sha256": file_sha256(work.update), "result": result.to_json()}
     work.folder.joinpath("result.json").write_text(json.dumps(stored))
     assert work.result() == result
+
+
+def test_a_state_whose_first_sync_has_failed_is_never_delivered(party: Party, monkeypatch: pytest.MonkeyPatch):
+    work = Site(party).first.training.work
+    work.checkpoint.mkdir()
+    result = work.result()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+        work.settle(result)
+
+    assert work.checkpoint.exists()
+    with pytest.raises(OperatorError, match="Input/output error"):
+        work.sync_local_state()
