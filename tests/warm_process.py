@@ -23,7 +23,14 @@ from typing import Any, NoReturn
 
 from murmur.engine.machine.fork_server import ForkServer, set_environment, use_fork_server
 
-PRELOADED = ("murmur.cli", "murmur.coordinator.serve", "murmur.study.browser", "murmur.clients.agent.agent")
+PRELOADED = (
+    "murmur.cli",
+    "murmur.commands.client.group",
+    "murmur.commands.coordinator.group",
+    "murmur.coordinator.serve",
+    "murmur.study.browser",
+    "murmur.clients.agent.agent",
+)
 MAX_REQUEST_BYTES = 1 << 17
 
 

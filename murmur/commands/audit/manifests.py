@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from murmur.commands import completion
+from murmur.commands.audit.log import log, verify_log
+from murmur.commands.audit.privacy import audit_privacy
 from murmur.commands.connection import Data, connected
 from murmur.commands.options import Json
 from murmur.commands.output import (
@@ -106,6 +108,11 @@ def verify(
 
 
 # Download
+
+
+audit.command()(log)
+audit.command()(verify_log)
+audit.command("privacy")(audit_privacy)
 
 
 def _fetch_as_admin(run_id: str, data: Path | None) -> dict[int, str]:

@@ -12,9 +12,13 @@ from murmur.commands.client.backup import backup, restore
 from murmur.commands.client.cache import clear_cache
 from murmur.commands.client.check import check, plan
 from murmur.commands.client.code import code
+from murmur.commands.client.compare import compare
 from murmur.commands.client.consent import approve, confirm, deny, receipt, resume, site, stop
+from murmur.commands.client.model import model
 from murmur.commands.client.ranks import ranks
+from murmur.commands.client.results import results
 from murmur.commands.client.totals import ANSWER_HELP, answer_at_enrollment, print_answer, totals
+from murmur.commands.health import client_health
 from murmur.commands.options import Json, Option, parse_values
 from murmur.commands.output import USAGE, exit_on_error, fail, out, plain, print_json, shell_command
 
@@ -214,6 +218,10 @@ client.command("clear-cache")(clear_cache)
 client.command()(check)
 client.command()(plan)
 client.command()(ranks)
+client.command()(results)
+client.command()(compare)
+client.command("health")(client_health)
+client.add_typer(model, name="model")
 
 
 @client.command("policy")

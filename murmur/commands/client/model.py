@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from murmur.commands.client.group import HERE, Site
+from murmur.commands.client.consent import HERE, Site
 from murmur.commands.output import exit_on_error, out, plain
 
 model = typer.Typer(help="Models that this organization contributed to.", no_args_is_help=True, suggest_commands=False)

@@ -12,6 +12,7 @@ import typer
 
 from murmur.commands.connection import Data, connected
 from murmur.commands.coordinator.admission import approve, invite
+from murmur.commands.health import coordinator_health
 from murmur.commands.options import Json
 from murmur.commands.output import err, exit_on_error, out, plain, print_json, print_table, shell_command
 
@@ -118,6 +119,7 @@ def serve(
         serve_until_stopped(Settings.read(**flags), started=print_address, studies=BrowserStudies)
 
 
+coordinator.command("health")(coordinator_health)
 coordinator.command()(invite)
 
 

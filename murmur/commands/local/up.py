@@ -33,7 +33,6 @@ from murmur.commands.options import (
 )
 from murmur.commands.output import FAILED, USAGE, exit_on_error, fail, out, plain, print_warning, shell_command
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.shared_values import NOT_IN_BUDGET, require_public_sample
 from murmur.protocol.site_files import EACH_OPTION, find_paths, options_by_site
 from murmur.protocol.task_references import SHARE_OPTION, names_script, split_reference
 
@@ -209,6 +208,7 @@ def _start_run(
     from murmur.engine.task_share import check_shares
     from murmur.protocol.recipes.choices import Choices
     from murmur.protocol.recipes.resolve import resolve
+    from murmur.protocol.shared_values import NOT_IN_BUDGET, require_public_sample
     from murmur.protocol.tensors import read_layout
     from murmur.web.run.traffic import traffic_notes
     from murmur.web.text.language import many

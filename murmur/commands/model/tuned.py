@@ -14,11 +14,10 @@ import typer
 from murmur.commands.connection import connected
 from murmur.commands.output import err, plain
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipes.inputs import Feature, InputKind
-from murmur.protocol.site_code import is_same_code, short_hash
 from murmur.protocol.system.files import file_sha256
 
 if TYPE_CHECKING:
+    from murmur.protocol.recipes.inputs import InputKind
     from murmur.protocol.views.registry import LineageView
 
 TaskName = Annotated[
@@ -52,6 +51,8 @@ class OpenedVersion:
     @property
     def kind(self) -> InputKind:
         """The kind of the code that the user has named, or else of the code that trained the version."""
+        from murmur.protocol.recipes.inputs import InputKind
+
         provenance = self.lineage and self.lineage.run.provenance
         return provenance.profile.kind if provenance and not self.reference else InputKind.of(self.reference)
 
@@ -66,6 +67,7 @@ class OpenedVersion:
         from murmur.engine.compute.cuda_rules import compute_as_on_cpu
         from murmur.engine.model.local_state import load_model
         from murmur.engine.task.task import load_task, optional
+        from murmur.protocol.recipes.inputs import Feature
 
         self.kind.require(Feature.PREDICTION)
         if not self.reference:
@@ -97,6 +99,7 @@ def open_version(
     from murmur.commands.run.report import find_version
     from murmur.engine.task.task import built_in
     from murmur.protocol.recipe import load_recipe
+    from murmur.protocol.site_code import short_hash
 
     with tempfile.TemporaryDirectory() as folder:
         file = Path(version)
@@ -129,6 +132,7 @@ def _has_other_code(reference: str, lineage: LineageView) -> bool:
     from murmur.engine.task.task_code import task_code
     from murmur.offering import make_offer, task_file
     from murmur.protocol.offers import Offer
+    from murmur.protocol.site_code import is_same_code
 
     trained_code = lineage.site_code
     if is_same_code(task_code(reference), trained_code):  # also if one is unknown

@@ -1,10 +1,13 @@
 """The sections of `--help`, and the old spellings of options."""
 
+import subprocess
+import sys
+
 import click
 import pytest
 import typer
 
-from murmur.cli import app
+from murmur.cli import COMMANDS, _app_for, app
 from murmur.commands.layout import OLD_SPELLINGS, OPTION_SECTIONS, SECTIONS
 
 from ...command import murmur
@@ -45,6 +48,20 @@ def test_help_shows_the_usual_options_first():
     text = murmur("simulate", "--help").out
     positions = [text.index(word) for word in (" --each ", " --strategy ", "Central test", " --test-task ", "Speed")]
     assert positions == sorted(positions)
+
+
+def test_the_help_that_prepares_no_subcommands_is_that_of_the_whole_app(capsys: pytest.CaptureFixture[str]):
+    _app_for("--help")(["--help"], standalone_mode=False)
+    short_way = capsys.readouterr().out
+    app(["--help"], standalone_mode=False)
+    assert short_way == capsys.readouterr().out != ""
+
+
+def test_a_command_imports_no_other_command():
+    code = "import atexit, sys; from murmur.cli import main; atexit.register(lambda: print(*sys.modules)); main()"
+    words = subprocess.check_output([sys.executable, "-c", code, "table", "--help"], text=True).split()
+    imported = {name for name, (module, _) in COMMANDS.items() if f"murmur.commands.{module}" in words}
+    assert imported == {"table"}
 
 
 def test_long_groups_have_sections():
