@@ -566,7 +566,7 @@ def _parse(text: str, nesting_left: int) -> Reason:
 
     The reason has no code if none matches.
     """
-    if not nesting_left:
+    if not text or not nesting_left:  # compiling the patterns takes 0.2 s
         return Reason(text)
 
     for pattern, code in _wording_patterns():

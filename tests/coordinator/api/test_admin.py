@@ -9,6 +9,7 @@ from anyio import to_thread
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
+from murmur.coordinator.api import admin
 from murmur.coordinator.api.http import Parts
 from murmur.protocol.views.run_lists import cursor
 
@@ -164,3 +165,17 @@ def test_lists_of_runs_and_versions_have_pages(app: FastAPI):
     assert [r["name"] for r in ada.get("/v1/admin/runs?name=n2").json()] == ["n2"]
     assert ada.get("/v1/admin/runs?sort=wish").status_code == 422
     assert ada.get("/v1/admin/models?limit=0").json() == []
+
+
+def test_an_event_stream_sends_a_backlog_that_takes_several_reads(app: FastAPI, monkeypatch: pytest.MonkeyPatch):
+    ada = caller(app, "ada", "admin")
+    for action in ("pause", "resume", "stop"):
+        ada.post(f"{RUN}/{action}")
+    ids = [event["id"] for event in ada.get("/v1/admin/events?run=run").json()]
+    monkeypatch.setattr(admin, "EVENTS_PER_READ", 2)
+    app.state.parts.hub.stop()  # so the stream ends instead of waiting
+
+    async def first_lines() -> list[str]:
+        return [message.splitlines()[0] async for message in admin._server_sent_events(app.state.parts, 0, "run")]
+
+    assert len(ids) > 2 and asyncio.run(first_lines()) == [f"id: {id_}" for id_ in ids]
