@@ -21,7 +21,8 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, NoReturn
 
-from murmur.engine.machine.fork_server import ForkServer, set_environment, use_fork_server
+from murmur.engine.machine.fork_server import ForkServer, use_fork_server
+from murmur.protocol.system.forks import set_environment
 
 PRELOADED = (
     "murmur.cli",

@@ -51,7 +51,7 @@ from .connection import Connections, make_transport
 log = logging.getLogger(__name__)
 
 HEADER = "Murmur-Protocol"
-jitter = random.Random()  # a separate generator, because training in this process must not depend on it
+jitter = random.SystemRandom()  # it has no state, which training could change, or which forked agents would share
 BACKOFF_S = 0.5  # the first pause is random below this; the limit doubles each time
 BACKOFF_MAX_S = 30.0
 LEAST_PAUSE_S = 2.0  # of a longer pause that ends early, because another request has got through

@@ -10,11 +10,12 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from murmur.engine.machine.fork_server import ForkedProcess, fork, set_environment
+from murmur.engine.machine.fork_server import ForkedProcess, fork
 from murmur.engine.machine.gpus import rank_environment
 from murmur.engine.machine.launchers import LaunchedRank
 from murmur.engine.processes import RANK_MODULES
 from murmur.engine.processes.agent_link import PipedAgent, SocketLink
+from murmur.protocol.system.forks import set_environment
 
 from .wire import Start
 

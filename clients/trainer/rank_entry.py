@@ -7,7 +7,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from murmur.engine.machine.fork_server import set_environment
+from murmur.protocol.system.forks import set_environment
 
 
 def run_rank(

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import gc
 import os
 import signal
 import socket
@@ -21,10 +20,12 @@ import struct
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from importlib import import_module
 from multiprocessing.connection import Connection, wait
 from typing import NoReturn
+
+from murmur.protocol.system.forks import importing_for_forks, use_plain_streams
 
 from ..task.error_text import traceback_text
 
@@ -47,6 +48,12 @@ def start_fork_server(modules: Sequence[str] = ()) -> ForkServer:
             _fork_server = ForkServer.start(modules)
             atexit.register(_fork_server.close)
         return _fork_server
+
+
+def preload_here(modules: Sequence[str]) -> None:
+    """Import torch and these modules in this process, as a fork server would."""
+    os.environ.update(_ENVIRONMENT_DEFAULTS | os.environ)
+    _preload(modules)
 
 
 def use_fork_server(server: ForkServer) -> None:
@@ -93,19 +100,24 @@ class ForkServer:
         return cls(channel, process)
 
     @classmethod
-    def fork_from_this_process(cls, modules: Sequence[str] = ()) -> ForkServer:
-        """Import torch here and fork the server, which saves an import if this process needs torch too.
+    def fork_from_this_process(cls, prepare: Callable[[], None] = lambda: None) -> ForkServer:
+        """Fork a server after `preload_here`, which saves an import if this process needs torch too.
 
-        Call it before this process starts threads, computes with torch or loads a task.
+        Call it before this process starts threads, computes with torch or loads a task. The server calls `prepare`
+        before it answers requests.
         """
-        os.environ.update(_ENVIRONMENT_DEFAULTS | os.environ)
-        _preload(modules)
+
+        def prepare_and_serve() -> None:
+            channel.close()
+            signal.signal(signal.SIGINT, signal.SIG_IGN)  # as in `serve`, but `prepare` may take seconds
+            use_plain_streams()
+            prepare()
+            serve(server_end.detach())
+
         sys.stdout.flush()  # or each new process would print the buffer again
         channel, server_end = socket.socketpair()
         if os.fork() == 0:
-            channel.close()
-            _use_plain_streams()
-            _run_and_exit(lambda: serve(server_end.detach()))
+            _run_and_exit(prepare_and_serve)
         server_end.close()
         return cls(channel)
 
@@ -186,13 +198,6 @@ class ForkedProcess:
         self.wait()
         self.link.close()
         os.close(self.sentinel)
-
-
-def set_environment(environment: Mapping[str, str]) -> None:
-    """Give a new process its requester's variables instead of the server's."""
-    for name in os.environ.keys() - environment.keys():
-        del os.environ[name]
-    os.environ.update(environment)
 
 
 def serve(descriptor: int, modules: Sequence[str] = ()) -> NoReturn:
@@ -296,21 +301,11 @@ def _run_and_exit(function: Callable[[], object]) -> NoReturn:
         os._exit(exit_code)
 
 
-def _use_plain_streams() -> None:
-    """Give a forked server the streams of a new interpreter: no input, and no replacements of its outputs."""
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    sys.stdout = sys.__stdout__
-    sys.stderr = sys.__stderr__
-
-
 def _preload(modules: Sequence[str]) -> None:
-    """Import torch and these modules. Garbage collection would slow that, and copy their memory into each process."""
-    gc.disable()
-    with contextlib.suppress(ImportError):  # each new process then fails with this error, where its requester sees it
+    """Import torch and these modules. If that fails, each new process does too, and its requester sees the error."""
+    with importing_for_forks(), contextlib.suppress(ImportError):
         for module in (*modules, "torch._dynamo"):  # optimizers import the last at their first step
             import_module(module)
-    gc.freeze()
-    gc.enable()
 
 
 def _write_number(descriptor: int, number: int) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import gc
 import os
 import socket
 from collections.abc import Callable, Mapping
@@ -14,11 +13,18 @@ from multiprocessing.connection import Connection
 
 import torch
 
-from ..machine.fork_server import ForkedProcess, ForkServer, fork, serve, set_environment, start_fork_server
+from murmur.protocol.system.forks import importing_for_forks, set_environment
+
+from ..machine.fork_server import ForkedProcess, ForkServer, fork, serve, start_fork_server
 from ..task.empty_tokenizers import refuse_empty_tokenizers
+from ..task.offline import OFFLINE, offline_variables
 from . import SCRIPT_MODULES
 
 Imports = tuple[tuple[str, str], ...]  # pairs of a module and one of its members, or ""
+
+# A rank sets these for its process group. Libraries read them when they join one, not when they are imported.
+_RANK_VARIABLES = ("LOCAL_WORLD_SIZE", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
+_LIBRARIES_WITHOUT_HUB = ("matplotlib", "pandas", "scipy", "seaborn", "sklearn", "torchvision")  # of Hugging Face
 
 _servers: dict[object, ForkServer] = {}  # only the newest one, by its imports and its variables
 
@@ -33,7 +39,7 @@ def fork_with(imports: Imports, function: Callable[[Connection], object], **outp
     if not imports or torch.cuda.is_available():  # an import may start CUDA, which a fork then can't use
         return fork(function, SCRIPT_MODULES, **output)
 
-    key = (imports, *sorted(os.environ.items()))
+    key = _key(imports, os.environ)
     if key not in _servers:
         _close_server()
         _servers[key] = _start_server(imports)
@@ -41,6 +47,17 @@ def fork_with(imports: Imports, function: Callable[[Connection], object], **outp
         return _servers[key].fork(function, **output)
     except ConnectionError:  # an import has crashed it, which the script will show
         return fork(function, SCRIPT_MODULES, **output)
+
+
+def preload_for_sites(imports: Imports) -> None:
+    """Fork the server that a site's ranks would start for these imports. All later forks of this process share it.
+
+    The conditions are those of `ForkServer.fork_from_this_process`.
+    """
+    if imports:
+        offline = offline_variables()
+        prepare = partial(_import_for_sites, imports, script_environment() | offline)
+        _servers[_key(imports, os.environ | offline)] = ForkServer.fork_from_this_process(prepare)
 
 
 @atexit.register
@@ -58,17 +75,36 @@ def _start_server(imports: Imports) -> ForkServer:
         return ForkServer(socket.socket(fileno=os.dup(process.link.fileno())))
 
 
+def _key(imports: Imports, environment: Mapping[str, str]) -> object:
+    """Return what a server depends on: its imports, and the variables that those may read."""
+    unread = {*_RANK_VARIABLES}
+    if all(module.partition(".")[0] in _LIBRARIES_WITHOUT_HUB for module, _ in imports):
+        unread |= OFFLINE.keys()
+    variables = {name: value for name, value in environment.items() if name not in unread}
+    return imports, *sorted(variables.items())
+
+
 def _serve(imports: Imports, environment: Mapping[str, str], link: Connection) -> None:
     start_fork_server().close()
-    set_environment(environment)
-    refuse_empty_tokenizers()
-    gc.disable()
-    for module, member in imports:
-        with suppress(Exception):  # the script's own import reports it
-            getattr(import_module(module), member, None)  # a library may import its members on demand
-    gc.freeze()
-    gc.enable()
+    _import(imports, environment)
 
     descriptor = os.dup(link.fileno())
     link.close()
     serve(descriptor)
+
+
+def _import_for_sites(imports: Imports, environment: Mapping[str, str]) -> None:
+    with open(os.devnull, "wb") as nowhere:
+        for standard_stream in (1, 2):
+            os.dup2(nowhere.fileno(), standard_stream)
+    if not torch.cuda.is_available():  # otherwise `fork_with` never asks this server
+        _import(imports, environment)
+
+
+def _import(imports: Imports, environment: Mapping[str, str]) -> None:
+    set_environment(environment)
+    refuse_empty_tokenizers()
+    with importing_for_forks():
+        for module, member in imports:
+            with suppress(Exception):  # the script's own import reports it
+                getattr(import_module(module), member, None)  # a library may import its members on demand

@@ -24,14 +24,17 @@ _HUB_ERRORS = {"LocalEntryNotFoundError", "OfflineModeIsEnabled", "EmptyTokenize
 _MISSING_FILE = re.compile(r"huggingface\.co|does not appear to have (a file|files) named|Can't find '\w+\.json' at")
 
 
+def offline_variables() -> dict[str, str]:
+    """Return the variables of `OFFLINE`, except those that the site has set itself."""
+    return {name: value for name, value in OFFLINE.items() if not os.environ.get(name)}
+
+
 def switch_off_downloads() -> None:
-    """Set the variables of `OFFLINE`, except those that the site has set itself.
+    """Set the `offline_variables`.
 
     Call it before the task is imported, because the libraries read most of them once, at their own import.
     """
-    for name, value in OFFLINE.items():
-        if not os.environ.get(name):
-            os.environ[name] = value
+    os.environ.update(offline_variables())
     refuse_empty_tokenizers()
 
 

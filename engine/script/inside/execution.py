@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.forks import run_exit_handlers
 
 from ...shared.name_table import Integers
 from ...shared.summands import Summand
@@ -26,7 +27,7 @@ from .course import Course, Event, Position
 from .dividing import Dividing, Plan
 from .first_weights import FirstWeights
 from .frames import is_leaving_loop, script_frames
-from .interpreter import exit_with_children, run_exit_handlers
+from .interpreter import exit_with_children
 from .late_steps import LateSteps
 from .own_model import OwnModel, synchronize_remedy
 from .passes import Passes

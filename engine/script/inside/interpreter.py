@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import atexit
 import gc
 import logging
 import multiprocessing
 import os
 import signal
 import sys
-import threading
-import weakref
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from types import ModuleType
 from typing import Any, NoReturn, TextIO
 
 import torch.multiprocessing
+
+from murmur.protocol.system.forks import forget_exit_handlers, run_exit_handlers, wait_for_threads
 
 from ..link import Command
 from .patches import Patch
@@ -38,7 +37,7 @@ class Interpreter:
         sys.stdout = _Stream(sys.stdout, self._note_output)
         sys.stderr = _Stream(sys.stderr, self._note_output)
         logging.root.handlers.clear()  # or `logging.basicConfig` would do nothing
-        _forget_exit_handlers()
+        forget_exit_handlers()
 
         # Another method would start the script again in each of a loader's workers.
         multiprocessing.set_start_method("fork", force=True)
@@ -58,8 +57,7 @@ class Interpreter:
 
     def finish(self) -> None:
         """Wait for the script's threads, and write the files that it has left open."""
-        threads: Any = threading
-        threads._shutdown()
+        wait_for_threads()
         run_exit_handlers()
         vars(self._main).clear()
         gc.collect()
@@ -72,22 +70,6 @@ def exit_with_children() -> NoReturn:
     """End this process and those that the script has started. It leads their process group."""
     os.killpg(os.getpid(), signal.SIGKILL)
     os._exit(1)
-
-
-def run_exit_handlers() -> None:
-    atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]: `os._exit` skips them
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(Exception):  # the script may have closed or replaced it
-            stream.flush()
-
-
-def _forget_exit_handlers() -> None:
-    """Drop those from before the fork, which would delete another process's temporary folders."""
-    atexit._clear()  # pyright: ignore[reportPrivateUsage]: multiprocessing does the same
-    finalizers: Any = weakref.finalize
-    finalizers._registry.clear()
-    finalizers._registered_with_atexit = False
-    atexit.register(logging.shutdown)
 
 
 class _Stream:

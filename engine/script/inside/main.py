@@ -14,10 +14,10 @@ from typing import Any
 import torch
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.forks import set_environment
 from murmur.protocol.system.logs import buffer_stdout_by_line
 
 from ...compute.randomness import seed_all
-from ...machine.fork_server import set_environment
 from ...shared.calls import current_values
 from ...task.check_result import Report, yellow
 from ...task.empty_tokenizers import refuse_empty_tokenizers

@@ -101,7 +101,8 @@ class Demo:
         self._say("its table. Here, each is a separate process with its own folder and keys.")
         self._say(f"The coordinator sees {visible}.")
 
-        with local_federation(self.folder.resolve()) as federation:
+        folder = self.folder.resolve()
+        with local_federation(folder, {name: folder / name for name in HOSPITALS}) as federation:
             self._start_hospitals(federation)
             self._say("\nWatch the dashboard (the link signs in once):")
             self._say(f"[bold]{plain(federation.link())}[/]")
@@ -161,7 +162,7 @@ class Demo:
 
             policy = SitePolicy(require_secure=self.secure)
             admit(federation.client, folder, name=name, tasks=tasks, processes=self.processes, policy=policy)
-            federation.start_agent(name, folder)
+            federation.start_agent(name)
 
     def _train(self, federation: LocalFederation) -> tuple[str, Baselines]:
         """Train the federated model, and return its run and its comparison with training alone and on all rows.

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import time
 import webbrowser
@@ -14,36 +13,41 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
+from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from murmur.client import Client, find_access
-from murmur.engine.machine.fork_server import ForkServer, use_fork_server
+from murmur.engine.machine.fork_server import ForkServer, preload_here, use_fork_server
 from murmur.engine.processes import RANK_MODULES
 from murmur.protocol.errors import MurmurError, OperatorError
 from murmur.protocol.system.children import Children
+from murmur.protocol.system.forks import ForkedChild, importing_for_forks
 
 if TYPE_CHECKING:
     from murmur.clients.settings import SitePolicy, TaskEntry
     from murmur.protocol.evaluation.baseline_values import BaselineValues
     from murmur.protocol.views import ClientView
 
-AGENT = "murmur.clients.agent.agent"
 _WARNING = re.compile(r"(\d{4}-\d\d-\d\d [\d:]{8}),\d+ WARNING (.+)")  # a line of a log
 START_S = 120.0  # the longest wait for a process to start
 LINK_LIFETIME_S = 86_400.0  # the processes run until they are stopped
 
 
 @contextmanager
-def local_federation(folder: Path, *, port: int = 0, threads: int = 1) -> Generator[LocalFederation]:
+def local_federation(
+    folder: Path, sites: Mapping[str, Path], *, script: Path | None = None, port: int = 0, threads: int = 1
+) -> Generator[LocalFederation]:
     """Start a coordinator. It ends with the block, like the agents started there, also after an error or a signal.
 
-    This process imports torch meanwhile, and the training processes of all sites are forked from a copy of it. So call
-    this before anything uses torch or starts a thread.
+    The coordinator and the agents are forked from this process. It then imports torch, and the training processes of
+    all sites are forked from a copy of it. So call this before anything imports torch or starts a thread.
 
     Args:
         folder: The folder for the coordinator's data and for all logs.
+        sites: The folder of each site, by name. Its agent waits for `start_agent`.
+        script: The script that the sites will run, if any. Its large libraries are imported once for all of them.
         port: The coordinator's port; 0 for any free one.
         threads: The number of threads with which each site computes, unless OMP_NUM_THREADS is set.
 
@@ -55,18 +59,29 @@ def local_federation(folder: Path, *, port: int = 0, threads: int = 1) -> Genera
             signal.signal(number, signal.default_int_handler)  # like Ctrl-C
     os.environ.setdefault("OMP_NUM_THREADS", str(threads))
 
+    with importing_for_forks():
+        from murmur.commands.local.services import run_agent, run_coordinator
+
+        import_module("murmur.coordinator.store")  # for the coordinator, and for `LocalFederation.link`
+
     with Children(folder / "logs") as children:
-        options = ("--data", str(folder / "coordinator"), "--port", str(port), "--insecure-http", "--json")
-        coordinator = children.start("coordinator", "murmur", "coordinator", "serve", *options)
-        with closing(ForkServer.fork_from_this_process(RANK_MODULES)) as fork_server:
-            use_fork_server(fork_server)
+        coordinator = ForkedChild(partial(run_coordinator, folder / "coordinator", port))
+        children.add(coordinator)
+        with children.open_log("coordinator") as log:
+            coordinator.start(log)
+
+        agents = {name: ForkedChild(partial(run_agent, site_folder)) for name, site_folder in sites.items()}
+        for agent in agents.values():
+            children.add(agent)
+
+        with closing(_start_fork_server(script)) as fork_server:
             _wait_for_coordinator(coordinator, folder / "logs" / "coordinator.log")
             with Client(find_access(folder / "coordinator")) as client:
-                yield LocalFederation(folder, children, fork_server, client)
+                yield LocalFederation(folder, children, agents, fork_server, client)
 
 
 class LocalFederation:
-    """A running coordinator, and the agents that have been started for it.
+    """A running coordinator, and the agents of its sites.
 
     Attributes:
         client: An admin's connection to the coordinator.
@@ -74,22 +89,26 @@ class LocalFederation:
         logs: The folder with a log file for each process.
     """
 
-    def __init__(self, folder: Path, children: Children, fork_server: ForkServer, client: Client) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        children: Children,
+        agents: Mapping[str, ForkedChild],
+        fork_server: ForkServer,
+        client: Client,
+    ) -> None:
         self.client = client
         self.data = folder / "coordinator"
         self.logs = folder / "logs"
         self._children = children
         self._fork_server = fork_server
-        self._agents: set[str] = set()
+        self._agents = agents
         self._started_at = datetime.now(UTC)
 
-    def start_agent(self, name: str, folder: Path) -> None:
-        """Start the agent of the site that is enrolled in this folder."""
-        descriptor = self._fork_server.fileno()
-        options = ("--dir", str(folder), "--fork-server", str(descriptor))
-        task_folders = [Path.cwd()]  # a task that is named as module:Name may be there
-        self._children.start(name, AGENT, *options, extra_path=task_folders, pass_fds=[descriptor])
-        self._agents.add(name)
+    def start_agent(self, name: str) -> None:
+        """Start the agent of a site that is enrolled."""
+        with self._children.open_log(name) as log:
+            self._agents[name].start(log, self._fork_server.fileno())
 
     def warnings_of(self, name: str) -> list[str]:
         """Return the warnings in a site's log since this federation has started, each once."""
@@ -185,6 +204,20 @@ def open_in_browser(link: str) -> None:
         webbrowser.open(link)
 
 
+def _start_fork_server(script: Path | None) -> ForkServer:
+    """Import torch, and fork the server from which the sites' ranks and scripts are forked."""
+    preload_here(RANK_MODULES)
+    if script is not None:
+        from murmur.engine.script.preloading import preload_for_sites
+        from murmur.engine.script.source import read_script
+
+        preload_for_sites(read_script(script).large_imports)
+
+    fork_server = ForkServer.fork_from_this_process()
+    use_fork_server(fork_server)
+    return fork_server
+
+
 def _send_result(function: Callable[[], Any], link: Connection) -> None:
     try:
         answer = {"result": function()}
@@ -193,7 +226,7 @@ def _send_result(function: Callable[[], Any], link: Connection) -> None:
     link.send_bytes(json.dumps(answer).encode())
 
 
-def _wait_for_coordinator(process: subprocess.Popen[bytes], log: Path) -> None:
+def _wait_for_coordinator(process: ForkedChild, log: Path) -> None:
     """Wait until the coordinator has printed its address, as a line of JSON."""
 
     def has_started() -> bool:

@@ -149,23 +149,26 @@ def _train(
     if (earlier_sites := _enrolled_sites(folder)) and earlier_sites.keys() != shares.keys():
         raise OperatorError(f"{folder} has other sites ({', '.join(earlier_sites)}): choose another folder with --dir")
 
-    with local_federation(folder.resolve(), port=port, threads=max(1, processors() // len(shares))) as federation:
+    is_script = names_script(entry.reference)
+    script = Path(split_reference(entry.reference)[0]).expanduser().resolve() if is_script else None
+    site_folders = {name: folder.resolve() / name for name in shares}
+    threads = max(1, processors() // len(shares))
+    with local_federation(folder.resolve(), site_folders, script=script, port=port, threads=threads) as federation:
         _stop_open_runs(federation)
         for name, share in shares.items():
-            _install(federation, name, folder.resolve() / name, recipe.task, share, processes)
+            _install(federation, name, site_folders[name], recipe.task, share, processes)
 
         baselines = None
         if compares:  # this imports torch, which must get its number of threads from `local_federation` first
             from murmur.commands.local.up_baselines import prepare_baselines
 
             baselines = prepare_baselines(shares, entry, recipe)
-        run_id = _start_run(federation, entry, recipe, shares, folder.resolve(), init)
+        run_id = _start_run(federation, entry, recipe, shares, init)
         link = federation.link(f"/runs/{run_id}")
         out.print(f"Watch it live (the link signs in once):\n[bold]{plain(link)}[/]", soft_wrap=True)
         if stay:
             open_in_browser(link)
 
-        is_script = names_script(entry.reference)
         with printing_site_warnings(federation, [*shares] if is_script else []):
             exit_code = watch(federation.client, run_id, as_json=False, started=True)
         if exit_code != 0:
@@ -195,7 +198,6 @@ def _start_run(
     entry: TaskEntry,
     recipe: Recipe,
     shares: dict[str, TaskEntry],
-    folder: Path,
     init: Path | None,
 ) -> str:
     """Check the task here, where errors are easiest to read. Then start the agents and a run, and return its id."""
@@ -245,7 +247,7 @@ def _start_run(
             print_warning(warning)
 
         for name in names:
-            federation.start_agent(name, folder / name)
+            federation.start_agent(name)
         masking = "masked" if recipe.secure.on else "not masked"
         divided = "the training data" if is_script else "the data at random"
         data = (
@@ -344,10 +346,11 @@ def _serve(folder: Path, port: int, entry: TaskEntry | None, processes: int | No
         raise OperatorError(f"{folder} already has a site with tasks in its client.toml: omit the task")
     site_folders = site_folders or {CLIENT_NAME: folder.resolve() / "client"}
 
-    with local_federation(folder.resolve(), port=port, threads=max(1, processors() // len(site_folders))) as federation:
+    threads = max(1, processors() // len(site_folders))
+    with local_federation(folder.resolve(), site_folders, port=port, threads=threads) as federation:
         for name, site_folder in site_folders.items():
             _install(federation, name, site_folder, TASK_NAME, entry, processes)
-            federation.start_agent(name, site_folder)
+            federation.start_agent(name)
         federation.wait_for_sites()
 
         out.print(f"dashboard: [bold]{plain(federation.link())}[/]  (the link works once)", soft_wrap=True)

@@ -17,7 +17,7 @@ from ....command import murmur
 def earlier_demo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folder of an earlier demo. A new demo ends before it starts any process."""
 
-    def refuse_to_start(_: Path) -> None:
+    def refuse_to_start(*_: object) -> None:
         raise OperatorError("not started")
 
     monkeypatch.setattr("murmur.commands.local.federation.local_federation", refuse_to_start)
