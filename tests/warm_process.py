@@ -21,9 +21,17 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, NoReturn
 
-from murmur.engine.machine.fork_server import ForkServer, set_environment, use_fork_server
+from murmur.engine.machine.fork_server import ForkServer, use_fork_server
+from murmur.protocol.system.forks import set_environment
 
-PRELOADED = ("murmur.cli", "murmur.coordinator.serve", "murmur.study.browser", "murmur.clients.agent.agent")
+PRELOADED = (
+    "murmur.cli",
+    "murmur.commands.client.group",
+    "murmur.commands.coordinator.group",
+    "murmur.coordinator.serve",
+    "murmur.study.browser",
+    "murmur.clients.agent.agent",
+)
 MAX_REQUEST_BYTES = 1 << 17
 
 
