@@ -14,7 +14,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -99,9 +98,18 @@ def _measure(folder: Path, strategy: str, alone: Alone, rounds: int) -> list[Fig
         _start_run(coordinator, strategy, last_round)
 
         def wait_for(query: str) -> Moment:
-            _wait(coordinator, query, lambda: disk_sizes.append(folder_bytes(folder / "site0")))
-            line_bytes = sum(line.relayed_bytes for line in lines)
-            return Moment(counters=read_counters(coordinator.pid), steps=len(_steps_s()), line_bytes=line_bytes)
+            until = time.monotonic() + PATIENCE_S
+            line_bytes = 0
+            while True:
+                bytes_so_far = sum(line.relayed_bytes for line in lines)
+                if coordinator.ask_database(query):
+                    return Moment(counters=read_counters(coordinator.pid), steps=len(_steps_s()), line_bytes=line_bytes)
+                line_bytes = bytes_so_far  # the last count before a version, whose downloads begin at once
+
+                if time.monotonic() > until or coordinator.ask_database("SELECT 1 FROM run WHERE state = 'failed'"):
+                    raise RuntimeError(f"the run did not continue:\n{coordinator.log()}")
+                disk_sizes.append(folder_bytes(folder / "site0"))
+                time.sleep(0.1)
 
         before = wait_for(f"SELECT 1 FROM version WHERE n = {WARM_ROUNDS}")
         forget_peaks()
@@ -158,15 +166,6 @@ def _start_run(coordinator: Coordinator, strategy: str, rounds: int) -> None:
     recipe.write_text(f'name = "bench"\ntask = "bench"\n[cohort]\nmin = {SITES}\n')
     command = [sys.executable, "-m", "murmur", "run", "start", recipe, "--data", coordinator.data]
     subprocess.run([*command, "--strategy", strategy, "--rounds", str(rounds)], check=True, stdout=sys.stderr)
-
-
-def _wait(coordinator: Coordinator, query: str, meanwhile: Callable[[], None]) -> None:
-    until = time.monotonic() + PATIENCE_S
-    while not coordinator.ask_database(query):
-        if time.monotonic() > until or coordinator.ask_database("SELECT 1 FROM run WHERE state = 'failed'"):
-            raise RuntimeError(f"the run did not continue:\n{coordinator.log()}")
-        meanwhile()
-        time.sleep(0.1)
 
 
 def _steps_s() -> list[float]:

@@ -107,12 +107,12 @@ def verify(
         raise typer.Exit(FAILED)
 
 
-# Download
-
-
 audit.command()(log)
 audit.command()(verify_log)
 audit.command("privacy")(audit_privacy)
+
+
+# Download
 
 
 def _fetch_as_admin(run_id: str, data: Path | None) -> dict[int, str]:
