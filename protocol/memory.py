@@ -43,7 +43,8 @@ def site_needs(method: Method, model_bytes: int, update_bytes: int, *, is_script
     state = correction + (_MOMENTS if is_script else 0)  # a task's optimizer starts again in each round
     checkpoint = 0 if is_script else 1 + _MOMENTS + correction
 
-    in_memory = 1 + _MOMENTS + correction  # the gradients come first
+    # Each round allocates its correction anew, and the allocator may still hold the memory of the last one.
+    in_memory = 1 + _MOMENTS + 2 * correction  # the gradients come first
     on_disk = (
         sent * 2.5  # the update, and its masked form with up to 48 bits
         + state * 3  # before and after the last round, and the new one
