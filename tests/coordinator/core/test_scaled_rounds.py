@@ -21,10 +21,12 @@ from murmur.privacy.scaled import LARGE_MODEL
 from murmur.privacy.terms import context_of
 from murmur.privacy.verification import verify
 from murmur.protocol.changes import apply_change
+from murmur.protocol.controls import controls_file
 from murmur.protocol.errors import NotAllowed, NotFound, PrivacyRefusal
-from murmur.protocol.features import SCALED
+from murmur.protocol.features import ONE_SUM, SCALED
 from murmur.protocol.reasons import Why
-from murmur.protocol.tensors import Layout, TensorSpec, write_file
+from murmur.protocol.tensors import Layout, TensorSpec, map_file, read_layout, write_file
+from murmur.protocol.wire import widened
 from murmur.rounds import fixed_point_mean
 from murmur.rounds.shifts import FIRST_SCALED_ROUND
 
@@ -42,6 +44,7 @@ LARGE = Layout(
     buffers=frozenset({"running_mean"}),
 )
 SIZES = {"w": 1e-3, "slow": 1e-6, "running_mean": 30.0}
+GRADIENT = 0.01  # the size of what `auto` sends besides
 WEIGHTS = {"a": 10, "b": 20, "c": 70, "d": 5}
 Tensors = dict[str, np.ndarray[Any, Any]]
 
@@ -61,14 +64,14 @@ def begin(world: World, **settings: Any) -> str:
     return start(world, LARGE, **{"rounds": 9, "cohort": {"min": 3, "attempts": 1}} | settings)
 
 
-def train(world: World, sites: Sequence[Agent], growth: float = 1.0) -> Tensors:
+def train(world: World, sites: Sequence[Agent], growth: float = 1.0, gradient_growth: float = 1.0) -> Tensors:
     """Run one attempt with random updates, and return their exact mean."""
     masked_up_to(world, [*sites], "advert", "share")
-    updates = [upload(site, growth) for site in sites]
+    updates = [upload(site, growth, gradient_growth) for site in sites]
     unmask(world, sites)
 
     weights = [WEIGHTS[site.name] for site in sites]
-    return {name: np.average([update[name] for update in updates], 0, weights) for name in SIZES}
+    return {name: np.average([update[name] for update in updates], 0, weights) for name in updates[0]}
 
 
 def unmask(world: World, sites: Sequence[Agent]) -> None:
@@ -79,18 +82,20 @@ def unmask(world: World, sites: Sequence[Agent]) -> None:
     world.tick()
 
 
-def upload(site: Agent, growth: float) -> Tensors:
+def upload(site: Agent, growth: float, gradient_growth: float = 1.0) -> Tensors:
     assignment = site.assignment
     rng = np.random.default_rng([assignment.round, WEIGHTS[site.name]])
-    update = {t.name: rng.standard_normal(t.shape, np.float32) * SIZES[t.name] * growth for t in LARGE.tensors}
+    sent = assignment.sent_layout(LARGE)
+    sizes = {t.name: SIZES[t.name] * growth if t.name in SIZES else GRADIENT * gradient_growth for t in sent.tensors}
+    update = {t.name: rng.standard_normal(t.shape, np.float32) * sizes[t.name] for t in sent.tensors}
     update_path, masked_path = site.world.folder / "update", site.world.folder / "masked"
-    write_file(update_path, update, LARGE.update())
+    write_file(update_path, update, sent.update())
 
     inbox = site.step()
     assert inbox and site.session
     site.session.open(inbox.body)
     result = Result(update=update_path, examples=WEIGHTS[site.name], steps=1, metrics={}, seconds=0.0)
-    write_masked(masked_path, site.session, assignment, LARGE, result, site.name.encode() * 32)
+    write_masked(masked_path, site.session, assignment, sent, result, site.name.encode() * 32)
     site.send(masked_path.read_bytes())
     return update
 
@@ -105,7 +110,7 @@ def errors_of_round(world: World, run: str, sites: Sequence[Agent], growth: floa
     before = {name: values.astype(float) for name, values in world.model(run).items()}
     exact = train(world, sites, growth)
     steps = {name: values - before[name] for name, values in world.model(run).items()}
-    return {name: float(np.linalg.norm(steps[name] - exact[name]) / np.linalg.norm(exact[name])) for name in exact}
+    return {name: float(np.linalg.norm(steps[name] - exact[name]) / np.linalg.norm(exact[name])) for name in SIZES}
 
 
 def test_rounds_after_the_first_send_16_bits_and_can_be_audited(world: World, sites: list[Agent], caplog: Any) -> None:
@@ -142,6 +147,32 @@ def test_a_round_that_outgrows_its_scales_is_repeated_without_using_an_attempt(
     assert bits(sites[0]) == 16
 
 
+@pytest.mark.matrix(at_most=1)
+@pytest.mark.parametrize(("has_older_agent", "dtype"), [(False, "BF16"), (True, "F32")])
+def test_auto_repeats_a_round_whose_gradient_outgrows_its_scale(
+    has_older_agent: bool, dtype: str, world: World, sites: list[Agent]
+) -> None:
+    if has_older_agent:  # its runs have no `first_passes`
+        sites[2].knows = tuple(feature for feature in sites[2].knows if feature != ONE_SUM)
+        sites[2].poll()
+    begin(world, strategy={"name": "auto"}, train={"first_passes": 0 if has_older_agent else 3})
+    train(world, sites)
+
+    train(world, sites, gradient_growth=100)
+    assert (sites[0].assignment.round, bits(sites[0])) == (2, 16)
+    train(world, sites, gradient_growth=100)
+    assert (sites[0].assignment.attempt, bits(sites[0])) == (2, 48)
+    exact = train(world, sites, gradient_growth=100)["control/w"]
+    assert (sites[0].assignment.round, bits(sites[0])) == (3, 16)
+
+    masked_up_to(world, sites)
+    controls = world.conversation.model_file("c", sites[2].assignment.controls)
+    layout = controls_file(sites[2].assignment.method, LARGE, sites[2].assignment.train)
+    assert read_layout(controls) == layout
+    mean = widened(map_file(controls, layout)["control/w"], dtype)
+    assert np.linalg.norm(mean - exact) < 0.01 * np.linalg.norm(exact)
+
+
 @pytest.mark.release
 def test_neither_a_warm_up_nor_a_warm_restart_repeats_a_round(
     world: World, sites: list[Agent], monkeypatch: pytest.MonkeyPatch
@@ -155,10 +186,12 @@ def test_neither_a_warm_up_nor_a_warm_restart_repeats_a_round(
     assert bits_by_round == [48, 32, 16, 16, 16, 16, 16]
 
 
-def test_the_round_after_a_drop_out_keeps_all_bits(world: World, sites: list[Agent]) -> None:
+@pytest.mark.matrix(at_most=1)
+@pytest.mark.parametrize("strategy", ["fedavg", "auto"])
+def test_the_round_after_a_drop_out_keeps_all_bits(strategy: str, world: World, sites: list[Agent]) -> None:
     """An outgrown round could only be repeated with all of its sites."""
     unreliable = new_site(world, "d")
-    begin(world, cohort={"min": 3, "patience_s": 10})
+    begin(world, cohort={"min": 3, "patience_s": 10}, strategy={"name": strategy})
     masked_up_to(world, [*sites, unreliable], "advert", "share")
     for site in sites:
         upload(site, 1.0)
