@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from murmur.protocol.errors import OperatorError
-from murmur.study.runs import StudyRuns, plan_question
+from murmur.study.runs import Plan, StudyRuns, plan_question
 from murmur.tables.columns import event_of
 from murmur.tables.study import Study, load_study, make_study, read_study
 from murmur.web.pages.study_results import analyses
@@ -52,10 +52,15 @@ class BrowserStudies:
     def release(self, study: str, sites: Sequence[str], who: Account) -> None:
         self._study_runs(study, who).release(sites)
 
+    def plan(self, study: str, question: Question, who: Account) -> dict[str, Any]:
+        return self._plan(self._study_runs(study, who), question)._asdict()
+
     def ask(self, study: str, question: Question, purpose: str, who: Account) -> str:
         study_runs = self._study_runs(study, who)
-        plan = self.call_in_worker(plan_question, study_runs.dictionary(), question, study_runs.unfit_columns())
-        return study_runs.start(plan, description=purpose)
+        return study_runs.start(self._plan(study_runs, question), description=purpose)
+
+    def _plan(self, study_runs: StudyRuns, question: Question) -> Plan:
+        return self.call_in_worker(plan_question, study_runs.dictionary(), question, study_runs.unfit_columns())
 
     def _study_runs(self, study: str, who: Account) -> StudyRuns:
         return StudyRuns(_LocalCoordinator(self.service, self.blobs, who), study)
