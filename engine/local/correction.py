@@ -36,6 +36,7 @@ from ..model.local_state import open_local_state
 from ..model.tensor_file import TensorFile
 from ..task.check_result import yellow
 from ..task.job import Job
+from ..task.local_state import CORRECTED_ROUND
 from .optimizer_kinds import distance_of_sgd, is_normalizing
 from .rule import Group, LocalOutcome, LocalRule, add_offset
 from .spikes import SpikeLimit
@@ -48,7 +49,6 @@ SGD_STRENGTH = 0.95
 SGD_SHARE = 0.5
 LEAST_GAIN = 1e-5  # below it, as at the end of a schedule, an update is mostly rounding
 OFFSET = "/offset"  # after the name of a control variate, in a site's local state
-_ROUND = CONTROL + ".round"
 _HALF_STEPS = CONTROL + ".half_steps"
 
 NOT_SGD = yellow(
@@ -125,7 +125,7 @@ class Correction(LocalRule):
                 tensor.clamp_(-limit, limit)
 
         kept = own | {name + OFFSET: self._offsets[name] for name in own}
-        kept[_ROUND] = torch.tensor(self._job.round)
+        kept[CORRECTED_ROUND] = torch.tensor(self._job.round)
         if self._distances.any() and self._job.train.has_pace:
             kept[_HALF_STEPS] = torch.tensor(True)
             kept |= {name: norm.cpu() for name, norm in self._spikes.largest.items()}
@@ -183,7 +183,7 @@ class Correction(LocalRule):
         return strength * offset
 
     def _was_in_last_sum(self) -> bool:
-        return int(self._stored[_ROUND]) == self._job.round - 1
+        return int(self._stored[CORRECTED_ROUND]) == self._job.round - 1
 
 
 def read_controls_file(job: Job) -> Mapping[str, Tensor]:

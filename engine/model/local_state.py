@@ -17,11 +17,12 @@ from murmur.protocol.tensors import read_layout
 
 from ..shared.tasks import use_values_in
 from ..task.job import Job
-from ..task.local_state import LOCAL as LOCAL
 from ..task.task import Task
 from .files import assign, build_model, is_finite, map_tensors, named_tensors, read_model, roles_of, write_tensors
 from .tensor_file import TensorFile
 from .tensor_roles import TensorRoles, local_of
+
+LOCAL = "local/"
 
 
 def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:

@@ -24,7 +24,9 @@ from pathlib import Path
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.system.files import sync_file, sync_folder
 
-LOCAL = "local/"  # the prefix of the model's parts that stay at the site
+KEPT = "kept/"  # the prefix of a loop's objects, such as its optimizer
+SCALER = "scaler/"  # that of the loss scale
+CORRECTED_ROUND = "control/.round"  # only the state of a damped correction, as in `auto`, has this tensor
 STATES_PER_RUN = 2  # the states before and after the newest round
 SPARE_BYTES = 1 << 30  # what an agent keeps of older states, for all runs together
 MOST_SPARE_STATES = 2_000  # each round lists the folder
@@ -90,12 +92,9 @@ class LocalState:
         return {run for run, _ in self._all(_STATE)}
 
     def free(self, run: str, *, keep: int) -> None:
-        """Delete the states of an ended run, except for the newest `keep`, and those with parts of the model.
-
-        Only with these parts can the site evaluate an earlier version, such as the best.
-        """
+        """Delete the older states of an ended run, if a training recovers from their loss. The newest `keep` stay."""
         older_rounds = sorted(self._stored_rounds(run), reverse=True)[keep:]
-        if freed_rounds := [round for round in older_rounds if not _has_local_parts(self._path(run, round))]:
+        if freed_rounds := [round for round in older_rounds if _is_dispensable(self._path(run, round))]:
             self.forget(run, freed_rounds)
             self.expect(run, min(freed_rounds))  # a restored coordinator may ask for these rounds again
 
@@ -205,10 +204,18 @@ class IndexedLocalState(LocalState):
         return self._index
 
 
-def _has_local_parts(state: Path) -> bool:
-    from murmur.protocol.tensors import read_layout  # imports numpy, which an idle agent avoids
+def _is_dispensable(state: Path) -> bool:
+    """Return whether a state has only an optimizer's moments and a correction that fades.
+
+    Nothing replaces personal layers, an algorithm's own state, or the control variates of a task's SCAFFOLD.
+    """
+    # These import numpy, which an idle agent avoids.
+    from murmur.protocol.controls import CONTROL
+    from murmur.protocol.tensors import read_layout
 
     try:
-        return any(spec.name.startswith(LOCAL) for spec in read_layout(state).tensors)
+        names = {spec.name for spec in read_layout(state).tensors}
     except (BadUpdate, FileNotFoundError):
         return False
+    prefixes = (KEPT, SCALER, CONTROL) if CORRECTED_ROUND in names else (KEPT, SCALER)
+    return all(name.startswith(prefixes) for name in names)

@@ -15,8 +15,8 @@ from murmur.aggregation.algorithm.files import DTYPE_NAMES
 
 from ..data.loader_state import state_from_tensors, state_to_tensors
 from ..model.local_state import read_local_state
+from ..task.local_state import KEPT
 
-KEPT = "kept/"  # prefix in a client's local state
 _FIELDS = "fields"  # the tensor with the JSON
 _ROUND = "round"
 _LEFT_OUT = b"left out"  # stands for a value such as a function, which the object's constructor sets again

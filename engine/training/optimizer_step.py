@@ -15,8 +15,8 @@ from murmur.protocol.recipes.training import Train
 
 from ..compute.precision import Precision, resolve_precision
 from ..local.rule import LocalRule
+from ..task.local_state import SCALER
 
-SCALER = "scaler/"  # prefix of the loss scale in a client's local state
 SMALLEST_SCALE = 2.0**-24  # the smallest fp16 number; at 0, the scale could never grow again
 
 

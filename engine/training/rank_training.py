@@ -35,11 +35,12 @@ from ..parallel import whole_batch
 from ..parallel.gradient_exchange import Exchange, make_exchange
 from ..session import Session
 from ..task.job import Job
+from ..task.local_state import SCALER
 from .checkpoint import Checkpoints, Tally
 from .distillation import Teacher
 from .dpsgd import DpSgd
 from .evaluation import loss_denominators
-from .optimizer_step import SCALER, Stepper
+from .optimizer_step import Stepper
 from .progress_watch import Watch
 from .round_optimizer import RoundOptimizer, round_optimizer
 from .training_step import TrainingStep

@@ -84,8 +84,9 @@ def test_states_and_models_stay_while_their_run_can_use_them(
     assert stored_rounds(site, "b") == [1, 2, 3, 4] and site.models.path(other).exists()
 
 
-def test_personal_layers_of_earlier_versions_stay_until_the_run_is_deleted(site: AgentState) -> None:
-    train(site, "a", tensor="local/head")
+@pytest.mark.parametrize("tensor", ["local/head", "state/of_an_algorithm", "control/of_scaffold"])
+def test_states_that_nothing_replaces_stay_until_the_run_is_deleted(site: AgentState, tensor: str) -> None:
+    train(site, "a", tensor=tensor)
     hear(site, {"a": OpenRound(is_finished=True)})
     assert stored_rounds(site, "a") == [1, 2, 3, 4]
 
