@@ -28,10 +28,10 @@ SET_CHILD_SUBREAPER = 36  # of prctl(2): orphaned descendants become this proces
 
 
 def main() -> None:
-    given = options("first_minute", __doc__, PARTS).parse_args()
-    folder = Path(given.dir)
-    figures = measure(given.only or PARTS, folder, quick=given.quick)
-    print_report(document(figures, folder=folder, quick=given.quick), given.form)
+    arguments = options("first_minute", __doc__, PARTS).parse_args()
+    folder = Path(arguments.dir)
+    figures = measure(arguments.only or PARTS, folder, quick=arguments.quick)
+    print_report(document(figures, folder=folder, quick=arguments.quick), arguments.form)
 
 
 def measure(parts: Sequence[str], folder: Path, *, quick: bool) -> list[Figure]:

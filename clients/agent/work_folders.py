@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 PROGRESS = "progress.json"
 DURABLE_S = 10.0  # after a power loss, a shorter job is simply done again
 STALE_S = 60.0  # older progress is not of current work, which writes it about once a second
-_PIECE_WORDS = 1 << 15
+_PIECE_WORDS = 1 << 15  # of 8 bytes, which a checksum reads at a time; they fit the processor's cache
 _FACTS = "work.json"
 _FOLDERS = "*.d"  # of assignments; the working folder may also have the user's own files
 

@@ -16,12 +16,16 @@ def installed_bytes() -> int | None:
 
 def peak_bytes_of(pid: int) -> int:
     """Return the peak memory of a running process in bytes, including shared memory; 0 if it is unknown."""
+    return read_proc_bytes(Path(f"/proc/{pid}/status"), "VmHWM:")
+
+
+def read_proc_bytes(path: Path, label: str) -> int:
+    """Return the value of a line such as "VmHWM: 1234 kB" in bytes, or 0 if the file or the line is missing."""
     try:
-        text = Path(f"/proc/{pid}/status").read_text()
+        lines = path.read_text().splitlines()
     except OSError:
         return 0
-    for line in text.splitlines():
-        if line.startswith("VmHWM:"):
-            peak_kib = int(line.split()[1])
-            return peak_kib * 1024
+    for line in lines:
+        if line.startswith(label):
+            return int(line.split()[1]) * 1024
     return 0

@@ -9,6 +9,7 @@ from pathlib import Path
 from subprocess import Popen
 
 from murmur.protocol.system.children import Children
+from murmur.protocol.system.memory import peak_bytes_of, read_proc_bytes
 from murmur.simulation.search.points import P, parse_output
 from murmur.simulation.search.sweep import SweepResult
 
@@ -46,7 +47,7 @@ def run_in_processes(
 
     with Children(logs) as children:
         while waiting or running:
-            measured_bytes = [_peak_bytes(child.pid) for _, child in running.values()]
+            measured_bytes = [peak_bytes_of(child.pid) for _, child in running.values()]
             if largest_peak_bytes == ASSUMED_PEAK_BYTES and any(measured_bytes):
                 largest_peak_bytes = 0  # the first measurement replaces the assumption
             largest_peak_bytes = max([largest_peak_bytes, *measured_bytes])
@@ -67,23 +68,6 @@ def run_in_processes(
             time.sleep(POLL_INTERVAL_S)
 
 
-def _peak_bytes(pid: int) -> int:
-    """Return the most resident memory that a process has had, or 0 if that is unknown."""
-    return _read_proc_bytes(Path(f"/proc/{pid}/status"), "VmHWM:")
-
-
 def _free_bytes() -> float:
     """Return the available memory, or infinity if that is unknown."""
-    return _read_proc_bytes(Path("/proc/meminfo"), "MemAvailable:") or float("inf")
-
-
-def _read_proc_bytes(path: Path, label: str) -> int:
-    """Return the value of a line such as "VmHWM: 1234 kB" in bytes, or 0 if the file or the line is missing."""
-    try:
-        lines = path.read_text().splitlines()
-    except OSError:
-        return 0
-    for line in lines:
-        if line.startswith(label):
-            return int(line.split()[1]) * 1024
-    return 0
+    return read_proc_bytes(Path("/proc/meminfo"), "MemAvailable:") or float("inf")
