@@ -7,12 +7,14 @@ of it that belongs to one tensor.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import groupby
 from typing import NamedTuple
 
 import numpy as np
 
 from murmur.protocol.errors import BadUpdate
+from murmur.protocol.system.threads import in_order, processors
 from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, check_file
 from murmur.protocol.wire import from_bf16
 
@@ -20,6 +22,7 @@ from .weighted_sum import CHUNK, Array, Contribution, RunningMean
 
 # Elements of a piece. A multiple of every processor's vector width, so torch computes it like a whole tensor.
 PIECE = 1 << 18
+MAX_THREADS = 4  # for the mean; more would only wait for the step, which has one
 
 
 class Piece(NamedTuple):
@@ -30,10 +33,18 @@ class Piece(NamedTuple):
     values: Array
 
 
+class _Chunk(NamedTuple):
+    """Adjacent elements of one dtype, which are at the same offset in every update's file."""
+
+    dtype: str
+    offset_bytes: int
+    numel: int
+
+
 def mean_vector(updates: Sequence[Contribution], layout: Layout, *, chunk: int = 2 * CHUNK) -> Iterator[Array]:
     """Yield the same numbers as `weighted_mean`, as a vector that is computed while it is read.
 
-    Each chunk is read from every file in turn, so only one file is open at a time.
+    A few threads work ahead of the reader. Each reads its chunk from every file in turn, so few files are open.
 
     Args:
         updates: The updates, in the order of client ids.
@@ -46,22 +57,32 @@ def mean_vector(updates: Sequence[Contribution], layout: Layout, *, chunk: int =
     for update in updates:
         check_file(update.path, layout)
 
-    offset = len(layout.header())  # in bytes, the same in every file
+    threads = min(processors(), MAX_THREADS) if layout.float_numel > chunk else 1
+    yield from in_order(lambda: partial(_mean_of_chunk, updates), _chunks(layout, chunk), threads=threads)
+
+
+def _chunks(layout: Layout, size: int) -> Iterator[_Chunk]:
+    start_bytes = len(layout.header())
     for dtype, specs in groupby(layout.tensors, lambda spec: spec.dtype):  # these are adjacent in a file
         numel = sum(spec.numel for spec in specs)
-        for first in range(0, numel, chunk):
-            # Treat the chunk as a model with a single tensor, so that the arithmetic is that of `RunningMean`.
-            raw = np.empty(min(chunk, numel - first), DTYPES[dtype])
-            running = RunningMean(Layout((TensorSpec("chunk", dtype, raw.shape),)), chunk=len(raw))
-            for update in updates:
-                with update.path.open("rb", buffering=0) as file:
-                    file.seek(offset)
-                    if file.readinto(raw.data) != raw.nbytes:
-                        raise BadUpdate(f"the update of {update.client} is truncated")
-                values = from_bf16(raw) if dtype == "BF16" else raw
-                running.add_parts(update.client, update.weight, [("chunk", slice(None), values)])
-            offset += raw.nbytes
-            yield running.mean()["chunk"]
+        element_bytes = DTYPES[dtype].itemsize
+        for first in range(0, numel, size):
+            yield _Chunk(dtype, start_bytes + first * element_bytes, min(size, numel - first))
+        start_bytes += numel * element_bytes
+
+
+def _mean_of_chunk(updates: Sequence[Contribution], chunk: _Chunk) -> Array:
+    """Treat the chunk as a model with a single tensor, so that the arithmetic is that of `RunningMean`."""
+    raw = np.empty(chunk.numel, DTYPES[chunk.dtype])
+    running = RunningMean(Layout((TensorSpec("chunk", chunk.dtype, raw.shape),)), chunk=chunk.numel)
+    for update in updates:
+        with update.path.open("rb", buffering=0) as file:
+            file.seek(chunk.offset_bytes)
+            if file.readinto(raw.data) != raw.nbytes:
+                raise BadUpdate(f"the update of {update.client} is truncated")
+        values = from_bf16(raw) if chunk.dtype == "BF16" else raw
+        running.add_parts(update.client, update.weight, [("chunk", slice(None), values)])
+    return running.mean()["chunk"]
 
 
 def pieces_of(vector: Iterable[Array], layout: Layout, size: int) -> Iterator[Piece]:

@@ -1,5 +1,6 @@
 """Sums and steps in pieces give the same bits as with whole tensors."""
 
+import os
 from pathlib import Path
 
 import numpy as np
@@ -8,6 +9,7 @@ import pytest
 from murmur.aggregation import server
 from murmur.aggregation.pieces import mean_vector, pieces_of
 from murmur.aggregation.weighted_sum import Contribution, weighted_mean
+from murmur.protocol.errors import BadUpdate
 from murmur.protocol.optimizers import ELEMENTWISE
 from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, write_file
@@ -41,6 +43,17 @@ def test_the_mean_in_pieces_is_the_whole_mean(tmp_path: Path, wire):
     assert sum(len(piece.values) for piece in pieces) == sum(t.numel for t in layout.tensors)
     for name, first, values in pieces:
         assert values.tobytes() == whole[name].reshape(-1)[first : first + 64].tobytes()
+
+
+def test_an_update_that_is_cut_while_threads_read_it_is_named(tmp_path: Path):
+    layout = Layout((TensorSpec("weight", "F32", (5000,)),))
+    given = updates(tmp_path, layout)
+    vector = mean_vector(given, layout, chunk=50)
+    next(vector)
+
+    os.truncate(given[1].path, layout.file_bytes - 1)
+    with pytest.raises(BadUpdate, match="the update of update1 is truncated"):
+        list(vector)
 
 
 @pytest.mark.parametrize("name", sorted(ELEMENTWISE))
