@@ -5,21 +5,20 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
 
 from murmur.aggregation.algorithm.files import DTYPE_NAMES, TORCH_DTYPES
 from murmur.aggregation.control_variates import with_extras
-from murmur.protocol.controls import controls, sent_layout
+from murmur.protocol.controls import sent_layout
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.methods import METHODS, Method
 from murmur.protocol.reasons import Why
@@ -415,7 +414,7 @@ def write_update(
 
     Args:
         trained: The model's tensors by name, from `named_tensors`.
-        model: The file that training started from. Only one of its tensors is in memory at a time.
+        model: The file that training started from. It is read in chunks.
         path: The file to write. An agent that needs it after a power loss syncs it.
         scale: A factor for the parameters' difference.
         method: It decides which control variates are sent. Those that the model's file lacks are sent whole.
@@ -425,10 +424,8 @@ def write_update(
     """
     version = read_layout(model)
     sent = sent_layout(method, version)
-    zeros = {spec.name: torch.zeros((), device=CPU).expand(spec.shape) for spec in controls(sent)}
-    incoming = ChainMap(cast(Any, TensorFile(model, version)), zeros)
     layout = sent.update()
-    differences = deltas(trained, incoming, layout, scale=scale, unscaled=sent.buffers)
+    differences = deltas(trained, TensorFile(model, version), layout, scale=scale, unscaled=sent.buffers)
     with whole_file(path, durable=False) as file:
         write_chunks(file, layout, (chunk for _, _, delta_D in differences for chunk in tensor_bytes(delta_D)))
     return layout
@@ -448,6 +445,7 @@ def deltas(
     A value that is not finite and has not changed, as in a mask of -inf, has a difference of 0.
 
     Args:
+        incoming: The tensors before training. One that is missing counts as zeros.
         wire: The layout of the update, which gives the tensors' order and dtypes.
         scale: A factor for all floating-point tensors except those named in `unscaled`.
 
@@ -461,15 +459,14 @@ def deltas(
         dtype = TORCH_DTYPES[spec.dtype]
         is_scaled = scale != 1 and spec.dtype in FLOATS and spec.name not in unscaled
         after = trained[spec.name]  # read once: a split model gathers it from all ranks
-        before = incoming[spec.name]
-        if after.shape != before.shape:
+        if after.shape != spec.shape:
             raise OperatorError(
                 f"training changed the shape of {spec.name!r} to {[*after.shape]}: give it this shape in "
                 "model(), for example by calling the model once"
             )
 
         start = 0
-        chunk_pairs = zip(_flat_chunks(after, chunk), _flat_chunks(before, chunk), strict=True)
+        chunk_pairs = zip(_flat_chunks(after, chunk), _incoming_chunks(incoming, spec, chunk), strict=True)
         for chunk_pair in chunk_pairs:
             after_D, before_D = move(chunk_pair, CPU)
             delta_D = after_D.to(dtype) - before_D.to(dtype)
@@ -481,6 +478,14 @@ def deltas(
 
             yield spec.name, slice(start, start + len(delta_D)), delta_D
             start += len(delta_D)
+
+
+def _incoming_chunks(incoming: Mapping[str, Tensor], spec: TensorSpec, chunk: int) -> Iterable[Tensor]:
+    if spec.name not in incoming:
+        return _flat_chunks(torch.zeros((), device=CPU).expand(spec.numel), chunk)
+    if isinstance(incoming, TensorFile):
+        return incoming.chunks(spec.name, chunk)
+    return _flat_chunks(incoming[spec.name], chunk)
 
 
 def is_finite(tensor: Tensor) -> bool:

@@ -31,13 +31,23 @@ class TensorFile(Mapping[str, Tensor]):
         weakref.finalize(self, os.close, self._descriptor)
 
     def __getitem__(self, name: str) -> Tensor:
-        spec = self._specs[name]
-        tensor = torch.empty(spec.shape, dtype=TORCH_DTYPES[spec.dtype], device=CPU)
+        return self._read(name, first=0, shape=self._specs[name].shape)
+
+    def chunks(self, name: str, size: int) -> Iterator[Tensor]:
+        """Yield a tensor's values in flat chunks of `size` elements, without the memory for all of them."""
+        numel = self._specs[name].numel
+        for first in range(0, numel, size):
+            yield self._read(name, first=first, shape=(min(size, numel - first),))
+
+    def _read(self, name: str, *, first: int, shape: tuple[int, ...]) -> Tensor:
+        tensor = torch.empty(shape, dtype=TORCH_DTYPES[self._specs[name].dtype], device=CPU)
+        position = self._offsets[name] + first * tensor.element_size()
         unread = raw_bytes(tensor).numpy().data
         while unread:  # one call reads at most 2 GiB
-            count = os.preadv(self._descriptor, [unread], self._offsets[name] + spec.nbytes - len(unread))
+            count = os.preadv(self._descriptor, [unread], position)
             if not count:
                 raise BadUpdate(f"the file ends within {name!r}")
+            position += count
             unread = unread[count:]
         return tensor
 

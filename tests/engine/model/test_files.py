@@ -141,9 +141,7 @@ def test_an_initial_model_is_the_seeds_and_leaves_the_generators_alone(task, tmp
     assert torch.equal(torch.get_rng_state(), before)
 
 
-@pytest.mark.parametrize("chunk", [state.CHUNK, 3])
-def test_an_update_is_trained_minus_incoming_in_the_wires_types(chunk, tmp_path, monkeypatch):
-    monkeypatch.setattr(state, "CHUNK", chunk)
+def test_an_update_is_trained_minus_incoming_in_the_wires_types(tmp_path):
     model = Mixed()
     write_model(model, tmp_path / "m")
     before = {name: t.clone() for name, t in model.state_dict().items()}
@@ -171,6 +169,17 @@ def test_an_update_is_trained_minus_incoming_in_the_wires_types(chunk, tmp_path,
     assert torch.equal(update["weight"], after["weight"] - before["weight"])
     assert torch.equal(update["brief"], after["brief"].float() - before["brief"].float())
     assert (tmp_path / "u").read_bytes() != (tmp_path / "m").read_bytes()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_update_of_a_tensor_of_several_chunks_has_each_value_in_its_place(dtype, tmp_path):
+    model = nn.Linear(state.CHUNK + 5, 2, dtype=dtype)
+    write_model(model, tmp_path / "m")
+    before = model.weight.detach().clone()
+    model.reset_parameters()
+
+    layout = write_update(named_tensors(model), tmp_path / "m", tmp_path / "u")
+    assert torch.equal(map_tensors(tmp_path / "u", layout)["weight"], model.weight.float() - before.float())
 
 
 def test_an_update_with_nan_is_not_written(tmp_path):
@@ -208,9 +217,8 @@ print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / (model.wei
 
 
 @pytest.mark.release
-def test_writing_an_update_holds_one_copy_of_the_model_at_most(tmp_path):
-    # 96 MiB. The copy uses the mapped file, whose pages count while they are read; only one chunk is on the heap.
+def test_writing_an_update_needs_no_copy_of_a_large_tensor(tmp_path):
     run = [sys.executable, "-P", "-c", MEMORY, str(tmp_path)]
     grown = float(subprocess.run(run, check=True, capture_output=True, text=True).stdout)
     print("grown by", grown, "models")
-    assert grown < 1.2
+    assert grown < 0.3
