@@ -99,7 +99,6 @@ class Transfers(Channel):
         path: Path,
         *,
         on_bytes: OnBytes | None = None,
-        sha256: str | None = None,
         before_first_byte: Callable[[], None] = lambda: None,
     ) -> str:
         """Upload an update, continuing from what the coordinator already has, and return its SHA-256.
@@ -107,11 +106,10 @@ class Transfers(Channel):
         It waits while the coordinator is unavailable or its disk is full. It fails if the coordinator or a proxy
         refuses the upload, if the coordinator answers but accepts nothing, or if the agent is stopping.
 
-        `on_bytes` is called regularly with the number of bytes so far; its exceptions end the upload. `sha256` is the
-        file's hash, if the caller knows it. The coordinator compares it with what arrives.
+        `on_bytes` is called regularly with the number of bytes so far; its exceptions end the upload.
         """
         with path.open("rb") as file:
-            sha256 = sha256 or hashlib.file_digest(file, "sha256").hexdigest()
+            sha256 = hashlib.file_digest(file, "sha256").hexdigest()
             size = file.seek(0, os.SEEK_END)
             upload_route = f"{assignment_path(assignment)}/upload"
             # The fence tells this assignment from earlier ones with the same id. The response has the offset.

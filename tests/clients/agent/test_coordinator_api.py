@@ -228,13 +228,6 @@ def test_an_upload_goes_in_pieces(blob, monkeypatch):
     assert seen[:6] == [0, 1000, 2000, 3000, 4000, 4096] and seen[-1] == len(BLOB)
 
 
-def test_an_upload_with_a_known_hash_is_not_hashed_again(blob, monkeypatch):
-    monkeypatch.delattr(transfers.hashlib, "file_digest")
-    server = Uploads()
-    assert server.link.upload(A, blob, sha256=SHA) == SHA
-    assert server.received == BLOB
-
-
 @pytest.mark.parametrize(("limit", "pieces"), [(3000, [0, 0, 0, 2048, 4096, 6144, 8192]), (100, None)])
 def test_an_upload_halves_its_pieces_when_a_proxy_refuses_them(blob, monkeypatch, limit, pieces):
     """BLOB has 10,240 bytes: 8192 and 4096 are refused, 2048 is taken."""
