@@ -7,12 +7,10 @@ import os
 import resource
 import secrets
 import socket
-import sqlite3
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import closing
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -50,8 +48,8 @@ class Coordinator:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+        self._engine.dispose()
         if self._postgres:
-            self._engine.dispose()
             self._on_server(f"DROP DATABASE {self._database} WITH (FORCE)")
 
     def another(self, folder: Path) -> Coordinator:
@@ -82,6 +80,7 @@ class Coordinator:
     def kill(self) -> None:
         """Send SIGKILL, which has the same effect as a power loss or the out-of-memory killer."""
         assert self._process is not None
+        self._engine.dispose()  # or SQLite would have less to recover
         self._process.kill()
         self._process.wait()
 
@@ -105,15 +104,16 @@ class Coordinator:
         return next(iter(self.column(question, *values)), None)
 
     def column(self, question: str, *values: object) -> list[Any]:
-        if self._postgres:
-            with self._engine.connect() as connection:
-                return [row[0] for row in connection.exec_driver_sql(question.replace("?", "%s"), values)]
-        with closing(sqlite3.connect(f"file:{self.data / 'murmur.db'}?mode=ro", uri=True, timeout=30)) as connection:
-            return [row[0] for row in connection.execute(question, values)]
+        statement = question.replace("?", "%s") if self._postgres else question
+        with self._engine.connect() as connection:
+            return [row[0] for row in connection.exec_driver_sql(statement, values)]
 
     @cached_property
     def _engine(self) -> Engine:
-        return create_engine(self.url)
+        """It keeps its connection: a new one parses SQLite's schema, which takes time from what is measured."""
+        if self._postgres:
+            return create_engine(self.url)
+        return create_engine(f"sqlite:///file:{self.data / 'murmur.db'}?mode=ro&uri=true&timeout=30")
 
     def _on_server(self, statement: str) -> None:
         engine = create_engine(self._postgres, poolclass=NullPool, isolation_level="AUTOCOMMIT")

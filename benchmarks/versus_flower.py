@@ -75,11 +75,10 @@ def main() -> None:
 
 
 def _rounds(system: str, size: str) -> int:
-    """Murmur's rounds are short enough for more, and it downloads changes only from the fourth on."""
-    is_murmur = system.startswith("murmur")
-    if size == "12m":
-        return 8 if is_murmur else 2
-    return 21 if is_murmur and size == "tiny" else 3
+    """Flower's rounds are too long for more. Murmur downloads changes only from the fourth on."""
+    if system == "flower":
+        return 2 if size == "12m" else 3
+    return 21 if system.startswith("murmur") and size == "tiny" else 8
 
 
 def _mbit_s() -> float:
