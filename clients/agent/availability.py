@@ -20,7 +20,8 @@ from ..site.stop_switch import Switch
 from ..trainer.trainer import TrainerFailed
 from .failure_report import describe
 from .peer_keys import PeerKeys
-from .requests import Channel, jitter, message_json
+from .requests import Channel, message_json
+from .retries import jitter
 from .turns import Turns
 
 log = logging.getLogger(__name__)

@@ -48,7 +48,8 @@ from murmur.protocol.totals_answers import ROUTE as TOTALS_ROUTE
 from murmur.protocol.totals_answers import SignedAnswer, SignedAnswers
 from murmur.protocol.views.run_request import RunRequest
 
-from .requests import assignment_path, message_json, parse_answer
+from .requests import assignment_path, message_json
+from .responses import parse_answer
 from .transfers import Transfers
 
 LONGEST_WAIT_S = 240  # of a poll; a long wait means few requests from idle agents
@@ -83,7 +84,7 @@ class Link(Transfers):
             with self.open("GET", f"/v1/runs/{quote(run, safe='')}/manifests?after={after}") as response:
                 return list(response.iter_lines())
 
-        return self.persist(attempt, tries=5)
+        return self._retries.persist(attempt, tries=5)
 
     def run_request(self, run: str, *, all_keys: bool = False) -> RunRequest:
         """Return who started a run, why, and with which sites. Without `all_keys`, only the named have keys.
@@ -161,7 +162,7 @@ class Link(Transfers):
             with self.open("GET", f"/v1/bases/{base}/{to.name}") as response, to.open("wb") as file:
                 file.writelines(response.iter_raw())
 
-        self.persist(attempt, tries=5)
+        self._retries.persist(attempt, tries=5)
 
     def enrol(self, enrol: Enrol) -> Enrolled:
         """Use the invitation, signed with the new key. Gives up after 5 attempts, because a person is waiting."""
@@ -183,7 +184,7 @@ class Link(Transfers):
                 before_retry()
             return self._poll_once(poll)
 
-        return self.persist(attempt)
+        return self._retries.persist(attempt)
 
     def _poll_once(self, poll: Poll) -> Work:
         """Send one long poll. If a proxy seems to have cut it off, halve the wait of all later polls."""
@@ -233,7 +234,7 @@ class Link(Transfers):
             with self.open("GET", path) as response:
                 return None if response.status_code == 204 else parse_answer(response, Step)
 
-        return self.persist(attempt)
+        return self._retries.persist(attempt)
 
     def answer(self, assignment: Assignment, kind: AnswerKind, text: str, after: str | None = None) -> Step | None:
         """Send this client's answer to a step of a masked round.

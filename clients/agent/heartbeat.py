@@ -14,7 +14,7 @@ from murmur.protocol.system.activity import ProcessActivity
 
 from .agent_state import still_working
 from .coordinator_api import Link
-from .requests import backoff_s, jitter
+from .retries import backoff_s, jitter
 from .work_folders import ResumableWork
 
 AGENT_CORES = 0.05  # with less, the agent only talks to the coordinator

@@ -51,7 +51,7 @@ class Transfers(Channel):
             resumed = part.size > 0
             while True:
                 # Retry without limit while the coordinator is unavailable. Pauses get short again when the file grows.
-                self.persist(lambda: self._fetch_rest(sha256, part, size, on_bytes), mark=lambda: part.size)
+                self._retries.persist(lambda: self._fetch_rest(sha256, part, size, on_bytes), mark=lambda: part.size)
                 actual_sha256 = part.sha256()
                 if actual_sha256 == sha256:
                     break
@@ -120,7 +120,7 @@ class Transfers(Channel):
                     on_bytes(0)  # so that an unwanted upload also ends here
                 return self._post_signed(upload_route, message_json(offer), UploadState)
 
-            offset = _checked_offset(self.persist(send_offer), size)
+            offset = _checked_offset(self._retries.persist(send_offer), size)
             before_first_byte()
             self._send_pieces(f"{upload_route}?fence={assignment.fence}", file, offset, size, on_bytes)
         return sha256
@@ -151,7 +151,7 @@ class Transfers(Channel):
                 continue
             except Unavailable as error:
                 # Wait with backoff. The following request is itself retried until the coordinator answers.
-                self.pause(outages, error)
+                self._retries.pause(outages, error)
                 was_unavailable = True
                 state = self.bearer("GET", path, UploadState)
 

@@ -24,7 +24,8 @@ from murmur.protocol.offers import (
     review_bytes,
 )
 
-from ..agent.requests import Channel, jitter, message_json
+from ..agent.requests import Channel, message_json
+from ..agent.retries import jitter
 from ..identity import Identity
 from ..settings import Settings, SitePolicy
 from .decisions import ReceivedOffer, SiteOffers, Trial

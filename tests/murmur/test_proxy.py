@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from murmur.clients.agent import requests
+from murmur.clients.agent import retries
 
 from ..command import murmur
 
@@ -23,7 +23,7 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, list[str]]]:
         return real(host, *more, **named)
 
     monkeypatch.setattr(socket, "getaddrinfo", local)
-    monkeypatch.setattr(requests, "BACKOFF_S", 0.01)
+    monkeypatch.setattr(retries, "BACKOFF_S", 0.01)
     for name in ("https_proxy", "no_proxy", "NO_PROXY", "all_proxy"):
         monkeypatch.delenv(name, raising=False)
     server = socket.create_server(("127.0.0.1", 0))

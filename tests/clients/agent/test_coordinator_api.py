@@ -4,8 +4,7 @@ import time
 import httpx
 import pytest
 
-from murmur.clients.agent import requests as requests_module
-from murmur.clients.agent import transfers
+from murmur.clients.agent import responses, transfers
 from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.agent.failure_report import describe
 from murmur.clients.identity import Identity
@@ -233,7 +232,7 @@ def test_an_upload_halves_its_pieces_when_a_proxy_refuses_them(blob, monkeypatch
     """BLOB has 10,240 bytes: 8192 and 4096 are refused, 2048 is taken."""
     monkeypatch.setattr(transfers, "PIECE_BYTES", 8192)
     monkeypatch.setattr(transfers, "LEAST_PIECE_BYTES", 1024)
-    monkeypatch.setattr(requests_module, "SMALL_BYTES", 0)
+    monkeypatch.setattr(responses, "SMALL_BYTES", 0)
 
     class Behind(Uploads):
         def handle(self, request):

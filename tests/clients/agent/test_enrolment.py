@@ -5,7 +5,7 @@ import time
 import httpx
 import pytest
 
-from murmur.clients.agent import requests as channel
+from murmur.clients.agent import retries
 from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.agent.enrolment import agent_info, enrol
 from murmur.clients.identity import load_identity
@@ -63,7 +63,7 @@ def join_of(url, ca=None, token=TOKEN):
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
-    monkeypatch.setattr(channel, "BACKOFF_S", 0.01)
+    monkeypatch.setattr(retries, "BACKOFF_S", 0.01)
 
 
 @pytest.fixture

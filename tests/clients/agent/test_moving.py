@@ -7,7 +7,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from murmur.clients.agent import requests
+from murmur.clients.agent import requests, responses
 from murmur.clients.agent.moving import Moving
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import load_settings
@@ -46,7 +46,7 @@ class World:
         self.answer = lambda question: self.announcer.answer("a", question)
 
     def respond(self, request: httpx.Request) -> httpx.Response:
-        headers = {requests.HEADER: str(PROTOCOL_VERSION)} if request.url.host in self.reachable else {}
+        headers = {responses.HEADER: str(PROTOCOL_VERSION)} if request.url.host in self.reachable else {}
         body = self.answer(AskMove.model_validate_json(request.content)).model_dump_json() if headers else ""
         return httpx.Response(200, headers=headers, content=iter([body.encode()]))
 

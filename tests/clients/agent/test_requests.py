@@ -6,9 +6,9 @@ from email.utils import formatdate
 import httpx
 import pytest
 
-from murmur.clients.agent import requests as channel
+from murmur.clients.agent import responses
 from murmur.clients.agent.coordinator_api import Link
-from murmur.clients.agent.requests import BACKOFF_MAX_S, backoff_s
+from murmur.clients.agent.retries import BACKOFF_MAX_S, backoff_s
 from murmur.clients.identity import Identity
 from murmur.protocol.errors import (
     InternalError,
@@ -87,7 +87,7 @@ def test_what_a_proxy_says_in_a_coordinators_place_is_not_an_answer(status):
 
 
 def test_an_outage_is_logged_once_and_its_end_too(caplog):
-    caplog.set_level("INFO", logger="murmur.clients.agent.requests")
+    caplog.set_level("INFO", logger="murmur.clients.agent.retries")
     Script(*[httpx.ConnectError("refused")] * 5, ok({})).link.poll(POLL)
     assert [(r.levelname, r.message) for r in caplog.records] == [
         ("WARNING", "coordinator not available"),
@@ -183,7 +183,7 @@ def test_an_answer_becomes_the_error_that_it_is(answer, kind):
 
 
 def test_an_endless_answer_is_cut_off(monkeypatch):
-    monkeypatch.setattr(channel, "ANSWER_BYTES", 1000)
+    monkeypatch.setattr(responses, "ANSWER_BYTES", 1000)
     script = Script(httpx.Response(200, content=b"[" * 1001, headers=V1))
     with pytest.raises(PeerError, match="more than 1000 bytes"):
         script.link.poll(POLL)
