@@ -81,8 +81,8 @@ class Why(Enum):
     # what helps if clients refuse a sum
     USE_NEW_MODEL = "start a run with another seed and a new first model, created by one of the sites"
     USE_OTHER_MODEL = (
-        "start from another model: the newest version of {run}, or new random weights, which murmur run start draws "
-        "unless the recipe or the script fixes the seed"
+        "start from another model: the newest version of {run}, or new random weights. murmur run start draws them "
+        "for a task whose recipe has no seed; a script needs another number in torch.manual_seed"
     )
     STOP_OTHER_RUN = "stop the run {run}, which will also train from this model"
     USE_NEW_SEED = "start the run with another seed"
@@ -396,6 +396,8 @@ WITHOUT_VALUES = {
 }
 # Wordings of earlier releases, which databases and older agents still have.
 EARLIER = {
+    "start from another model: the newest version of {run}, or new random weights, which murmur run start draws "
+    "unless the recipe or the script fixes the seed": Why.USE_OTHER_MODEL,
     "start from another model: the newest version of {run}, or new random weights from "
     "another seed": Why.USE_OTHER_MODEL,
     "stop the run, and start one from its version {version} with another seed": Why.CONTINUE_FROM,

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import murmur
 from murmur import Script, simulate
@@ -232,6 +233,19 @@ def test_a_script_for_torchrun_runs_in_one_process(tmp_path: Path):
     source = source.replace("model, 10", "torch.nn.parallel.DistributedDataParallel(model), 10")
     assert simulate(sites(write(tmp_path, source))).state_dict() == {"weight": 4}
     assert not torch.distributed.is_initialized()
+
+
+def test_a_script_gets_other_first_weights_only_from_its_own_seed(tmp_path: Path):
+    random_line = LINE.replace("torch.nn.init.zeros_(model.weight)\n", "")
+
+    def first_weight(run_seed: int, seeding: str = "") -> float:
+        source = random_line.replace("import murmur\n", f"import murmur\n{seeding}\n")
+        create_first_model(Script(write(tmp_path, source)), run_seed, tmp_path / "model", random_only=False)
+        return load_file(tmp_path / "model")["weight"].item()
+
+    usual = first_weight(run_seed=1)
+    assert first_weight(run_seed=2) == usual
+    assert first_weight(run_seed=1, seeding="torch.manual_seed(1)") != usual
 
 
 def test_a_site_only_sends_the_first_model_of_a_script_if_its_policy_allows_any(tmp_path: Path):
