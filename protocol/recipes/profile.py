@@ -62,7 +62,7 @@ class OwnLoop(Section):
 
 
 class TaskReport(Section):
-    """The part of a profile that a site may report. It can't change a run's masks, noise, strategy or sites.
+    """The part of a profile that a site may report. It can't change a run's masks, noise or sites.
 
     Attributes:
         has_read_data: Whether the training data was at hand. If not, the task may have an unknown `loader`.
