@@ -127,6 +127,19 @@ def test_a_run_says_so_if_the_state_before_the_lost_rounds_is_gone(sites: Consor
     assert any(f"{A} lost its local state of round 2" in text for text in site_warnings(sites.service.run(run)))
 
 
+@pytest.mark.release
+def test_after_a_restore_a_new_run_from_the_last_version_begins_without_any_state(sites: Consortium):
+    run, backup = backed_up_in_round_3(sites, rounds=4)
+    sites.restore(backup)
+    until(lambda: sites.view(run).state == "paused" and sites.all_have_reported(), "the sites' reports")
+    sites.service.stop_run(run, "admin")
+
+    last_version = sites.service.versions(run)[0]
+    new_run = sites.service.start_run(sites.view(run).recipe, last_version.sha256, by="admin")
+    assert sites.finish(new_run).state == "finished", sites.view(new_run).reason
+    assert [sites.state_of(name, new_run, 4) for name in (A, B, C)] == ["1234"] * 3
+
+
 @pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("masks", [True, False])
 def test_the_noise_of_lost_rounds_is_counted_before_the_run_continues(sites: Consortium, masks: bool):
