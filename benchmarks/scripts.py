@@ -20,10 +20,10 @@ from murmur import Script, simulate
 WIDTHS = (16, 1024)
 SCRIPT = """
 import pathlib, sys, time
+from inspect import unwrap
 import murmur, torch
 from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 from unittest.mock import patch
 
 width = int(sys.argv[1])
@@ -43,8 +43,8 @@ def step_seconds():
 pairs = []
 for epoch in murmur.epochs(range(200), model, loader):
     with (
-        patch.object(torch.autograd, "backward", torch.autograd.backward.__wrapped__),
-        patch.object(_BaseDataLoaderIter, "__next__", _BaseDataLoaderIter.__next__.__wrapped__),
+        patch.object(torch.autograd, "backward", unwrap(torch.autograd.backward)),
+        patch.object(type(loader), "__iter__", unwrap(type(loader).__iter__)),
         patch.dict(_global_optimizer_pre_hooks, clear=True),
         patch.dict(_global_optimizer_post_hooks, clear=True),
     ):
