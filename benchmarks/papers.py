@@ -143,7 +143,8 @@ def curves(study: LocalStudy, formula: str, days: list[float]) -> Numbers:
 
 
 def regression(study: LocalStudy, key: str, reference: Numbers, folder: Path) -> Numbers:
-    fit = study.fit(FITS[key][0], **FITS[key][1])
+    formula, options = FITS[key]
+    fit = study.fit(formula, merge_rare=False, **options)  # with merged levels, it would be another model
     numbers = fit.model_dump(include={"rows", "events", "deviance"})
     terms = fit.proportional_hazards if key.endswith("hazards") else fit.estimates
     numbers["terms"] = {
