@@ -114,6 +114,7 @@ def _command(settings: Settings, *words: str) -> str:
 
 def _format_progress(work: dict[str, Any]) -> str:
     """Return a line such as "run heart-1a2b, round 3: uploading, 10.0 MB"."""
-    steps = f", step {work['step']} of {work['steps']}" if work["steps"] else ""
+    # The agent's progress counts hundredths or thousandths of the work, and not the optimizer's steps.
+    share = f", {100 * work['step'] / work['steps']:.0f} %" if work["steps"] else ""
     transferred = f", {work['bytes'] / 1e6:,.1f} MB" if work["bytes"] else ""
-    return f"run {work['run']}, round {work['round']}: {work['phase']}{steps}{transferred}"
+    return f"run {work['run']}, round {work['round']}: {work['phase']}{share}{transferred}"

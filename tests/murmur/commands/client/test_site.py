@@ -180,14 +180,23 @@ def test_a_receipt_is_written_and_checked(client: Path, tmp_path: Path):
     assert "signature is wrong" in murmur("client", "receipt", "--verify", path).err
 
 
-def test_the_status_shows_current_work_and_transfers_nothing(client: Path, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(
+    ("progress", "text"),
+    [
+        (Progress(phase="uploading", bytes=10_000_000), "uploading, 10.0 MB"),
+        (Progress(phase="training", step=90, steps=1000), "training, 9 %"),
+    ],
+)
+def test_the_status_shows_current_work_and_transfers_nothing(
+    client: Path, monkeypatch: pytest.MonkeyPatch, progress: Progress, text: str
+):
     settings = load_settings(client)
     settings.workdir.mkdir()
     work = WorkStore(settings.workdir, resume=True).create(A, "digest")
-    work.note_progress(A, Progress(phase="uploading", bytes=10_000_000))
+    work.note_progress(A, progress)
     monkeypatch.setattr(status, "agent_pid", lambda directory: 4711)
     asked = dict[str, object]()
     monkeypatch.setattr(status, "check_connection", lambda settings, report, **how: asked.update(how))
     shown = " ".join(murmur("client", "status", "--dir", client).out.split())
-    assert f"run {A.run}, round {A.round}: uploading, 10.0 MB" in shown
+    assert f"run {A.run}, round {A.round}: {text}" in shown
     assert asked == {"bandwidth": False}
