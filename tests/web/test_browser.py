@@ -505,6 +505,24 @@ def test_a_live_chart_keeps_its_zoom_and_the_keyboard(window: Callable, address:
 
 
 @pytest.mark.release
+def test_a_chart_with_only_version_0_ends_at_version_1(window: Callable, address: str) -> None:
+    page = window()
+    page.goto(address + RUN)
+    page.locator(".uplot").first.wait_for()
+    x_range = page.evaluate("""() => {
+        const box = document.querySelector("[data-plot]").cloneNode();
+        const plot = JSON.parse(box.dataset.plot);
+        box.dataset.plot = JSON.stringify({ ...plot, lines: [{ ...plot.lines[0], points: [[0, 0.4]] }] });
+        box.classList.remove("plotted");
+        document.body.append(box);
+        document.dispatchEvent(new Event("replaced"));
+        const { x } = uPlot.sync("runs").plots.at(-1).scales;
+        return new Promise((resolve) => setTimeout(() => resolve([x.min, x.max])));
+    }""")
+    assert x_range == [0, 1]
+
+
+@pytest.mark.release
 def test_the_crosshair_has_no_value_for_a_run_that_had_ended(window: Callable, address: str) -> None:
     page = window()
     page.goto(f"{address}/runs/compare?id=heart-disease&id=heart-pilot")

@@ -37,10 +37,15 @@ function draw(box) {
   spoken.className = "sr";
   const key = told.lines.map((line) => line.name).join();
   const live = box.closest("[data-part]");
+  // For a single point, uPlot proposes a range that has nothing to do with the run: 0 to 100 for version 0.
+  const xRange = ({ data: [xs] }, low, high) => {
+    if (xs.length === 1) return [Math.max(0, xs[0] - 1), xs[0] + 1];
+    return low === high ? [low - 1, high + 1] : [low, high];
+  };
   const options = {
     width: box.clientWidth,
     height: told.height,
-    scales: { x: { time: false, range: (_, low, high) => (low === high ? [low - 1, high + 1] : [low, high]) }, y: { distr: told.log ? 3 : 1 } },
+    scales: { x: { time: false, range: xRange }, y: { distr: told.log ? 3 : 1 } },
     axes: [{ ...axis, size: 24, grid: { show: false }, ...(whole && { incrs: [1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10000] }) }, { ...axis, size: 44, values: (_, ticks) => ticks.map((t) => (t == null ? "" : String(Number(t.toPrecision(3))))) }],
     cursor: { dataIdx: (chart, line, index) => (line ? nearest(chart, line, index) : index), y: false, sync: { key: "runs", setSeries: false } },
     legend: { live: true },
