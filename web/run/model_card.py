@@ -217,7 +217,10 @@ def _metrics_section(lineage: LineageView, evaluations: Sequence[Evaluation]) ->
         is_script = provenance is not None and provenance.profile.kind is InputKind.SCRIPT
         yield from _markdown_table(("metric", "value", "weight" if is_script else "examples"), sorted(rows))
         if is_script:
-            yield "Reported by each site's script. A site's own mean is weighted by its number of training examples."
+            yield (
+                "Reported by each site's script. A metric from its test loader is weighted by the test examples, "
+                "`train_loss` by the batches, and a single number that the script reports by the training examples."
+            )
         elif lineage.run.simulation:
             yield "Measured in the simulation; the mean over the test examples of all its clients."
         else:
