@@ -367,6 +367,8 @@ def test_an_app_is_alive_while_it_steps_and_is_stopped_at_a_step(job: Job, tmp_p
     with Trainer(APP, {"node_config": {"fault": "never ends"}}, workdir=tmp_path) as trainer:
 
         def on_progress(progress: JobProgress) -> None:
+            if not progress.step:  # the trainer's own sign that the ranks work
+                return
             signs.append(progress)
             if len(signs) == 2:
                 threading.Thread(target=trainer.cancel).start()
