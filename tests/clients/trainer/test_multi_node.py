@@ -25,6 +25,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.training import Parallel, Train
 
 from ...mock_hub import TASKS as HUB_TASKS
+from ...progress import only_steps
 from ..conftest import patiently
 from .jobs import ROWS, apart, make_job
 
@@ -92,7 +93,7 @@ def trainer(folder):
 def test_two_nodes_equal_one_process_stay_warm_and_end_with_the_agent(make, trainer, ranks):
     job, there, processes = make(), trainer(), ranks()
     told = []
-    result = there.run(job, told.append)
+    result = there.run(job, only_steps(told.append))
     assert (result.examples, result.steps) == (63, 8) and told[-1].step == told[-1].steps
     assert apart(job) <= 1e-6
     first = there.pids

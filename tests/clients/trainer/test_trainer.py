@@ -20,6 +20,7 @@ from murmur.engine.task.task import load_task
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.training import Parallel, Train
 
+from ...progress import only_steps
 from ...waiting import slowness
 from ..conftest import patiently
 
@@ -101,7 +102,7 @@ def test_jobs_and_results_survive_json(job, tmp_path):
 def test_ranks_stay_warm_and_the_same_job_gives_the_same_bytes(processes, trainer, job):
     warm = trainer(processes=processes, dropout=0.5)
     told: list[JobProgress] = []
-    first = warm.run(job, told.append)
+    first = warm.run(job, only_steps(told.append))
     content, pids = job.update.read_bytes(), warm.pids
     assert len(pids) == processes and all(map(living, pids))
     assert (first.update, first.examples, first.steps) == (job.update, 63, 4)
@@ -280,7 +281,7 @@ def test_a_cancelled_job_ends_at_its_next_batch_and_its_ranks_stay(processes, tr
     pids = slow.pids
     monkeypatch.setattr("murmur.clients.trainer.trainer.CANCEL_GRACE_S", 60.0)  # never kill, on any machine
     with pytest.raises(Cancelled, match="stopped after"):
-        slow.run(job, lambda told: slow.cancel())
+        slow.run(job, only_steps(lambda _: slow.cancel()))
     assert slow.run(replace(job, kind="evaluate")).examples == 21
     assert slow.pids == pids
 

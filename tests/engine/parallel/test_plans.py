@@ -19,6 +19,8 @@ from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.training import Parallel, Train
 from murmur.protocol.tensors import read_layout
 
+from ...progress import only_steps
+
 pytestmark = pytest.mark.slow
 
 TASKS = Path(__file__).parents[1] / "plan_tasks.py"
@@ -96,7 +98,7 @@ def compare(trainers, make):
         ours = tensors(job.update)
         job.update.unlink()
         told = []
-        result = trainers(task, processes, **(options or {})).run(job, told.append)
+        result = trainers(task, processes, **(options or {})).run(job, only_steps(told.append))
         theirs = tensors(job.update)
         assert (result.examples, result.steps) == (expected.examples, expected.steps)
         for key, (total, count) in expected.metrics.items():
@@ -446,7 +448,7 @@ def test_a_killed_rank_ends_the_job_and_the_next_one_is_bit_identical(plan, make
             trainer.run(job)
         assert trainer.pids == ()
         told = []
-        result = trainer.run(job, told.append)
+        result = trainer.run(job, only_steps(told.append))
     assert mark.exists() and told[0].step > 3
     assert job.update.read_bytes() == wanted
     assert (result.metrics, result.steps) == (undisturbed.metrics, undisturbed.steps)
@@ -458,5 +460,5 @@ def test_a_checkpoint_of_another_plan_is_not_used(make, tmp_path, trainers, capl
     trainers("Deep", 2).run(job)
     assert [*(tmp_path / "kept").glob("*.0.*.safetensors")]
     told = []
-    trainers("Deep", 2).run(replace(job, parallel=Parallel(pipeline=2)), told.append)
+    trainers("Deep", 2).run(replace(job, parallel=Parallel(pipeline=2)), only_steps(told.append))
     assert told[0].step == 1

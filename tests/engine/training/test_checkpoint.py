@@ -14,6 +14,7 @@ from murmur.engine.model.local_state import load_model
 from murmur.engine.training import checkpoint as module
 from murmur.engine.training.loop import run_job
 
+from ...progress import only_steps
 from ...simulation.zoo import Annealed, Case, sites
 from ..interrupting import ALWAYS, ONE, TWO, files, interrupted, resumed
 
@@ -98,7 +99,7 @@ def test_a_job_resumed_after_a_killed_rank_is_bit_identical(settings, processes,
         with pytest.raises(TrainerFailed, match="SIGKILL"):
             trainer.run(job)
         told = []
-        result = trainer.run(job, told.append)
+        result = trainer.run(job, only_steps(told.append))
     assert mark.exists() and job.update.read_bytes() == wanted
     assert (result.metrics, result.steps) == (undisturbed.metrics, undisturbed.steps)
     assert told[0].step > 2 + 1  # after the evaluation and at least one step
