@@ -36,9 +36,10 @@ SCAFFOLD = 'strategy = {name = "scaffold", population = 3, max_weight = 8}'
 FEDYOGI = 'strategy = {flower = "fedyogi", flower_options = {eta = 0.1}, max_weight = 8}'
 
 
-@pytest.fixture(scope="module")
-def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sites]:
-    with three_sites(tmp_path_factory.mktemp("algorithms")) as sites:
+@pytest.fixture
+def sites(tmp_path: Path) -> Iterator[Sites]:
+    """New sites for each test, because sites refuse a second sum with other weights from the same first model."""
+    with three_sites(tmp_path) as sites:
         yield sites
 
 
