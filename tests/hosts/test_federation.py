@@ -67,7 +67,8 @@ def assert_model_of_simulation(network: Network) -> None:
     assert all("masked=True" in network.hosts[site].log("agent") for site in SITES)
 
     tasks = {site: task.Line(str(network.hosts[site].home / "rows.txt")) for site in SITES}
-    simulated = murmur.simulate(tasks, load_recipe(hub.home / "recipe.toml"), backend="sequential")
+    recipe = load_recipe(hub.home / "recipe.toml")
+    simulated = murmur.simulate(tasks, recipe, secure="real", backend="sequential")  # masks change SCAFFOLD's rule
     model = load_file(hub.home / "model.safetensors")
     for name, expected in simulated.state_dict().items():
         torch.testing.assert_close(model[name], expected, atol=1e-4, rtol=0)
