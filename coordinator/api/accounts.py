@@ -11,9 +11,9 @@ from pydantic import BaseModel, ConfigDict, Field
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.views.accounts import CredentialView, UserView
 from murmur.protocol.views.audit import AuditView, LogReport
-from murmur.protocol.views.roles import Account, Role
+from murmur.protocol.views.roles import Role
 
-from .http import Admin, Holder, WithParts, account_of_api_token
+from .http import Admin, Caller, Holder, WithParts, account_of_api_token
 
 router = APIRouter(prefix="/v1/admin", dependencies=[Depends(account_of_api_token)])
 Count = Annotated[int, Query(ge=0, lt=1 << 63)]
@@ -76,7 +76,7 @@ def remove_user(user: str, who: Admin, p: WithParts) -> None:
 
 
 @router.get("/credentials")
-def credentials(p: WithParts, who: Annotated[Account, Depends(account_of_api_token)]) -> list[CredentialView]:
+def credentials(p: WithParts, who: Caller) -> list[CredentialView]:
     """The token of the request and those that it created; for an admin, all sessions and API tokens."""
     return p.service.credentials() if who.may("ADMINISTER") else p.service.own_tokens(who)
 

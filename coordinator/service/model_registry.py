@@ -31,6 +31,19 @@ def require_not_withheld(store: Store, sha256: str) -> None:
         raise NotFound("this version is only for the run's sites, because it has sums that the result withholds")
 
 
+def require_downloadable(store: Store, sha256: str, credential: str) -> None:
+    """Raise NotFound if this file is withheld from the holder of this credential.
+
+    The studies of early builds kept their intermediate versions when they ended. The token in `operator.json` gets
+    these, because whoever can read it can also read the coordinator's files.
+    """
+    if credential and store.credentials.is_machine_token(credential):
+        runs = {version.run for version in store.runs.all_with_hash(sha256)}
+        if all(store.runs.view(run).over for run in runs):
+            return
+    require_not_withheld(store, sha256)
+
+
 def _is_intermediate(store: Store, run: str, n: int) -> bool:
     if not n:  # it has no sums
         return False

@@ -158,6 +158,11 @@ class Credentials:
             raise NotFound(Why.NO_CREDENTIAL())
         return _owner_of(row)
 
+    def is_machine_token(self, id: str) -> bool:
+        """Return whether this `CredentialView.id` is that of the token in `operator.json`."""
+        with self._db.read() as connection:
+            return connection.scalar(select(credential.c.kind).where(has_id(id), OF_MACHINE)) == "api"
+
     def valid(self, hashes: Collection[str]) -> set[str]:
         """Return those of these sessions and tokens that are valid, and record their use."""
         now = self._db.clock()
