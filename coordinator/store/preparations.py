@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from enum import StrEnum
 
 from pydantic import BaseModel
 from sqlalchemy import insert, select, update
 
 from murmur.protocol.preparation import Preparation, ValuesRequest, run_of_values
-from murmur.protocol.recipes.provenance import Provenance
 
-from .run_steps import record_provenance
 from .sql.database import Database, Transaction
-from .tables import preparation, run
+from .tables import preparation
 
 
 class Stage(StrEnum):
@@ -73,13 +70,3 @@ def store_progress(transaction: Transaction, run_id: str, progress: Progress) ->
     values = {"model": progress.model or None, "progress": progress.model_dump(mode="json", exclude_defaults=True)}
     if not transaction.execute(update(preparation).where(preparation.c.run == run_id).values(values)).rowcount:
         transaction.execute(insert(preparation).values(run=run_id, **values))
-
-
-def add_remarks(transaction: Transaction, run_id: str, notes: Sequence[str], warnings: Sequence[str]) -> None:
-    """Add to what a run says about its preparation."""
-    stored = Provenance.model_validate(transaction.scalar(select(run.c.provenance).where(run.c.id == run_id)) or {})
-    remarks = {
-        "preparation": tuple(dict.fromkeys((*stored.preparation, *notes))),
-        "warnings": tuple(dict.fromkeys((*stored.warnings, *warnings))),
-    }
-    record_provenance(transaction, run_id, stored.model_copy(update=remarks))

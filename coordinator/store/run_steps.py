@@ -5,6 +5,7 @@ Each is a part of its caller's transaction, so that runs, rounds, simulations an
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 from sqlalchemy import (
@@ -93,6 +94,16 @@ def start_run(
 def record_provenance(transaction: Transaction, run_id: str, provenance: Provenance) -> None:
     values = provenance.model_dump(mode="json", exclude_defaults=True)
     transaction.execute(update(run).where(run.c.id == run_id).values(provenance=values))
+
+
+def add_remarks(transaction: Transaction, run_id: str, notes: Sequence[str], warnings: Sequence[str] = ()) -> None:
+    """Add to what a run says that it has learned since its start."""
+    stored = Provenance.model_validate(transaction.scalar(select(run.c.provenance).where(run.c.id == run_id)) or {})
+    remarks = {
+        "preparation": tuple(dict.fromkeys((*stored.preparation, *notes))),
+        "warnings": tuple(dict.fromkeys((*stored.warnings, *warnings))),
+    }
+    record_provenance(transaction, run_id, stored.model_copy(update=remarks))
 
 
 def add_first_version(transaction: Transaction, run_id: str, outcome: Outcome, *, by: str) -> None:
@@ -194,6 +205,8 @@ def lower_rounds(transaction: Transaction, run_id: str, recipe: Recipe, rounds: 
     stored = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
     transaction.execute(update(run).where(run.c.id == run_id).values(recipe=stored | {"rounds": rounds}))
     append_audit_entry(transaction, "rounds lowered", run_id, by="coordinator", rounds=str(rounds))
+    note = f"The sites have little data, so auto has lowered the rounds from {recipe.rounds} to {rounds}."
+    add_remarks(transaction, run_id, [note])
     return recipe.model_copy(update={"rounds": rounds})
 
 

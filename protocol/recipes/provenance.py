@@ -26,7 +26,7 @@ class Provenance(BaseModel, frozen=True):
         sources: By dotted key, such as "train.lr".
         profile: What was known about the run's code.
         notes: Sentences about what the run has taken from that code.
-        preparation: Sentences about where its shared values came from, and about its first model.
+        preparation: Sentences about what it has learned since its start: its shared values, first model and rounds.
         warnings: Sentences about what the user may not expect.
     """
 

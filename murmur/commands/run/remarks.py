@@ -14,7 +14,6 @@ class NewRemarks:
 
     def __init__(self, seen: RunView) -> None:
         self._said = {*_notes_of(seen), *_warnings_of(seen)}
-        self._rounds = seen.known_rounds
         self._was_loaded = seen.provenance is None or seen.provenance.profile.is_loaded
 
     def print(self, run: RunView) -> None:
@@ -29,11 +28,6 @@ class NewRemarks:
         if not self._was_loaded and run.provenance and run.provenance.profile.is_loaded:
             self._was_loaded = True
             err.print(plain(f"Settings: {RunSettings.of(run).summary()}."), soft_wrap=True)
-        elif run.recipe.strategy.is_auto and run.round and run.known_rounds < self._rounds:
-            err.print(
-                f"The sites have little data, so auto trains {run.known_rounds} rounds instead of {self._rounds}."
-            )
-        self._rounds = run.known_rounds
 
 
 def _notes_of(run: RunView) -> Iterator[str]:

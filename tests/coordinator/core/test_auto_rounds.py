@@ -59,6 +59,9 @@ def test_little_data_lowers_the_rounds_under_the_same_approval(world: World, sit
     play(world, sites, 0.3)
     detail = world.store.runs.detail(run)
     assert (detail.run.state, detail.run.round, detail.run.rounds) == ("finished", 6, 6)
+    assert detail.run.provenance.preparation == (
+        "The sites have little data, so auto has lowered the rounds from 16 to 6.",
+    )
     assert not [*site_warnings(detail)]
 
 
