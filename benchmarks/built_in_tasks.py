@@ -96,14 +96,18 @@ def _test_metric(model: torch.nn.Module, tasks: list[Any], metric: str) -> float
 
 def cost(task: Any, recipe: Recipe, folder: Path) -> None:
     """Print the CPU seconds of a site's round, with its test, and of a bare loop over the same batches, in float32."""
-    train, session = recipe.train.model_copy(update={"precision": "fp32"}), Session()
+    train = recipe.train.model_copy(update={"precision": "fp32"})
+    session = Session()
     initial_model(task, 0, folder / "first")
     job = Job(id="", kind="train", model=folder / "first", update=folder / "update", train=train, mu=0.0,
               metrics=recipe.metrics, seed=0, round=1, rounds=recipe.rounds, client="a")  # fmt: skip
     run_job(task, job, session=session)  # loads model and data
-    model, data, test = task.model(), task.data("train"), task.data("test")
+    model = task.model()
+    data = task.data("train")
+    test = task.data("test")
     batches = [rows.tolist() for rows in session.schedule(job, data, len(data)).micro_batch_rows()]
-    loss, collate = getattr(task, "criterion", None) or task.loss, getattr(task, "collate", None)
+    loss = getattr(task, "criterion", None) or task.loss
+    collate = getattr(task, "collate", None)
 
     def bare() -> None:
         model.eval()
@@ -136,7 +140,8 @@ def main() -> None:
     modes.add_argument("--cost", action="store_true", help="time the first site's round and a bare loop")
     modes.add_argument("--script-rates", nargs="+", type=float, help="compare the recipe with a pooled script")
     options = parser.parse_args()
-    recipe, shared = load_recipe(options.recipe), parse_values(options.option)
+    recipe = load_recipe(options.recipe)
+    shared = parse_values(options.option)
     tasks = {
         site.stem: load_task(
             recipe.task, shared | {"folder" if site.is_dir() else "file": str(site)}, recipe.task_options

@@ -18,7 +18,8 @@ MURMUR = (sys.executable, "-m", "murmur")
 
 def measure(scale: Scale) -> list[Figure]:
     with tempfile.TemporaryDirectory(dir=scale.folder) as name:
-        began, data = time.monotonic(), ("--data", str(Path(name) / "coordinator"))
+        began = time.monotonic()
+        data = ("--data", str(Path(name) / "coordinator"))
         command = [*MURMUR, "demo", "--json", "--dir", name, *(["--rounds", "1"] if scale.quick else [])]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as demo:
             try:

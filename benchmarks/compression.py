@@ -144,7 +144,8 @@ def in_bits(bits: int) -> Callable[[Bench], list[Figure]]:
     """The engine's rounding of all weights to this many bits, also fewer than the 8 of its files."""
 
     def measure(bench: Bench) -> list[Figure]:
-        plain, trained = bench.plain, copy.deepcopy(bench.base)
+        plain = bench.plain
+        trained = copy.deepcopy(bench.base)
         figures = bench.measured("original", plain)
         with patch.object(compression, "LEVELS", 2 ** (bits - 1) - 1):
             bench.train(trained, epochs=1, shaping=Shaping(trained, Train(qat=True)))

@@ -54,7 +54,9 @@ def cases(trials: Path | None) -> Iterator[Case]:
 def series(case: Case, folder: Path, seed: int) -> Counter[str]:
     study, tables, outcome, others = case
     padded = study_text(study.model_copy(update={"differences": "pad"}))
-    sites, rng, totals = Federation(folder, padded, tables), random.Random(seed), Counter[str]()
+    sites = Federation(folder, padded, tables)
+    rng = random.Random(seed)
+    totals = Counter[str]()
     terms = [name for name in study.columns if name not in {outcome, study.person, *others}]
     term_lists = [rng.sample(terms, min(len(terms), rng.randint(2, 5))) for _ in range(20)]
     sites.stats()
@@ -77,7 +79,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--trials", type=Path)
     parser.add_argument("--series", type=int, default=3)
-    arguments, overall = parser.parse_args(), Counter[str]()
+    arguments = parser.parse_args()
+    overall = Counter[str]()
     for case in cases(arguments.trials):
         totals = Counter[str]()
         for seed in range(arguments.series):

@@ -26,7 +26,8 @@ from murmur.engine.training.loop import run_job
 from .engine_tasks import Gpt2Small, ResNet50
 from .report import Figure, note
 
-FEW, MANY = 5, 45  # steps of the short and the long job
+FEW = 5  # steps of the short job
+MANY = 45  # steps of the long job
 # Dense bf16 with fp32 accumulation, FLOP/s, from the manufacturers' data sheets.
 PEAK = {"H200": 989e12, "H100 PCIe": 756e12, "H100": 989e12, "A100": 312e12, "L40S": 362e12, "L4": 121e12}
 
@@ -98,10 +99,13 @@ def _bare(task: Any, job: Job, few: int, many: int) -> float:
     inputs, target = task.data("train").tensors
 
     def took_s(steps: int) -> float:
-        start_s, steps_done, epoch = time.perf_counter(), 0, 0
+        start_s = time.perf_counter()
+        steps_done = 0
+        epoch = 0
         while steps_done < steps:
             for batch in epoch_order(job, epoch, len(inputs)).split(job.train.batch_size):
-                x, y = inputs[batch].to(device), target[batch].to(device)
+                x = inputs[batch].to(device)
+                y = target[batch].to(device)
                 with torch.autocast("cuda", dtype=torch.bfloat16):
                     loss = task.loss(model(x), y) / y.numel()
                 loss.backward()

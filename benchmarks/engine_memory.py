@@ -27,7 +27,8 @@ from murmur.protocol.recipes.training import Parallel, Train
 from .report import Figure
 
 WIDTH = 1000
-QUICK, FULL = 5, 100  # layers of 4 MB
+QUICK = 5  # layers of 4 MB
+FULL = 100
 
 
 class Deep:
@@ -107,7 +108,8 @@ def measure(folder: Path, layers: int = FULL) -> list[Figure]:
 def _as_rank(folder: Path, layers: int, rank: int) -> dict[str, float]:
     torch.set_num_threads(1)
     import_module("murmur.engine.parallel.placement")  # its code is not part of the model
-    task, session = Deep(layers), Session(Ranks.join(rank, 2, folder / "rendezvous"))
+    task = Deep(layers)
+    session = Session(Ranks.join(rank, 2, folder / "rendezvous"))
     job = Job(
         id="bench",
         kind="train",

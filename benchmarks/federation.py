@@ -51,7 +51,8 @@ def federation(
     with Coordinator(folder) as coordinator, coordinator.admin() as admin, ExitStack() as stack:
         stack.callback(end, agents)
         for site in range(clients):
-            name, policy = f"site{site}", SitePolicy(require_secure=False)
+            name = f"site{site}"
+            policy = SitePolicy(require_secure=False)
             entry = TaskEntry(reference=task or "benchmarks.federation:NoTraining", options={"site": site})
             admit(admin, folder / name, name=name, tasks={"bench": entry}, policy=policy, processes=1)
             if mbit_s:
@@ -83,7 +84,8 @@ def round_times(coordinator: Coordinator, run: str) -> list[float]:
 
 def write_constant(path: Path, layout: Layout, value: float) -> None:
     """A file of float32 tensors with one value everywhere."""
-    piece, numel = np.full(min(_PIECE, layout.float_numel), value, "<f4"), layout.float_numel
+    piece = np.full(min(_PIECE, layout.float_numel), value, "<f4")
+    numel = layout.float_numel
     with path.open("wb") as file:
         write_chunks(file, layout, (piece[: numel - first].data for first in range(0, numel, _PIECE)))
 

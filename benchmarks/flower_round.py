@@ -31,9 +31,13 @@ def play(updates: list[Array], weights: list[int], *, dropped: Collection[int] =
     from flwr.server.workflow.secure_aggregation.secaggplus_workflow import SecAggPlusWorkflow, WorkflowState
     from flwr.supercore.task_identity import TaskIdentity
 
-    TaskIdentity.run_id, TaskIdentity.node_id, TaskIdentity.task_id = 1, 1 << 20, 1  # our identity in its messages
+    # Our identity in its messages.
+    TaskIdentity.run_id = 1
+    TaskIdentity.node_id = 1 << 20
+    TaskIdentity.task_id = 1
     logging.getLogger("flwr").setLevel(logging.ERROR)
-    n, threshold = len(weights), 2 * len(weights) // 3 + 1
+    n = len(weights)
+    threshold = 2 * len(weights) // 3 + 1
     grid: Any = _Grid(updates, weights, dropped)  # implements what the workflow needs of flwr's Grid
     context = LegacyContext(
         Context(run_id=1, node_id=0, node_config={}, state=RecordDict(), run_config={}),
@@ -43,7 +47,8 @@ def play(updates: list[Array], weights: list[int], *, dropped: Collection[int] =
     empty = ndarrays_to_parameters([np.zeros(1, np.float32)])  # the clients' initial model is irrelevant here
     context.state.config_records[MAIN_CONFIGS_RECORD] = ConfigRecord({Key.CURRENT_ROUND: 1})
     context.state.array_records[MAIN_PARAMS_RECORD] = compat.parameters_to_arrayrecord(empty, keep_input=True)
-    workflow, state = SecAggPlusWorkflow(num_shares=n, reconstruction_threshold=threshold), WorkflowState()
+    workflow = SecAggPlusWorkflow(num_shares=n, reconstruction_threshold=threshold)
+    state = WorkflowState()
     server = Stopwatch()
     stages = (workflow.setup_stage, workflow.share_keys_stage)
     if not all(stage(grid, context, state) for stage in stages):
@@ -67,12 +72,15 @@ class _Grid:
     def __init__(self, updates: list[Array], weights: list[int], dropped: Collection[int]) -> None:
         from flwr.app import Context, RecordDict
 
-        self._updates, self._weights, self._dropped = updates, weights, dropped
+        self._updates = updates
+        self._weights = weights
+        self._dropped = dropped
         self._contexts = [
             Context(run_id=1, node_id=i + 1, node_config={}, state=RecordDict(), run_config={})
             for i in range(len(weights))
         ]
-        self.masking, self._all = Stopwatch(), Stopwatch()
+        self.masking = Stopwatch()
+        self._all = Stopwatch()
         self.upload_bytes = 0.0
 
     @property

@@ -25,7 +25,8 @@ from murmur.protocol.recipe import parse_recipe
 
 from .report import Figure, document, median, options, print_report
 
-ROUNDS, CLIENTS = 5, ("a", "b", "c", "d")
+ROUNDS = 5
+CLIENTS = ("a", "b", "c", "d")
 PRIVATE = {
     "cohort": {"size": 4},
     "strategy": {"weighting": "uniform"},
@@ -63,7 +64,9 @@ def fill(store: Store, runs: int) -> None:
 
 
 def _rows(i: int, created_at: float) -> Iterator[tuple[Table, dict[str, Any]]]:
-    run, dp, best = f"run-{i}", bool(i % 2), 0.7 + i * 37 % 200 / 1000
+    run = f"run-{i}"
+    dp = bool(i % 2)
+    best = 0.7 + i * 37 % 200 / 1000
     fields = {
         "name": f"model-{i % 100}",
         "task": "t",
@@ -94,7 +97,8 @@ def _rows(i: int, created_at: float) -> Iterator[tuple[Table, dict[str, Any]]]:
         yield tables.round_, {"run": run, "n": n, "kind": "train", "attempt": 1, **times}
         yield tables.attempt, {"run": run, "round": n, "n": 1, "state": "committed", "state_at": created_at, **times}
         for client in CLIENTS:
-            id, part = f"{run}.{n}.1.{client}", {"run": run, "round": n, "attempt": 1, "client": client}
+            id = f"{run}.{n}.1.{client}"
+            part = {"run": run, "round": n, "attempt": 1, "client": client}
             yield (
                 tables.assignment,
                 {"id": id, "state": "counted", "offered_at": created_at, "progress_at": created_at, **part},
@@ -115,7 +119,8 @@ def measure(folder: Path, runs: int) -> list[Figure]:
         http.post("/login", data={"link": link})
 
         def cpu_ms(path: str) -> float:
-            p.store.records, start_s = Records(p.store.db), time.process_time()
+            p.store.records = Records(p.store.db)
+            start_s = time.process_time()
             http.get(path).raise_for_status()
             return (time.process_time() - start_s) * 1000
 

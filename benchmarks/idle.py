@@ -38,13 +38,16 @@ async def _measure(coordinator: Coordinator, agents: list[Agent], seconds: float
             await agent.poll()
             answer_count += 1
 
-    start_s, start_cpu_s = time.monotonic(), coordinator.cpu_s()
+    start_s = time.monotonic()
+    start_cpu_s = coordinator.cpu_s()
     open_polls = [asyncio.ensure_future(park(agent)) for agent in agents]
     try:
         await at_rest(coordinator, settle_s)
         note(f"idle: {len(agents)} polls at rest after {time.monotonic() - start_s:.1f} s, measuring for {seconds:g} s")
         cost = (coordinator.cpu_s() - start_cpu_s) / (len(agents) + answer_count)
-        answers_before, cpu, start = answer_count, coordinator.cpu_s(), time.monotonic()
+        answers_before = answer_count
+        cpu = coordinator.cpu_s()
+        start = time.monotonic()
         await asyncio.sleep(seconds)
         elapsed_s = time.monotonic() - start
         share = (coordinator.cpu_s() - cpu) / elapsed_s

@@ -20,7 +20,8 @@ from .report import Figure
 from .runs import Scale
 
 ROUNDS = 2  # the second one reads the optimizer's state
-LR, EPS = 0.01, 1e-3
+LR = 0.01
+EPS = 1e-3
 CLEANUP_S = 25.0  # the coordinator deletes replaced states within this time
 
 

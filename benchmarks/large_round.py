@@ -37,7 +37,8 @@ def measure(scale: Scale) -> list[Figure]:
 
 
 async def _measure(coordinators: list[Coordinator], agents: list[Agent]) -> list[Figure]:
-    coordinator, ports = coordinators[0], cycle(one.port for one in coordinators)
+    coordinator = coordinators[0]
+    ports = cycle(one.port for one in coordinators)
     updates = {agent.name: update_of(MODEL_BYTES, float(i)) for i, agent in enumerate(agents)}
     await each(agents, lambda agent: agent.connect(next(ports)))
     errors: Counter[str] = Counter()
@@ -56,13 +57,15 @@ async def _measure(coordinators: list[Coordinator], agents: list[Agent]) -> list
     parts = [asyncio.ensure_future(take_part(agent)) for agent in agents]
     await at_rest(coordinator, SETTLE_S)
     note(f"round: {len(agents)} polls are parked")
-    swarm, cpu = resource.getrusage(resource.RUSAGE_SELF), sum(one.cpu_s() for one in coordinators)
+    swarm = resource.getrusage(resource.RUSAGE_SELF)
+    cpu = sum(one.cpu_s() for one in coordinators)
     began = time.monotonic()
     until = began + LIMIT_S
     name = await asyncio.to_thread(start_run, coordinator, MODEL_BYTES, clients=len(agents))
     committed = await asyncio.to_thread(wait_for_version, coordinator, name, 1, until=until)
     took = time.monotonic() - began
-    used, now = sum(one.cpu_s() for one in coordinators) - cpu, resource.getrusage(resource.RUSAGE_SELF)
+    used = sum(one.cpu_s() for one in coordinators) - cpu
+    now = resource.getrusage(resource.RUSAGE_SELF)
     memory = coordinator.memory()
     for part in parts:
         part.cancel()

@@ -90,7 +90,9 @@ def commit(store: Store, first: int, last: int, clients: int) -> None:
     """Write the rows of the rounds `first` to `last` as they are once they are committed; the next one is open."""
     contributors = [f"c{k}" for k in range(clients)]
     with store.db.write() as t:
-        now, run, numbers = t.now, {"run": RUN}, range(first, last + 1)
+        now = t.now
+        run = {"run": RUN}
+        numbers = range(first, last + 1)
         open_fields = {"opened_at": now, "closed_at": None}
         rounds = [run | open_fields | {"n": n, "kind": "train", "attempt": 1} for n in range(first + 1, last + 2)]
         t.execute(insert(tables.round_), rounds)

@@ -85,7 +85,9 @@ def play(
     """A whole round; clients in `dropped` distribute their shares but never upload."""
     identities = {u: Ed25519PrivateKey.generate() for u in context.cohort}
     server = ServerSession(context, {u: key.public_key().public_bytes_raw() for u, key in identities.items()})
-    control, masking, summing = Stopwatch(), Stopwatch(), Stopwatch()
+    control = Stopwatch()
+    masking = Stopwatch()
+    summing = Stopwatch()
     clients = {
         u: control(lambda u=u: ClientSession(context, u, identities[u], policy=Policy(), known={}))
         for u in context.cohort
@@ -99,8 +101,10 @@ def play(
     for i, u in enumerate(context.cohort):
         if u not in uploads:
             continue
-        inbox, client = server.inbox(u, adverts, shares), clients[u]
-        weight, values = weights[i], updates[i % len(updates)]
+        inbox = server.inbox(u, adverts, shares)
+        client = clients[u]
+        weight = weights[i]
+        values = updates[i % len(updates)]
         aux = BLOCK.encode(weight=weight, clipped=0, metrics={})
         (masking if context.dim else control)(lambda client=client, inbox=inbox: client.open(inbox))
         stream = client.mask([values[: context.dim]], weight=weight, aux=aux)

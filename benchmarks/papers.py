@@ -38,7 +38,8 @@ MORE_COLUMNS = {
     'Preg_ended___37_wk = { categories = ["No", "Yes", "Lost"] }\nGA_at_outcome = { range = [0, 400] }',
 }
 POOR = Source.model_validate({"from": "OCCODE", "values": {"1": "yes", "2": "yes", "3": "no", "4": "no"}})
-STROKE, MELANOMA = "poor ~ RXASP + AGE + SEX + RCONSC + RSBP + RATRIAL", "deaths ~ uvb + offset(log(expected))"
+STROKE = "poor ~ RXASP + AGE + SEX + RCONSC + RSBP + RATRIAL"
+MELANOMA = "deaths ~ uvb + offset(log(expected))"
 PRETERM = 'Surv(pmin(GA_at_outcome, 259), Preg_ended___37_wk %in% "Yes" & Birth_outcome != "Elective abortion")'
 FITS: dict[str, tuple[str, dict[str, Any]]] = {
     "lung/cox": ("status ~ age + sex + ph_karno + wt_loss + meal_cal", {}),
@@ -94,7 +95,8 @@ def split(data: Path, name: str, folder: Path, *, merged: bool) -> dict[str, Pat
     """Write a trial's study.toml, and a table and the proposed mapping for each site. Returns the mappings by site."""
     (study := folder / "study.toml").write_text((data / f"{name}.toml").read_text() + MORE_COLUMNS.get(name, ""))
     header, *rows = csv.reader((data / f"{name}.csv").read_text().splitlines())
-    sites, maps = defaultdict[str, list[list[str]]](list), dict[str, Path]()
+    sites = defaultdict[str, list[list[str]]](list)
+    maps = dict[str, Path]()
     for row in rows:
         site = row[header.index(TRIALS[name][0])]
         sites[str(sum(site.encode()) % 4) if merged else site].append(row)
@@ -127,9 +129,12 @@ def table(study: LocalStudy, reference: Numbers) -> Numbers:
 
 def curves(study: LocalStudy, formula: str, days: list[float]) -> Numbers:
     """The log-rank test is stratified, so it doesn't answer the reference's `log_rank`."""
-    result, groups = study.survival(formula, times=days), dict[str, Numbers]()
+    result = study.survival(formula, times=days)
+    groups = dict[str, Numbers]()
     for curve in result.curves:
-        points, (before, after), rounding = [*map(curve.at, days)], curve.median, result.min_people - 1
+        points = [*map(curve.at, days)]
+        before, after = curve.median
+        rounding = result.min_people - 1
         groups[curve.code] = {
             "rows": curve.rows,
             "events": curve.events,
@@ -156,7 +161,8 @@ def regression(study: LocalStudy, key: str, reference: Numbers, folder: Path) ->
         numbers |= {"fixed": [estimate.fixed, estimate.fixed_error], "random": [estimate.random, estimate.random_error]}
     if key in SMALLER:
         smaller_fit = study.fit(SMALLER[key])
-        chi2, df = smaller_fit.deviance - fit.deviance, len(fit.estimates) - len(smaller_fit.estimates)
+        chi2 = smaller_fit.deviance - fit.deviance
+        df = len(fit.estimates) - len(smaller_fit.estimates)
         numbers["against_smaller_model"] = {"chi2": chi2, "df": df, "p": chi2_p(chi2, df)}
     if pressures := reference.get("risk_at_age_70"):
         numbers["risk_at_age_70"] = _risks(fit, [*pressures], folder)
@@ -183,7 +189,8 @@ def answer(key: str, reference: Numbers, folder: Path, maps: dict[str, Path]) ->
 def compare(actual: Any, exact: Any, path: str) -> Iterator[tuple[str, str]]:
     """For each number of a reference: `equal`, `hidden`, `lacking` or `different`, and where it is."""
     if isinstance(exact, dict | list):
-        actual_parts, parts = _by_name(actual), _by_name(exact)
+        actual_parts = _by_name(actual)
+        parts = _by_name(exact)
         for name, part in parts.items():
             yield from compare(HIDDEN if actual == HIDDEN else actual_parts.get(name), part, f"{path}/{name}")
     elif actual is None or actual == HIDDEN:
@@ -232,7 +239,8 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("expected", type=Path)
     parser.add_argument("prefixes", nargs="*", default=[""])
-    arguments, totals = parser.parse_args(), Counter[str]()
+    arguments = parser.parse_args()
+    totals = Counter[str]()
     references = json.loads(arguments.expected.read_text())
     selected_keys = [key for key in references if key.startswith((*arguments.prefixes,))]
     for name, merged in product(TRIALS, (True, False)):

@@ -33,12 +33,14 @@ class Coordinator:
         """postgres: URL of a server's database `postgres`; the coordinator gets its own database there until `stop`."""
         self.data = folder / "coordinator"
         self.data.mkdir(parents=True, exist_ok=True)
-        self._postgres, self._database = postgres, f"murmur_benchmark_{secrets.token_hex(4)}"
+        self._postgres = postgres
+        self._database = f"murmur_benchmark_{secrets.token_hex(4)}"
         self.url = f"sqlite:///{self.data / 'murmur.db'}"
         if postgres:
             self._on_server(f"CREATE DATABASE {self._database}")
             self.url = make_url(postgres).set(database=self._database).render_as_string(hide_password=False)
-        self.port, self._blobs = free_port(), self.data / "blobs"
+        self.port = free_port()
+        self._blobs = self.data / "blobs"
         self._log = folder / "coordinator.log"
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -55,7 +57,9 @@ class Coordinator:
     def another(self, folder: Path) -> Coordinator:
         """A further coordinator on this one's PostgreSQL database and blobs; `start` and `stop` it."""
         other = Coordinator(folder)
-        other.url, other._postgres, other._blobs = self.url, self._postgres, self._blobs
+        other.url = self.url
+        other._postgres = self._postgres
+        other._blobs = self._blobs
         return other
 
     @property

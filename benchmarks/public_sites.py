@@ -41,7 +41,9 @@ def hippocampus(source: Path, sites: Path) -> None:
 
 def xray(source: Path, sites: Path) -> None:
     """MedMNIST's images as PNG files, in its splits, without repeated ones."""
-    arrays, rng, seen_images = np.load(source), np.random.default_rng(0), set[bytes]()
+    arrays = np.load(source)
+    rng = np.random.default_rng(0)
+    seen_images = set[bytes]()
     for split in ("train", "test", "val"):
         for position, (pixels, label) in enumerate(
             zip(arrays[f"{split}_images"], arrays[f"{split}_labels"], strict=True)

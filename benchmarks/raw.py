@@ -33,7 +33,8 @@ def serve(folder: Path) -> None:
 
 def _receive(connection: socket.socket, size: int, folder: Path) -> str:
     """Receive, write, hash, sync. Returns the SHA-256 of the file."""
-    digest, piece = hashlib.sha256(), memoryview(bytearray(PIECE_BYTES))
+    digest = hashlib.sha256()
+    piece = memoryview(bytearray(PIECE_BYTES))
     with tempfile.NamedTemporaryFile(dir=folder, buffering=0) as file:
         while size and (count := connection.recv_into(piece)):
             file.write(piece[:count])

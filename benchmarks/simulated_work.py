@@ -21,7 +21,10 @@ from murmur.engine.data.sampling import order_of
 
 from .simulated_models import CLASSES, cnn, logistic, mlp
 
-CLIENTS, IMAGES, BATCH, RATE = 1000, 60, 10, 0.1
+CLIENTS = 1000
+IMAGES = 60
+BATCH = 10
+RATE = 0.1
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -83,7 +86,8 @@ def read(path: str) -> Data:
     """fashion_mnist.npz, or noise with its shapes if there is no path."""
     if not path:
         generator = torch.Generator().manual_seed(1)
-        images, classes = torch.rand(60_000, 1, 28, 28, generator=generator), torch.arange(60_000) % CLASSES
+        images = torch.rand(60_000, 1, 28, 28, generator=generator)
+        classes = torch.arange(60_000) % CLASSES
         return Data(train=(images, classes), test=(images[:10_000], classes[:10_000]))
     with np.load(Path(path).expanduser(), allow_pickle=False) as file:
         splits = [(_images(file[f"x_{name}"]), _classes(file[f"y_{name}"])) for name in ("train", "test")]

@@ -87,11 +87,13 @@ def measure(work: Work, options: argparse.Namespace) -> list[Figure]:
     fastest_s = {way: min(best(way)["seconds"]) for way in available}
     steps = cohort * -(-IMAGES // BATCH)
     conditions = f"fastest of {len(best('bare')['seconds'])} rounds, each on the better of 1 and 2 threads"
-    name, comparisons = work.name, list[Figure]()
+    name = work.name
+    comparisons = list[Figure]()
     if options.peers:
         comparisons += peers(work, fastest_s["vectorized"], data=options.data, cohort=cohort, rounds=rounds)
     if "vectorized" in available:
-        speed, unit = fastest_s["bare"] / fastest_s["vectorized"], "x the bare loop"
+        speed = fastest_s["bare"] / fastest_s["vectorized"]
+        unit = "x the bare loop"
         comparisons.append(
             Figure(name=f"{name}_vectorized", value=speed, unit=unit, at_least=work.at_least, note=conditions)
         )
@@ -129,10 +131,8 @@ def gpu(options: argparse.Namespace) -> list[Figure]:
         request = {"work": work.name, "threads": 1, "device": "cuda", "cohort": 4 if options.quick else work.cohort}
         request["rounds"] = 3 if options.quick else ON_A_GPU
         bare, vectorized = (_in_a_process(request | {"way": way}, options) for way in ("bare", "vectorized"))
-        name, conditions = (
-            f"{work.name}_gpu",
-            f"fastest of {request['rounds']} rounds on {torch.cuda.get_device_name()}",
-        )
+        name = f"{work.name}_gpu"
+        conditions = f"fastest of {request['rounds']} rounds on {torch.cuda.get_device_name()}"
         times = min(bare["seconds"]) / min(vectorized["seconds"])
         figures.append(Figure(name=name, value=times, unit="x the bare loop", at_least=work.on_a_gpu, note=conditions))
         for way, result in ("bare", bare), ("vectorized", vectorized):
@@ -184,8 +184,10 @@ def part(request: dict[str, Any]) -> dict[str, Any]:
     cpu_s: of this process in the fastest round, None if other processes train.
     """
     torch.set_num_threads(request["threads"])
-    work, data = next(w for w in WORKS if w.name == request["work"]), read(request["data"])
-    cohort, rounds = request["cohort"], request["rounds"]
+    work = next(w for w in WORKS if w.name == request["work"])
+    data = read(request["data"])
+    cohort = request["cohort"]
+    rounds = request["rounds"]
     if request["way"] == "nothing":
         x = torch.ones(1, 1)
         tasks = [Images(lambda: nn.Linear(1, 2), x, torch.zeros(1, dtype=torch.int64))] * request.get("clients", cohort)
@@ -203,7 +205,8 @@ def part(request: dict[str, Any]) -> dict[str, Any]:
 
         recipe = _recipe(cohort, rounds)
         history = simulate(tasks, recipe, backend=backend, workers=request["threads"], on_round=on_round)
-        module, seconds = tasks[0].model(), [r.seconds for r in history.rounds]
+        module = tasks[0].model()
+        seconds = [r.seconds for r in history.rounds]
         module.load_state_dict(history.state_dict())
     own_peak_kb, workers = (
         resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
@@ -222,7 +225,9 @@ def _bare(
     """The trained module, seconds of each round, and the CPU seconds at the start and after each."""
     names = numbered_client_names(len(tasks))
     tasks = [Images(work.model, *(t.to(device) for t in task.dataset.tensors)) for task in tasks]
-    by_name, module, seconds = dict(zip(names, tasks, strict=True)), work.model().to(device), list[float]()
+    by_name = dict(zip(names, tasks, strict=True))
+    module = work.model().to(device)
+    seconds = list[float]()
     cpu = [time.process_time()]
     with tempfile.TemporaryDirectory() as folder:
         from safetensors.torch import load_file

@@ -26,13 +26,17 @@ ASKED = json.loads(sys.argv[1])
 
 
 def main() -> None:
-    client, server, rounds, final_weights = ClientApp(), ServerApp(), Rounds(), list[dict[str, Any]]()
+    client = ClientApp()
+    server = ServerApp()
+    rounds = Rounds()
+    final_weights = list[dict[str, Any]]()
     request = ASKED  # captured by the functions below, which are sent to the actors
 
     @client.train()
     def train(message: Message, context: Context) -> Message:
         received: Any = message.content
-        k, n = cast(int, context.node_config["partition-id"]), int(received["config"]["server-round"])
+        k = cast(int, context.node_config["partition-id"])
+        n = int(received["config"]["server-round"])
         model = MODELS[request["work"]]()
         model.load_state_dict(received["arrays"].to_torch_state_dict())
         data = loaded(f"{request['folder']}/data")

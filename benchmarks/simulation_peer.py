@@ -19,10 +19,12 @@ class Rounds:
     """Seconds of each round, and CPU seconds of this process and its descendants."""
 
     def __init__(self) -> None:
-        self.seconds, self.cpu_s = list[float](), list[float]()
+        self.seconds = list[float]()
+        self.cpu_s = list[float]()
 
     def begin(self) -> None:
-        self._began, self._cpu_s = time.monotonic(), cpu_s()
+        self._began = time.monotonic()
+        self._cpu_s = cpu_s()
 
     def end(self) -> None:
         self.seconds.append(time.monotonic() - self._began)
@@ -44,7 +46,8 @@ def loaded(path: str) -> dict[str, torch.Tensor]:
 
 def cpu_s() -> float:
     """CPU seconds of this process and its running descendants; Linux only."""
-    parents, cpu_s_by_pid = dict[int, int](), dict[int, float]()
+    parents = dict[int, int]()
+    cpu_s_by_pid = dict[int, float]()
     for folder in Path("/proc").glob("[0-9]*"):
         try:
             fields = (folder / "stat").read_text().rpartition(")")[2].split()

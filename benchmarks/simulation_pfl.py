@@ -28,7 +28,8 @@ from simulation_peer import Rounds
 
 def main(request: dict[str, Any]) -> None:
     torch.set_num_threads(1)
-    data, rounds = load_file(f"{request['folder']}/data"), Rounds()
+    data = load_file(f"{request['folder']}/data")
+    rounds = Rounds()
     module: Any = MODELS[request["work"]]()
     module.load_state_dict(load_file(f"{request['folder']}/first"))
     # pfl requires a loss and metrics of a module; the metrics are not used here

@@ -129,7 +129,8 @@ async def _say(agent: Agent, work: dict[str, Any], kind: str, body: str, after: 
 
 async def _next(agent: Agent, work: dict[str, Any], after: str, accepted: dict[str, Any]) -> dict[str, Any]:
     """The next step: from the response to a message, or by long polling."""
-    path, step = f"/v1/assignments/{work['id']}/step?fence={work['fence']}&after={after}", accepted.get("step")
+    path = f"/v1/assignments/{work['id']}/step?fence={work['fence']}&after={after}"
+    step = accepted.get("step")
     while step is None:
         step = await agent.bearer("GET", path, headers="Prefer: wait=300\r\n")
     return step

@@ -39,7 +39,8 @@ POOLED: dict[str, dict[str, Any]] = {
 
 def heart() -> tuple[Study, list[Array]]:
     """The dictionary, and each site's rows with None for missing values and the outcome last."""
-    study, mapping = load_study(DATA / "study.toml"), load_mapping(DATA / "map.toml")
+    study = load_study(DATA / "study.toml")
+    mapping = load_mapping(DATA / "map.toml")
     tables = [read_columns(file, mapping, [*study.columns]) for file in sorted(DATA.glob("*.data"))]
     return study, [np.array([*values(table, study, mapping).values()], object).T for table in tables]
 
@@ -60,13 +61,12 @@ def crashes(path: Path) -> tuple[Study, list[Array]]:
 
 def measure(study: Study, tables: Sequence[Array], seed: int, folder: Path) -> Iterator[tuple[str, float]]:
     """Each model's area under the ROC curve for one random split."""
-    xgboost, draw = import_module("xgboost"), np.random.default_rng(seed)
+    xgboost = import_module("xgboost")
+    draw = np.random.default_rng(seed)
     masks = [draw.random(len(rows)) < 0.25 for rows in tables]
     training_rows = [rows[~mask] for rows, mask in zip(tables, masks, strict=True)]
-    train, test = (
-        _pooled(study, training_rows),
-        _pooled(study, [t[mask] for t, mask in zip(tables, masks, strict=True)]),
-    )
+    train = _pooled(study, training_rows)
+    test = _pooled(study, [t[mask] for t, mask in zip(tables, masks, strict=True)])
     sites = {f"site-{n}": write_site(study, rows, folder / str(n)) for n, rows in enumerate(training_rows)}
     names = used_columns = tuple(study.columns)[:-1]
 
@@ -79,7 +79,8 @@ def measure(study: Study, tables: Sequence[Array], seed: int, folder: Path) -> I
         # Masks don't change a bit of these sums.
         version = simulate(sites, algorithm=analysis, rounds=most_sums(analysis), secure="off").state_dict()
         model, _ = load_model(version)
-        used_columns, risk = model.columns, model(test)
+        used_columns = model.columns
+        risk = model(test)
         yield f"federated {kind}", area(test[study.outcome], risk)
         if kind != "network":
             _check_file(xgboost_json(version), matrix(test, names), risk)
@@ -94,7 +95,8 @@ def measure(study: Study, tables: Sequence[Array], seed: int, folder: Path) -> I
 
 def area(ill: Array, risk: Array) -> float:
     """Under the ROC curve."""
-    ranks, n = rankdata(risk), ill.sum()
+    ranks = rankdata(risk)
+    n = ill.sum()
     return float((ranks[ill > 0].sum() - n * (n + 1) / 2) / (n * (len(ill) - n)))
 
 
@@ -128,7 +130,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--crashes", type=Path, help="use this file instead of the heart data")
     parser.add_argument("--splits", type=int, default=1, help="random splits into training and test rows")
-    arguments, areas = parser.parse_args(), defaultdict[str, list[float]](list)
+    arguments = parser.parse_args()
+    areas = defaultdict[str, list[float]](list)
     study, tables = crashes(arguments.crashes) if arguments.crashes else heart()
     print(f"{sum(map(len, tables))} rows at {len(tables)} sites; mean area under the ROC curve:")
     for seed in range(arguments.splits):

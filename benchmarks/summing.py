@@ -23,8 +23,10 @@ def measure(scale: Scale) -> list[Figure]:
     """Time of a plain float32 mean and of a masked ring sum, relative to `numpy.copyto` of the same bytes."""
     size, clients, runs = (1 << 20, 16, 1) if scale.quick else (100_000_000, 100, RUNS)
     with tempfile.TemporaryDirectory(dir=scale.folder) as folder:
-        plain, layout = _plain_files(Path(folder), size), layout_of(size).update()
-        masked, dim = _masked_files(Path(folder), size), size // 4
+        plain = _plain_files(Path(folder), size)
+        layout = layout_of(size).update()
+        masked = _masked_files(Path(folder), size)
+        dim = size // 4
         cohort = [Contribution(client=f"c{i:03}", path=plain[i % FILES], weight=1.0 + i % 7) for i in range(clients)]
         uploads = [masked[i % FILES] for i in range(clients)]
         timings: list[tuple[float, float, float]] = []

@@ -67,13 +67,18 @@ class Connection(asyncio.Protocol):
             end = self._held.find(b"\r\n\r\n")
             if end < 0:
                 return
-            head, self._held = self._held[:end], self._held[end + 4 :]
+            head = self._held[:end]
+            self._held = self._held[end + 4 :]
             length = _LENGTH.search(head)
-            self._status, self._need = int(head[9:12]), int(length[1]) if length else 0
+            self._status = int(head[9:12])
+            self._need = int(length[1]) if length else 0
         if len(self._held) < self._need or self._answer is None:
             return
-        body, self._held, self._need = self._held[: self._need], self._held[self._need :], -1
-        answer, self._answer = self._answer, None
+        body = self._held[: self._need]
+        self._held = self._held[self._need :]
+        self._need = -1
+        answer = self._answer
+        self._answer = None
         if not answer.done():
             answer.set_result((self._status, body))
 
@@ -136,7 +141,8 @@ class Agent:
         self, work: dict[str, Any], update: bytes, sha256: str, metrics: dict[str, Any] | None, query: str = ""
     ) -> Any:
         """Deliver an update like real agents: a small one inside the message. metrics: None in a masked round."""
-        path, fence = f"/v1/assignments/{work['id']}", work["fence"]
+        path = f"/v1/assignments/{work['id']}"
+        fence = work["fence"]
         completion: dict[str, Any] = {"fence": fence, "sha256": sha256}
         if metrics is not None:
             completion |= {"weight": 1.0, "metrics": metrics}

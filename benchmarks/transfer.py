@@ -58,7 +58,8 @@ def _measure(
 ) -> list[Figure]:
     update = coordinator.data.parent / "update"
     write_model(update, size)  # an update has the same layout as this model
-    header, wire = len(layout_of(size).header()), update.stat().st_size
+    header = len(layout_of(size).header())
+    wire = update.stat().st_size
     idle = coordinator.memory()["anonymous"]
     upload_times: list[tuple[float, float]] = []
     download_times: list[tuple[float, float]] = []
@@ -74,14 +75,16 @@ def _measure(
             start_s = time.monotonic()
             sent_s = _upload(coordinator, agent, work, update, wire, sha256)
             end_s = time.monotonic()
-        memory_growth["upload"], peak = max(memory_growth["upload"], watch.grown), max(peak, watch.peak)
+        memory_growth["upload"] = max(memory_growth["upload"], watch.grown)
+        peak = max(peak, watch.peak)
         upload_times.append((raw_s, end_s - start_s))
         completion_times.append(end_s - sent_s)
         blob = coordinator.data / "blobs" / "sha256" / work["model"][:2] / work["model"]
         raw_s = _seconds_for(partial(_raw_download, raw, blob))
         with _Watch(coordinator) as watch:
             murmur_s = _seconds_for(partial(_download, coordinator, agent, work["model"]))
-        memory_growth["download"], peak = max(memory_growth["download"], watch.grown), max(peak, watch.peak)
+        memory_growth["download"] = max(memory_growth["download"], watch.grown)
+        peak = max(peak, watch.peak)
         download_times.append((raw_s, murmur_s))
         rates = [f"{wire / s / 1e6:,.0f}" for s in (*upload_times[-1], *download_times[-1])]
         note("transfer, MB/s: upload raw {}, ours {}; download raw {}, ours {}".format(*rates))
@@ -136,7 +139,8 @@ class _Watch:
 
 def _upload(coordinator: Coordinator, agent: Agent, work: dict[str, Any], path: Path, size: int, sha256: str) -> float:
     """Announce, send in the pieces of `clients.link`, complete; returns after the last piece was answered."""
-    route, fence = f"/v1/assignments/{work['id']}", work["fence"]
+    route = f"/v1/assignments/{work['id']}"
+    fence = work["fence"]
     with _Http(coordinator.port, agent) as ask, path.open("rb", buffering=0) as file:
         ask.signed(f"{route}/upload", {"fence": fence, "sha256": sha256, "size": size})
         for offset in range(0, size, PIECE_BYTES):

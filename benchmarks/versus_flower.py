@@ -136,7 +136,8 @@ def flower(folder: Path, first: Weights, rounds: int) -> Measured:
     (folder / "app/versus/pyproject.toml").rename(folder / "app/pyproject.toml")
     offline = {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1"}
     offline |= {"FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1"}
-    port, local = free_port(), ("--insecure", "--host", "127.0.0.1", "--port")
+    port = free_port()
+    local = ("--insecure", "--host", "127.0.0.1", "--port")
     with _processes(folder, first, Path(sys.executable)) as start:
 
         def start_flower(name: str, *command: object) -> subprocess.Popen[bytes]:

@@ -28,7 +28,8 @@ def main():
     flare.init()
     site = int(flare.get_site_name().removeprefix("site-"))
     while flare.is_running():
-        received, at = flare.receive(), time.time()
+        received = flare.receive()
+        at = time.time()
         names = sorted(received.params, key=lambda name: (int(name.split(".")[0]), name.endswith("bias")))
         arrays = [np.asarray(received.params[name]) for name in names]
         if site == 0 and received.current_round:

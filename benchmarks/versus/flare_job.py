@@ -15,7 +15,9 @@ from nvflare.recipe import PocEnv
 SET_CHILD_SUBREAPER = 36  # FLARE starts daemons; this keeps them among this process's descendants
 BUILDERS = ("workspace.WorkspaceBuilder", "static_file.StaticFileBuilder", "cert.CertBuilder")
 
-folder, clients, here = Path(os.environ["BENCH_FOLDER"]), int(os.environ["BENCH_CLIENTS"]), Path(__file__).parent
+folder = Path(os.environ["BENCH_FOLDER"])
+clients = int(os.environ["BENCH_CLIENTS"])
+here = Path(__file__).parent
 ctypes.CDLL(None).prctl(SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 os.environ |= {"NVFLARE_POC_WORKSPACE": str(folder / "poc"), "PYTHONPATH": str(here)}
 participants = [

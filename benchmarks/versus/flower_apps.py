@@ -17,10 +17,12 @@ from flwr.server.strategy import FedAvg
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.serverapp import ServerApp
 
-FOLDER, MASKED = Path(os.environ["BENCH_FOLDER"]), os.environ["BENCH_MASKED"] == "1"
+FOLDER = Path(os.environ["BENCH_FOLDER"])
+MASKED = os.environ["BENCH_MASKED"] == "1"
 WORKLOAD = os.environ.get("BENCH_WORKLOAD", "work")  # a module in this folder
 SAVES_ALL = WORKLOAD != "work"  # whose large versions would take too long to write
-CLIENTS, ROUNDS = int(os.environ["BENCH_CLIENTS"]), int(os.environ["BENCH_ROUNDS"])
+CLIENTS = int(os.environ["BENCH_CLIENTS"])
+ROUNDS = int(os.environ["BENCH_ROUNDS"])
 
 
 class Site(NumPyClient):

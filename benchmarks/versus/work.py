@@ -10,7 +10,9 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-ROWS, STEPS, LR = 64, 2, 0.01
+ROWS = 64
+STEPS = 2
+LR = 0.01
 
 
 def net() -> nn.Sequential:
@@ -30,7 +32,8 @@ def examples(site: int) -> int:
 
 def trained(arrays: list[np.ndarray], site: int, round: int = 1) -> list[np.ndarray]:
     """The weights after a site's steps of SGD; by hand, because torch.optim takes seconds to import."""
-    weights, (x, y) = [torch.tensor(array, dtype=torch.float32, requires_grad=True) for array in arrays], rows(site)
+    weights = [torch.tensor(array, dtype=torch.float32, requires_grad=True) for array in arrays]
+    x, y = rows(site)
     for _ in range(STEPS):
         output = nn.functional.linear(x, *weights[:2])
         for first in range(2, len(weights), 2):
