@@ -161,7 +161,7 @@ def test_a_bound_on_the_weights_that_is_too_low_costs_an_attempt_and_nothing_els
     caplog.set_level("INFO", "murmur.simulation.rounds")
     found: list[History] = []
     for bound in (0, 26):
-        monkeypatch.setattr("murmur.simulation.rounds.weight_bound", lambda total, *_, b=bound: b if total else 0)
+        monkeypatch.setattr("murmur.rounds.masked_format.weight_bound", lambda total, *_, b=bound: b if total else 0)
         found.append(simulate(tasks.lines(), recipe(), secure="real"))
     assert found[0].model.read_bytes() == found[1].model.read_bytes()
     assert [r.levelname for r in caplog.records if r.message == "a second attempt"] == ["INFO", "INFO"]
