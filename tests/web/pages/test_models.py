@@ -9,7 +9,10 @@ from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.views import PrivacyView
 from murmur.protocol.views.registry import LineageView, VersionRef
 from murmur.web.run.model_card import model_card
@@ -162,6 +165,15 @@ def test_the_card_of_a_simulation_does_not_say_that_the_data_stayed_at_its_sites
     assert "stayed where it is" in card_of(console, run=run)
     simulated = card_of(console, run=run.model_copy(update={"simulation": {"clients": 4}}))
     assert "one machine had the data of 4 simulated clients" in simulated and "stayed" not in simulated
+
+
+def test_the_card_of_a_script_says_how_its_metrics_are_weighted(console: Service) -> None:
+    provenance = Provenance(profile=TaskProfile(kind=InputKind.SCRIPT))
+    run = console.run("heart-disease").run.model_copy(update={"provenance": provenance})
+    card = card_of(console, run=run)
+    assert "| metric | value | weight |" in card
+    assert "`train_loss` by the batches" in card
+    assert "by the batches" not in card_of(console)
 
 
 def test_a_licence_is_an_identifier_and_nothing_else(console: Service) -> None:
