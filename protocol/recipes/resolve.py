@@ -68,7 +68,7 @@ def resolve(
     notes: list[str] = []
     choices = choices.without("strategy.variant").without("train.first_passes")  # a clone has those of its original
     named = choices
-    choices = with_a_round_for_each_epoch(choices)
+    choices = with_a_round_for_each_epoch(choices, profile)
     if profile.kind is InputKind.FLOWER and choices.value("strategy.name") == AUTO:
         choices = choices.without("strategy.name")
         notes.append("auto is the app's own strategy in this run, because a Flower app takes its own steps.")
@@ -119,7 +119,7 @@ def resolve(
     if completed.strategy.is_auto:
         notes = describe_auto(completed)
     if has_chosen_auto and trains:
-        warnings += limits_of_auto(completed, profile.loop, sites_without_variants)
+        warnings += limits_of_auto(completed, profile, sites, sites_without_variants)
 
     provenance = Provenance(
         sources=sources,

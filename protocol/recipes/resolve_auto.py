@@ -21,13 +21,15 @@ class OlderSites(NamedTuple):
     without_pace: Sequence[str]
 
 
-def with_a_round_for_each_epoch(choices: Choices) -> Choices:
+def with_a_round_for_each_epoch(choices: Choices, profile: TaskProfile) -> Choices:
     """Replace `train.total_epochs` by as many rounds, unless the run has fewer. Only `auto` divides them later."""
     epochs = choices.value("train.total_epochs")
     if not epochs:
         return choices
-    rounds = min(epochs, choices.decided.get("rounds", epochs))
-    return choices.without("train.total_epochs").with_chosen({"rounds": rounds})
+    length = {"rounds": min(epochs, choices.decided.get("rounds", epochs))}
+    if profile.kind is not InputKind.SCRIPT or (profile.loop and profile.loop.unit == "epoch"):
+        length["train.epochs"] = 1  # the code's own default would multiply the epochs
+    return choices.without("train.total_epochs").with_chosen(length)
 
 
 def decide_auto(
@@ -56,13 +58,23 @@ def _with_pace(recipe: Recipe, choices: Choices, profile: TaskProfile, sites: in
         return _with_large_rounds(recipe, profile.loop)
 
     is_open = choices.value("train.total_epochs") or not names_rounds
-    counts_rounds = recipe.stop.patience or recipe.train.lr_decay != 1
-    is_one_epoch = recipe.train.epochs == 1 and not recipe.train.steps
-    may_divide = is_open and is_one_epoch and not counts_rounds and _can_end_within_epoch(profile)
-    has_one_site = sites == recipe.cohort.min == 1  # it has no drift, and would only repeat its data
-    if may_divide and recipe.rounds and not has_one_site:
+    may_divide = is_open and recipe.train.epochs == 1 and _can_end_within_epoch(profile)
+    if may_divide and _gains_from_more_rounds(recipe, sites):
         return with_divided_epochs(recipe, choices.decided.get("rounds"))
     return recipe
+
+
+def _gains_from_more_rounds(recipe: Recipe, sites: int) -> bool:
+    counts_rounds = recipe.stop.patience or recipe.train.lr_decay != 1 or recipe.train.steps
+    has_one_site = sites == recipe.cohort.min == 1  # it has no drift, and would only repeat its data
+    return recipe.rounds > 0 and not counts_rounds and not has_one_site
+
+
+def _has_rounds_of_user(recipe: Recipe, profile: TaskProfile, sites: int) -> bool:
+    """Return whether only the user's rounds or epochs keep `auto` from dividing a few epochs."""
+    has_few_whole_epochs = recipe.rounds_per_epoch == 1 and recipe.rounds * recipe.train.epochs <= WANTED_ROUNDS / 2
+    could_divide = not profile.is_loaded or _can_end_within_epoch(profile)
+    return recipe.strategy.is_auto and has_few_whole_epochs and could_divide and _gains_from_more_rounds(recipe, sites)
 
 
 def _with_large_rounds(recipe: Recipe, loop: OwnLoop) -> Recipe:
@@ -77,14 +89,20 @@ def _can_end_within_epoch(profile: TaskProfile) -> bool:
     return loop is not None and loop.length is not None and loop.unit == "epoch" and not loop.whole_epochs
 
 
-def limits_of_auto(recipe: Recipe, loop: OwnLoop | None, older_sites: Sequence[str]) -> Iterator[str]:
+def limits_of_auto(recipe: Recipe, profile: TaskProfile, sites: int, older_sites: Sequence[str]) -> Iterator[str]:
     """Yield a warning for each thing that keeps `auto` from its rounds or its passes."""
+    loop = profile.loop
     is_short = 0 < recipe.rounds <= WANTED_ROUNDS / 2
     if older_sites and is_short and recipe.strategy.is_auto:
         yield (
             f"auto has whole epochs in each round, because the agent of {older_sites[0]} is older than 0.6.0. With "
             "few epochs, the model may then be worse than with FedAvg: upgrade that agent"
         )
+    elif is_short and _has_rounds_of_user(recipe, profile, sites):
+        remedy = "set train.total_epochs instead of the rounds and the epochs per round"
+        if profile.kind is InputKind.SCRIPT:
+            remedy = "leave the rounds and the epochs unset, because the script has its own epochs"
+        yield f"auto has only {recipe.rounds} rounds, so the model may learn less than on pooled data: {remedy}"
     if loop and loop.examples_per_step and recipe.rounds == 1:
         yield (
             f"the trainer's {loop.length} steps have too few rows for two rounds of {LEAST_ROWS:,}: give it "

@@ -19,7 +19,7 @@ AUTO = FEDAVG | {"strategy": {"name": "auto"}}
 
 def resolved(settings: dict, sites: int = 4, **loop):
     """Resolve a script with this loop, or else a task."""
-    profile = TaskProfile(kind=InputKind.SCRIPT, loop=OwnLoop(**loop)) if loop else TaskProfile()
+    profile = TaskProfile(kind=InputKind.SCRIPT, loop=OwnLoop(**loop), is_loaded=True) if loop else TaskProfile()
     return resolve(Choices.of(parse_recipe(AUTO | settings)), profile, sites=sites)
 
 
@@ -43,6 +43,27 @@ def test_a_short_training_gets_several_rounds_in_each_epoch(epochs: int, rounds:
 def test_a_run_that_counts_on_its_rounds_keeps_them(settings: dict):
     recipe = resolved(settings, length=3).recipe
     assert (recipe.rounds, recipe.rounds_per_epoch) == (3, 1)
+
+
+@pytest.mark.parametrize("loop", [{}, {"length": 2}])
+def test_a_few_chosen_rounds_get_a_warning_whose_remedy_gives_sixteen(loop: dict):
+    (warning,) = resolved({"rounds": 2}, **loop).provenance.warnings
+    assert warning.startswith("auto has only 2 rounds")
+    assert ("the script has its own epochs" if loop else "set train.total_epochs instead") in warning
+
+    recipe, provenance = resolved({} if loop else {"train": {"total_epochs": 2}}, **loop)
+    assert (recipe.rounds, provenance.warnings) == (16, ())
+
+
+@pytest.mark.parametrize("strategy", ["auto", "fedavg"])
+@pytest.mark.parametrize(
+    "profile",
+    [TaskProfile(defaults={"epochs": 8}), TaskProfile(kind=InputKind.SCRIPT, loop=OwnLoop(length=300), is_loaded=True)],
+)
+def test_total_epochs_replace_the_codes_epochs_per_round(profile: TaskProfile, strategy: str):
+    settings = FEDAVG | {"strategy": {"name": strategy}, "train": {"total_epochs": 3}}
+    recipe = resolve(Choices.of(parse_recipe(settings)), profile, sites=4).recipe
+    assert recipe.rounds * recipe.train.epochs / recipe.rounds_per_epoch == 3
 
 
 def test_a_stored_recipe_resolves_to_itself_and_to_its_epochs_with_another_strategy():

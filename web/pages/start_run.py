@@ -261,8 +261,9 @@ class Starting:
             with suppress(MurmurError):
                 resolved = self._console.preview(parse_recipe(values), draft.model or None)
                 texts = recipe_form.effective_texts(*resolved) | dict.fromkeys(names, "")
-                has_open_rounds = resolved.provenance.has_open_rounds and not draft.model
-                return texts | {"rounds": _("the script's own")} if has_open_rounds else texts
+                if resolved.provenance.has_open_rounds and not draft.model:
+                    texts |= dict.fromkeys(("rounds", "train.total_epochs"), _("the script's own"))
+                return texts
         return recipe_form.field_texts({})
 
     def _count_online_by_task(self) -> dict[str, int]:

@@ -220,6 +220,15 @@ def test_without_a_model_a_site_creates_one_and_only_typed_rates_are_set(admin: 
     assert not run.has_model and (run.recipe.train.lr, run.recipe.train.epochs) == (0.01, 3)
 
 
+def test_the_basic_settings_have_the_epochs_of_the_whole_run(admin: TestClient, federation: Federation):
+    basic, *_ = recipe_form.form_sections()
+    assert [field.title for field in basic.fields if "epochs" in field.key] == ["Total epochs"]
+
+    federation.poll(*HOSPITALS, tasks=["heart-disease"], knows=["auto_strategy", "one_sum"])
+    page = admin.post("/runs/new", data=sent(strategy__name="auto", rounds="2")).text
+    assert "auto has only 2 rounds" in page
+
+
 def test_no_preset_is_refused_by_the_default_policy_and_a_plain_run_gets_a_warning(admin: TestClient):
     assert not any(preset.get("secure.on") == "false" for preset in recipe_form.PRESETS.values())
     assert "require_secure = false" in admin.post("/runs/new", data=sent(secure__on="false")).text
