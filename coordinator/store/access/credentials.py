@@ -88,7 +88,9 @@ class Credentials:
             verified = _has_passed_factor(transaction, creator) if creator else name is None
 
             if kind == "api":
-                is_machine_token = (name, label, creator) == (None, MACHINE_TOKEN, "")
+                is_machine_token = (name, label) == (None, MACHINE_TOKEN)
+                if is_machine_token and creator:
+                    raise Conflict(f"the name {MACHINE_TOKEN} is reserved for the coordinator's own token")
                 checked_lifetime_s = 0 if is_machine_token else lifetime_s  # that token has no maximum age
                 _check_token_policy(transaction, name, verified, checked_lifetime_s)
             elif name is not None:  # a link for an account

@@ -10,9 +10,12 @@ from murmur.coordinator.api.http import Parts
 from murmur.coordinator.store import tables
 from murmur.coordinator.store.access.credentials import MACHINE_TOKEN
 from murmur.coordinator.store.results import add_version
+from murmur.protocol.errors import Conflict
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.run_kinds import SHARED
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
+from murmur.protocol.views.account_names import OPERATOR
+from murmur.protocol.views.roles import Account
 
 from ..http_agents import BASE, caller
 
@@ -49,10 +52,10 @@ def test_only_the_machines_token_gets_the_sums_that_an_ended_run_has_kept(app: F
         return TestClient(app, base_url=BASE, headers={"Authorization": f"Bearer {token}"})
 
     machine = of_operator(label=MACHINE_TOKEN)
-    others = [caller(app, "ada", "admin"), of_operator(label="notebook")]
-    for asker in (machine, others[0]):
-        made = asker.post("/v1/admin/tokens", json={"name": MACHINE_TOKEN}).json()
-        others.append(TestClient(app, base_url=BASE, headers={"Authorization": f"Bearer {made['token']}"}))
+    ada = caller(app, "ada", "admin")
+    made = ada.post("/v1/admin/tokens", json={"name": MACHINE_TOKEN}).json()
+    namesake = TestClient(app, base_url=BASE, headers={"Authorization": f"Bearer {made['token']}"})
+    others = [ada, namesake, of_operator(label="notebook")]
 
     def status(asker: TestClient) -> int:
         return asker.get(f"/v1/admin/models/{intermediate}").status_code
@@ -61,4 +64,11 @@ def test_only_the_machines_token_gets_the_sums_that_an_ended_run_has_kept(app: F
 
     change_run(parts, state="finished")  # as early builds ended a run, without deleting versions
     assert status(machine) == 200
-    assert [status(asker) for asker in others] == [404] * 4
+    assert [status(asker) for asker in others] == [404] * 3
+
+
+def test_the_operators_session_cannot_create_a_second_machine_token(app: FastAPI):
+    parts: Parts = app.state.parts
+    session = Account(id=OPERATOR, name=OPERATOR, role="admin", credential="0" * 12)
+    with pytest.raises(Conflict, match="is reserved"):
+        parts.service.make_token(session, label=MACHINE_TOKEN, days=1, role="viewer")
