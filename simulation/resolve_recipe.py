@@ -146,6 +146,7 @@ def resolve_recipe(
     with_given = resolved.strategy.with_given((strategy or base.strategy).given)
     if is_resumed:
         with_given = with_given.model_copy(update={"variant": base.strategy.variant})
+        provenance = provenance.model_copy(update={"warnings": ()})  # it gave them at its start, when it knew its task
     return Resolved(resolved.model_copy(update={"strategy": with_given}), provenance)
 
 

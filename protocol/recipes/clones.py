@@ -28,6 +28,7 @@ def cloned_recipe(original: RunView, changes: dict[str, Any]) -> Recipe:
         values["train"].pop("total_epochs", None)
     if "train__total_epochs" in changes:  # the original's would limit the new ones
         del values["rounds"]
+        values["train"] |= {"epochs": 1, "steps": 0}
     if original.has_model:  # it has trained without
         values.pop("fallback", None)
     if changes.get("train__optimizer", original.recipe.train.optimizer) != original.recipe.train.optimizer:
@@ -57,6 +58,9 @@ def values_to_repeat(original: RunView, kind: InputKind) -> dict[str, Any]:
         for key, value in settings.items()
         if value != DEFAULTS.get(key) or key.startswith(open_keys) or key in overrides
     }
+    sources = original.provenance.sources if original.provenance else {}
+    if recipe.train.total_epochs and sources.get("rounds") is not Source.USER:  # auto chooses them again
+        del needed["rounds"]
     needed.pop("train.overrides", None)
     needed.pop("train.first_passes", None)
     needed.pop("strategy.variant", None)

@@ -19,7 +19,7 @@ from .privacy import SMALLEST_SUM
 from .profile import OwnLoop, TaskProfile
 from .provenance import Provenance, Source
 from .recipe import Recipe, parse_recipe
-from .resolve_auto import OlderSites, decide_auto, limits_of_auto, with_a_round_for_each_epoch
+from .resolve_auto import OlderSites, decide_auto, ignores_total_epochs, limits_of_auto, with_a_round_for_each_epoch
 from .rounds import AUTO
 from .training import OVERRIDABLE, Train
 from .variants import choose_variant
@@ -67,8 +67,12 @@ def resolve(
     """
     notes: list[str] = []
     choices = choices.without("strategy.variant").without("train.first_passes")  # a clone has those of its original
+    ignored = [key for key in profile.kind.ignored_settings if key in choices.chosen]
+    if ignores_total_epochs(choices, profile):
+        ignored.append("train.total_epochs")
+        choices = choices.without("train.total_epochs")
     named = choices
-    choices = with_a_round_for_each_epoch(choices, profile)
+    choices = with_a_round_for_each_epoch(choices)
     if profile.kind is InputKind.FLOWER and choices.value("strategy.name") == AUTO:
         choices = choices.without("strategy.name")
         notes.append("auto is the app's own strategy in this run, because a Flower app takes its own steps.")
@@ -104,7 +108,7 @@ def resolve(
     trains = recipe.run_kind is RunKind.TRAINING and recipe.rounds > 0
     if trains:
         sources |= _left_to_code(completed, profile, sources)
-    warnings = [*_ignored_choices(choices, profile.kind)] if trains else []
+    warnings = [*_unused_choices(named, ignored, completed, profile.kind)] if trains else []
     if "train.lr" in choices.stored and "train.lr" in filled_in:
         warnings.append("[train] lists every default, so the task's own rate replaces it: keep only what you choose")
 
@@ -262,7 +266,10 @@ def _left_to_code(recipe: Recipe, profile: TaskProfile, sources: Mapping[str, So
     return undecided | dict.fromkeys(profile.kind.ignored_settings, Source.CODE)
 
 
-def _ignored_choices(choices: Choices, kind: InputKind) -> Iterator[str]:
-    if ignored := [key for key in kind.ignored_settings if key in choices.chosen]:
+def _unused_choices(choices: Choices, ignored: Sequence[str], recipe: Recipe, kind: InputKind) -> Iterator[str]:
+    total_epochs = choices.value("train.total_epochs")
+    if total_epochs > recipe.rounds:
+        yield f"the run trains only {recipe.rounds} of its {total_epochs} epochs, one in each round: leave rounds unset"
+    if ignored:
         keys = ", ".join(ignored)
         yield f"a {kind.noun} trains with its own settings, and ignores {keys}: change the {kind.noun} instead"

@@ -21,15 +21,21 @@ class OlderSites(NamedTuple):
     without_pace: Sequence[str]
 
 
-def with_a_round_for_each_epoch(choices: Choices, profile: TaskProfile) -> Choices:
+def ignores_total_epochs(choices: Choices, profile: TaskProfile) -> bool:
+    """Return whether they are named for a script that counts steps, or whose loop no site has reported yet."""
+    counts_epochs = profile.loop is not None and profile.loop.unit == "epoch"
+    has_own_length = profile.kind is InputKind.SCRIPT and not counts_epochs and "rounds" not in choices.decided
+    return has_own_length and choices.value("train.total_epochs") > 0
+
+
+def with_a_round_for_each_epoch(choices: Choices) -> Choices:
     """Replace `train.total_epochs` by as many rounds, unless the run has fewer. Only `auto` divides them later."""
     epochs = choices.value("train.total_epochs")
     if not epochs:
         return choices
-    length = {"rounds": min(epochs, choices.decided.get("rounds", epochs))}
-    if profile.kind is not InputKind.SCRIPT or (profile.loop and profile.loop.unit == "epoch"):
-        length["train.epochs"] = 1  # the code's own default would multiply the epochs
-    return choices.without("train.total_epochs").with_chosen(length)
+    rounds = min(epochs, choices.decided.get("rounds", epochs))
+    # The code's own epochs per round would multiply the total.
+    return choices.without("train.total_epochs").with_chosen({"rounds": rounds, "train.epochs": 1})
 
 
 def decide_auto(
@@ -99,10 +105,10 @@ def limits_of_auto(recipe: Recipe, profile: TaskProfile, sites: int, older_sites
             "few epochs, the model may then be worse than with FedAvg: upgrade that agent"
         )
     elif is_short and _has_rounds_of_user(recipe, profile, sites):
-        remedy = "set train.total_epochs instead of the rounds and the epochs per round"
-        if profile.kind is InputKind.SCRIPT:
-            remedy = "leave the rounds and the epochs unset, because the script has its own epochs"
-        yield f"auto has only {recipe.rounds} rounds, so the model may learn less than on pooled data: {remedy}"
+        yield (
+            f"auto has only {recipe.rounds} rounds, so the model may learn less than on pooled data: leave the rounds "
+            "and the epochs per round unset. For a task or a clone, set train.total_epochs instead"
+        )
     if loop and loop.examples_per_step and recipe.rounds == 1:
         yield (
             f"the trainer's {loop.length} steps have too few rows for two rounds of {LEAST_ROWS:,}: give it "

@@ -49,7 +49,6 @@ def test_a_run_that_counts_on_its_rounds_keeps_them(settings: dict):
 def test_a_few_chosen_rounds_get_a_warning_whose_remedy_gives_sixteen(loop: dict):
     (warning,) = resolved({"rounds": 2}, **loop).provenance.warnings
     assert warning.startswith("auto has only 2 rounds")
-    assert ("the script has its own epochs" if loop else "set train.total_epochs instead") in warning
 
     recipe, provenance = resolved({} if loop else {"train": {"total_epochs": 2}}, **loop)
     assert (recipe.rounds, provenance.warnings) == (16, ())
@@ -64,6 +63,21 @@ def test_total_epochs_replace_the_codes_epochs_per_round(profile: TaskProfile, s
     settings = FEDAVG | {"strategy": {"name": strategy}, "train": {"total_epochs": 3}}
     recipe = resolve(Choices.of(parse_recipe(settings)), profile, sites=4).recipe
     assert recipe.rounds * recipe.train.epochs / recipe.rounds_per_epoch == 3
+
+
+@pytest.mark.parametrize("loop", [None, OwnLoop(length=500, unit="step")])
+def test_a_script_without_known_epochs_keeps_its_own_length(loop: OwnLoop | None):
+    profile = TaskProfile(kind=InputKind.SCRIPT, loop=loop, is_loaded=loop is not None)
+    recipe, provenance = resolve(Choices.of(parse_recipe(AUTO | {"train": {"total_epochs": 1}})), profile, sites=4)
+    assert recipe == resolve(Choices.of(parse_recipe(AUTO)), profile, sites=4).recipe
+    assert "ignores train.total_epochs" in provenance.warnings[0]
+    assert provenance.has_open_rounds == (loop is None)
+
+
+def test_rounds_that_cut_the_epochs_short_are_named():
+    (warning,) = resolved({"rounds": 15, "train": {"total_epochs": 30}}).provenance.warnings
+    assert "only 15 of its 30 epochs" in warning
+    assert resolved({"train": {"total_epochs": 30}}).recipe.rounds == 30
 
 
 def test_a_stored_recipe_resolves_to_itself_and_to_its_epochs_with_another_strategy():

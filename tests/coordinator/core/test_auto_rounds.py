@@ -9,7 +9,9 @@ from murmur.clients.site.terms import terms_of
 from murmur.protocol.errors import Conflict
 from murmur.protocol.features import AUTO_STRATEGY
 from murmur.protocol.messages import Kind, Total
-from murmur.protocol.recipes.clones import cloned_recipe
+from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.recipes.clones import cloned_recipe, values_to_repeat
+from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.tensors import Layout, read_layout
 from murmur.web.run.site_warnings import site_warnings
 
@@ -85,6 +87,21 @@ def test_a_finished_run_names_its_best_version_and_continues_by_whole_epochs(wor
     assert rounds_of_clone(rounds=9) == (9, 1)
     assert rounds_of_clone(train__total_epochs=8) == (16, 2)
     assert rounds_of_clone(strategy__name="fedavg") == (3, 1)
+
+
+def test_a_clone_with_total_epochs_has_the_rounds_that_its_original_lacked(world: World, sites: list[Agent]):
+    original = world.store.runs.view(start(world, **AUTO | {"rounds": 2, "train": {"epochs": 2}}))
+    assert "auto has only 2 rounds" in original.provenance.warnings[0]
+    recipe, provenance = service(world).preview(cloned_recipe(original, {"train__total_epochs": 4}), None)
+    assert (recipe.rounds, recipe.train.epochs, provenance.warnings) == (16, 1, ())
+
+
+def test_the_form_of_a_repeated_run_leaves_the_rounds_to_auto(world: World, sites: list[Agent]):
+    settings = {key: value for key, value in AUTO.items() if key != "rounds"}
+    run = service(world).start_run(parse_recipe({"name": "t", "task": "t"} | settings), None, by="ada")
+    values = values_to_repeat(world.store.runs.view(run), InputKind.TASK)
+    assert values["train"]["total_epochs"] == 2
+    assert "rounds" not in values
 
 
 @pytest.mark.release
