@@ -2,6 +2,7 @@
 
 import gc
 import tracemalloc
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -69,6 +70,7 @@ def test_pieces_give_the_same_version_and_manifest_with_a_fraction_of_the_memory
     monkeypatch.undo()
     for module in (aggregate, steps, server):
         monkeypatch.setattr(module, "PIECE", 1 << 14)
+    monkeypatch.setattr(steps, "mean_vector", partial(steps.mean_vector, chunk=1 << 14))
     pieces, peak_bytes = summed()
     assert (pieces.sha256, pieces.optimizer, pieces.manifest) == (whole.sha256, whole.optimizer, whole.manifest)
     assert pieces.facts == pytest.approx(whole.facts, rel=1e-3)
