@@ -206,6 +206,7 @@ _OPEN_PARTS = (  # assignments from which more is expected; in a masked round, t
     .where(assignment.c.state.in_(HELD), assignment.c.phase != "lost")
     .where(attempt.c.closed_at.is_(None), attempt.c.state != State.AGGREGATING)
     .where(or_(assignment.c.state != "uploaded", attempt.c.threshold > 0))
+    .order_by(assignment.c.id)
 )
 
 
