@@ -27,7 +27,8 @@ def test_a_task_equals_a_plain_loop_and_its_versions_are_ordinary_models(way: di
     history = simulate(sites(), **SETTINGS, **way)
     assert largest_difference(history.state_dict(), plain_auto()) < 1e-5
     assert b"control/" not in history.model.read_bytes()
-    assert not caplog.text
+    (warning,) = caplog.messages
+    assert warning.startswith("auto has only 3 rounds")
 
 
 def test_an_interrupted_run_continues(tmp_path: Path):
