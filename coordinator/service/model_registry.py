@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound
+from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_kinds import DeletedVersions
 from murmur.protocol.views import PrivacyView, RunView, VersionView
 from murmur.protocol.views.registry import LineageView
@@ -67,6 +69,12 @@ def lineage(store: Store, run: str, n: int) -> LineageView:
 
     version = versions[0]
     origin = store.registry.origin(run, n)
+    privacy = _privacy_spent(store, run_view, n)
+    if finished_recipe := store.reopening.finished_recipe(run, n):  # later rounds don't change a finished model's past
+        recipe = Recipe.model_validate(finished_recipe)
+        run_view = run_view.model_copy(update={"recipe": recipe, "rounds": recipe.rounds, "state": "finished"})
+        origin = origin._replace(recipe=sha256_hex(canonical_json(finished_recipe)))
+
     offer = store.offers.find(run_view.recipe.task_sha256) if run_view.recipe.task_sha256 else None
     return LineageView(
         version=version,
@@ -79,7 +87,7 @@ def lineage(store: Store, run: str, n: int) -> LineageView:
         origin=origin.version,  # the version of another run from which this run started, if any
         creator=origin.creator,
         metrics=store.runs.metrics(run, n, n),
-        privacy=_privacy_spent(store, run_view, n),
+        privacy=privacy,
         offer_requirements=offer.requirements if offer else None,
         offer_files=tuple(offer.files) if offer else (),
     )

@@ -70,7 +70,8 @@ class Reopening:
                     raise no_more_rounds(STOPPED_EARLY, run_id, last_version)
                 details |= _train_instead(transaction, run_id, last_round.n)
 
-            _set_running(transaction, run_id, _with_rounds_of(recipe, row.recipe), last_round.n)
+            stored_recipe = _with_length(row.recipe, recipe.rounds, recipe.train.total_epochs)
+            _set_running(transaction, run_id, stored_recipe, last_round.n)
             _mark_as_earlier_end(transaction, run_id, last_version)
             transaction.append_event("run", run_id, state="running", by=by, rounds=recipe.rounds)
             open_attempt(transaction, run_id, last_round.n, last_round.attempt + 1)
@@ -83,6 +84,19 @@ class Reopening:
             finishes = [facts for facts in connection.scalars(query) if facts.get(FINAL_STATE_KEY) == "finished"]
         return [facts["version"] for facts in finishes if "version" in facts]
 
+    def finished_recipe(self, run_id: str, n: int) -> dict[str, Any] | None:
+        """Return the stored recipe with which a run finished after version n; None unless it then got more rounds."""
+        ends = [last_version for last_version in self.finished_versions(run_id) if last_version >= n]
+        if not ends:
+            return None
+        with self._db.read() as connection:
+            stored_recipe = connection.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
+
+        recipe = Recipe.model_validate(stored_recipe)
+        rounds = min(ends)
+        total_epochs = rounds // recipe.rounds_per_epoch if recipe.train.total_epochs else 0
+        return _with_length(stored_recipe, rounds, total_epochs)
+
 
 def no_more_rounds(cause: str, run_id: str, last_version: int) -> Conflict:
     """Return the error for a run that can't get more rounds."""
@@ -92,11 +106,11 @@ def no_more_rounds(cause: str, run_id: str, last_version: int) -> Conflict:
     )
 
 
-def _with_rounds_of(recipe: Recipe, stored_recipe: dict[str, Any]) -> dict[str, Any]:
-    """Return a run's stored recipe with the length that `recipe` gives it."""
-    changed = stored_recipe | {"rounds": recipe.rounds}
-    if recipe.train.total_epochs:
-        changed["train"] = stored_recipe["train"] | {"total_epochs": recipe.train.total_epochs}
+def _with_length(stored_recipe: dict[str, Any], rounds: int, total_epochs: int) -> dict[str, Any]:
+    """Return a run's stored recipe with another length. `total_epochs` is 0 unless `auto` has divided its epochs."""
+    changed = stored_recipe | {"rounds": rounds}
+    if total_epochs:
+        changed["train"] = stored_recipe["train"] | {"total_epochs": total_epochs}
     return changed
 
 

@@ -108,6 +108,7 @@ class LineageView(View):
     """The origin of a version.
 
     Attributes:
+        run: If it finished and then got more rounds, its earlier versions keep the recipe and the state of that time.
         aliases: The names that point to it.
         contributors: The number of clients that are in it, through any round of its run.
         code: The SHA-256 of the task that made the run's first model; empty if it is unknown.

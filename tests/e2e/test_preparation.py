@@ -154,6 +154,10 @@ def test_an_admin_with_only_a_browser_gets_from_a_script_to_a_prediction(federat
         sites.begin("server", "coordinator", "serve", "--data", sites.data, "--port", federation.api.url.split(":")[-1])
         page.locator("h1:is([data-state=finished], [data-state=failed])").wait_for()
         assert "Computed from all sites' sums: classes, scaler." in page.inner_text("main")
+        page.get_by_text("More rounds…").click()
+        page.get_by_text("The script's loop was long enough for").wait_for()
+        assert f"has had {federation.api.runs()[0].rounds} rounds" in page.inner_text(".extend")
+        page.get_by_text("More rounds…").click()
 
         page.get_by_role("link", name=re.compile(r"^Version \d+$")).first.click()
         (colleague := tmp_path / "colleague").mkdir()

@@ -539,7 +539,7 @@ class Page:
 
 LOG_EVENTS = EVENT_KINDS - {"progress"}
 VERSION_EVENTS = frozenset(("model", "phase", "run"))
-RUN_HEAD = {"run_head": frozenset(("run", "phase"))}  # on every tab of a run
+RUN_HEAD = {"run_head": frozenset(("run", "phase")), "run_length": frozenset(("run",))}  # on every tab of a run
 RUN_FRAGMENTS = RUN_HEAD | {
     "run_notices": ROUND_EVENTS,
     "run_curve": VERSION_EVENTS,

@@ -164,7 +164,7 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         ("code", _describe_code(lineage)),
     ]
     if lineage.manifest:
-        rows.append(("manifest of the round", f"SHA-256 `{lineage.manifest}`, checked by `murmur audit verify`"))
+        rows.append(("manifest of the round", f"SHA-256 `{lineage.manifest}`, checked by `murmur audit verify FILE`"))
 
     yield from _markdown_table(("", ""), rows)
 

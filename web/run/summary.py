@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -135,6 +136,14 @@ def position(detail: RunDetail) -> tuple[str, str]:
     if current and current.kind == "evaluate" and not _measures_for_training(run):
         return _("Final evaluation"), _("after {rounds}", rounds=many(run.round, "round"))
     return _("Round {n}", n=min(run.round + 1, run.rounds)), _("of {n}", n=run.rounds)
+
+
+def rounds_of_script(run: RunView) -> int:
+    """Return the most rounds for which a script's loop was long enough at the start; 0 if that is unknown."""
+    loop = run.provenance.profile.loop if run.provenance else None
+    if loop is None or loop.length is None:
+        return 0
+    return math.ceil(loop.length / run.recipe.train.epochs) * run.recipe.rounds_per_epoch
 
 
 def describe_creator(round: RoundView | None) -> str:

@@ -75,7 +75,9 @@ def test_a_finished_run_names_its_best_version_and_continues_by_whole_epochs(wor
 
     with pytest.raises(Conflict, match="name a multiple"):
         service(world).resume_run(run, "ada", 7)
+    finished = service(world).lineage(run, 6)
     service(world).resume_run(run, "ada", 9)
+    assert service(world).lineage(run, 6).recipe == finished.recipe
     continued = world.store.runs.view(run)
     assert (continued.recipe.rounds_per_epoch, continued.recipe.train.total_epochs) == (3, 3)
 

@@ -6,6 +6,7 @@ from murmur.coordinator.service.client_models import contributed_version
 from murmur.privacy.verification import verify
 from murmur.protocol.errors import Conflict, NotFound, OperatorError
 from murmur.protocol.messages import Failure
+from murmur.web.run.model_card import model_card
 from murmur.web.text.events import describe_event
 
 from ..harness import MASKED, PLAIN, SQLITE_IN_CI, Agent, World, masked_round, plain_round, service
@@ -58,6 +59,22 @@ def test_a_resumed_run_ends_like_an_uninterrupted_one(world: World, agents: list
     manifests = [*exported, *world.store.manifests.texts(run)]
     for order in (manifests, manifests[::-1]):
         assert verify({str(n): text for n, text in enumerate(order)}).ok
+
+
+def test_more_rounds_leave_the_lineage_of_the_finished_versions_alone(world: World, agents: list[Agent]):
+    run = world.start(**ADAM, rounds=1)
+    play(world, agents, 1, 0)
+    before = service(world).lineage(run, 1)
+    service(world).resume_run(run, "ada", 3)
+    play(world, agents, 1)
+    fail(world, agents)
+    fail(world, agents)
+
+    after = service(world).lineage(run, 1)
+    assert (after.recipe, after.run.recipe) == (before.recipe, before.run.recipe)
+    assert model_card(after) == model_card(before)
+    assert "round 2 of 3" in model_card(service(world).lineage(run, 2))
+    assert "it failed" in model_card(service(world).lineage(run, 2))
 
 
 def test_sites_keep_the_finished_model_while_a_run_gets_more_rounds(world: World, agents: list[Agent]):
