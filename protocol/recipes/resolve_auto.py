@@ -23,9 +23,11 @@ class OlderSites(NamedTuple):
 
 def ignores_total_epochs(choices: Choices, profile: TaskProfile) -> bool:
     """Return whether they are named for a script that counts steps, or whose loop no site has reported yet."""
-    counts_epochs = profile.loop is not None and profile.loop.unit == "epoch"
-    has_own_length = profile.kind is InputKind.SCRIPT and not counts_epochs and "rounds" not in choices.decided
-    return has_own_length and choices.value("train.total_epochs") > 0
+    if profile.kind is not InputKind.SCRIPT or not choices.value("train.total_epochs"):
+        return False
+    if profile.loop:
+        return profile.loop.unit == "step"
+    return "rounds" not in choices.decided  # a clone has both, and only its epochs say what its rounds mean
 
 
 def with_a_round_for_each_epoch(choices: Choices) -> Choices:
