@@ -179,7 +179,8 @@ def test_a_trainer_repeats_its_epochs_within_its_schedule(name: str, tmp_path: P
     stretched = rates_with("auto")
     assert len(stretched) >= 17
     assert [rate for rate, _ in groupby(stretched)] == rates
-    assert not [record for record in caplog.records if record.name.startswith("murmur")]
+    (warning,) = [record.message for record in caplog.records if record.name.startswith("murmur")]
+    assert warning.startswith("auto has only 3 rounds")
 
 
 @pytest.mark.release
