@@ -71,7 +71,8 @@ def test_a_loader_that_the_loop_creates_equals_a_plain_loop(caplog):
         "in loader:", "in DataLoader(dataset, 4, True):"
     )
     assert largest_difference(run(source).state_dict(), plain_auto()) < 1e-5
-    assert not caplog.text
+    (warning,) = caplog.messages
+    assert warning.startswith("auto has only 3 rounds")
 
 
 @pytest.mark.release
