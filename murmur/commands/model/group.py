@@ -115,7 +115,7 @@ def pull(
     with exit_on_error(), connected(data) as client:
         view = find_version(client, version)
         client.pull(view.sha256, to)
-        _warn_if_outdated(client, view.run)
+        _warn_if_outdated(client, view.run, view.n)
 
     if json_:
         return print_json({"file": str(to), "sha256": view.sha256, "run": view.run, "version": view.n})
@@ -139,7 +139,7 @@ def promote(
 
     with exit_on_error(), connected(data) as client:
         view = find_version(client, version)
-        _warn_if_outdated(client, view.run)
+        _warn_if_outdated(client, view.run, view.n)
         change = client.promote(view.run, view.n, alias)
         previous = change.before or change.version  # a new alias has no previous version
         new_sites = client.lineage(change.version.run, change.version.n).sites
@@ -289,12 +289,12 @@ model.command()(evaluate)
 model.command()(ask)
 
 
-def _warn_if_outdated(client: Client, run_id: str) -> None:
-    """Warn of a run that has failed, and of a study's result that a later change has outdated."""
+def _warn_if_outdated(client: Client, run_id: str, n: int) -> None:
+    """Warn of a failed run's unfinished version, and of a study's result that a later change has outdated."""
     from murmur.protocol.errors import NotFound
     from murmur.protocol.run_kinds import RunKind
 
-    run = client.run(run_id, rounds=0).run
+    run = client.lineage(run_id, n).run
     if run.state == "failed":
         err.print(plain(f"The run {run_id} has failed, so its model is unfinished."), style="yellow", soft_wrap=True)
     if run.recipe.run_kind is not RunKind.ANALYSIS or run.state != "finished":

@@ -1,7 +1,10 @@
 """Ended runs continue from their last version."""
 
+from unittest.mock import Mock
+
 import pytest
 
+from murmur.commands.model.group import _warn_if_outdated
 from murmur.coordinator.service.client_models import contributed_version
 from murmur.privacy.verification import verify
 from murmur.protocol.errors import Conflict, NotFound, OperatorError
@@ -61,7 +64,9 @@ def test_a_resumed_run_ends_like_an_uninterrupted_one(world: World, agents: list
         assert verify({str(n): text for n, text in enumerate(order)}).ok
 
 
-def test_more_rounds_leave_the_lineage_of_the_finished_versions_alone(world: World, agents: list[Agent]):
+def test_more_rounds_leave_the_lineage_of_the_finished_versions_alone(
+    world: World, agents: list[Agent], capsys: pytest.CaptureFixture[str]
+):
     run = world.start(**ADAM, rounds=1)
     play(world, agents, 1, 0)
     before = service(world).lineage(run, 1)
@@ -75,6 +80,12 @@ def test_more_rounds_leave_the_lineage_of_the_finished_versions_alone(world: Wor
     assert model_card(after) == model_card(before)
     assert "round 2 of 3" in model_card(service(world).lineage(run, 2))
     assert "it failed" in model_card(service(world).lineage(run, 2))
+
+    client = Mock(lineage=service(world).lineage)
+    _warn_if_outdated(client, run, 1)
+    assert capsys.readouterr().err == ""
+    _warn_if_outdated(client, run, 2)
+    assert "its model is unfinished" in capsys.readouterr().err
 
 
 def test_sites_keep_the_finished_model_while_a_run_gets_more_rounds(world: World, agents: list[Agent]):
