@@ -19,6 +19,7 @@ from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.recipes.resolve import Resolved
 from murmur.protocol.recipes.sites import profile_at_sites, resolve_for_sites, sites_with_task
 from murmur.protocol.views import OVER, RunDetail
+from murmur.run_stops import stop_unless_over
 from murmur.run_waits import watch_aloud
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent
 from murmur.simulation.search.search import Pruned, RunningTrial
@@ -80,7 +81,7 @@ class CoordinatorTrials:
         """Start a trial's run or find it again, follow it to its end, and return the metrics of its final version.
 
         Raises:
-            Pruned: The reported metrics show that the trial should end early. Its run has been stopped.
+            Pruned: The reported metrics show that the trial should end early. Its run is over.
             OperatorError: The run failed, or someone else stopped it.
         """
         run = attempt.get_attribute("run") or self._start(attempt)
@@ -88,7 +89,7 @@ class CoordinatorTrials:
             while new_run := self._follow(attempt, run):
                 run = new_run
         except Pruned:
-            self._client.stop_run(run)
+            stop_unless_over(self._client, run)
             self._record_cost(attempt, self._client.run(run))
             raise
 
@@ -109,8 +110,7 @@ class CoordinatorTrials:
             if event.kind == "model" or is_commit:
                 self._report_progress(attempt, self._client.run(run))
             elif event.why.code in _NEEDS_OTHER_MODEL and self._replaces_model_of(attempt, run):
-                if not self._client.run(run, rounds=0).run.over:
-                    self._client.stop_run(run)
+                stop_unless_over(self._client, run)
                 return self._start(attempt)
         return ""
 

@@ -19,7 +19,7 @@ import torch
 
 from murmur.privacy.dp import release
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
-from murmur.protocol.errors import OperatorError, Unavailable
+from murmur.protocol.errors import Conflict, OperatorError, Unavailable
 from murmur.protocol.recipe import Recipe, load_recipe
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.recipes.sites import resolve_for_sites
@@ -257,6 +257,18 @@ def test_trials_are_runs_on_a_coordinator_and_the_pruned_ones_are_stopped(tmp_pa
     assert {t.run for t in found.trials} == set(client.started) and len(client.started) == 8
     assert client.stopped == [t.run for t in found.trials if t.state == "pruned"] != []
     assert len({r.name for r in client.started.values()}) == 8
+
+
+def test_a_pruned_trial_does_not_fail_if_its_run_has_just_finished(tmp_path: Path):
+    class Quick(Runs):
+        def stop_run(self, run: str) -> None:
+            self.version = self.started[run].rounds
+            raise Conflict("the run is finished")
+
+    in_time = on_coordinator(Runs(), tmp_path / "in-time")
+    too_late = on_coordinator(Quick(), tmp_path / "too-late")
+    assert told(too_late) == told(in_time)
+    assert {trial.state for trial in too_late.trials} == {"complete", "pruned"}
 
 
 def test_epsilon_of_runs_counts_the_sums_that_the_coordinator_took(tmp_path: Path):

@@ -330,9 +330,10 @@ def _load_recipe(file: Path | None, changes: dict[str, Any], sites: int, name: s
 
 def _stop_open_runs(federation: LocalFederation) -> None:
     """Stop the runs that an earlier `up` left unfinished, because the task may have changed since."""
+    from murmur.run_stops import stop_unless_over
+
     for run in federation.client.runs():
-        if run.state in ("running", "paused"):
-            federation.client.stop_run(run.id)
+        if run.state in ("running", "paused") and stop_unless_over(federation.client, run.id):
             out.print(f"Stopped the unfinished run {plain(run.id)}.", soft_wrap=True)
 
 

@@ -88,6 +88,7 @@ def _evaluate(client: Client, start: Callable[[], str], replaceable: set[str]) -
     If one of the `replaceable` sites goes away meanwhile, the coordinator chooses the sites again.
     """
     from murmur.protocol.reasons import Why
+    from murmur.run_stops import stop_unless_over
     from murmur.run_waits import watch_aloud
     from murmur.web.paper.evaluation import notes_on_sites
 
@@ -103,9 +104,8 @@ def _evaluate(client: Client, start: Callable[[], str], replaceable: set[str]) -
         gone = replaceable & {
             wait.client for wait in detail.waits if wait.why.code in (Why.OFFLINE, Why.AGENT_SHUT_DOWN)
         }
-        if gone and not detail.run.over:
+        if gone and stop_unless_over(client, run):
             err.print(f"{', '.join(sorted(gone))} went offline, so the sites are chosen again.")
-            client.stop_run(run)
             return _evaluate(client, start, replaceable - gone)
     return client.evaluation(run)
 

@@ -18,6 +18,7 @@ from murmur.protocol.messages import Poll
 from murmur.protocol.questions import FitQuestion
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.views.roles import Account, Role
+from murmur.run_stops import stop_unless_over
 from murmur.study.browser import BrowserStudies
 from murmur.web.study_work import Proposal
 
@@ -173,6 +174,16 @@ def test_another_researcher_changes_nothing_of_a_run(app: FastAPI, parts: Parts,
     by_page = page(app, "otto").post(f"/runs/hers/{action}", data={"a": "b"})
     for response in (by_api, by_page):
         assert response.status_code == 403 and "the run hers belongs to rhea" in response.text
+
+
+def test_a_command_accepts_that_a_run_is_over_but_not_that_it_may_not_stop_it(app: FastAPI, parts: Parts):
+    with pytest.raises(NotAllowed):
+        stop_unless_over(api(app, "otto"), "hers")
+
+    rhea = api(app, "rhea")
+    assert stop_unless_over(rhea, "hers")
+    assert rhea.run("hers").run.state == "stopped"
+    assert not stop_unless_over(rhea, "hers")
 
 
 def test_the_owner_deletes_her_run_and_its_files(app: FastAPI, parts: Parts):
