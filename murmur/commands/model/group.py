@@ -19,7 +19,7 @@ from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur import Client
-    from murmur.protocol.views.registry import AliasView
+    from murmur.protocol.views.registry import AliasView, LineageView
 
 model = typer.Typer(
     help="List, download, promote and export model versions.", no_args_is_help=True, suggest_commands=False
@@ -115,7 +115,7 @@ def pull(
     with exit_on_error(), connected(data) as client:
         view = find_version(client, version)
         client.pull(view.sha256, to)
-        _warn_if_outdated(client, view.run, view.n)
+        _warn_if_outdated(client, client.lineage(view.run, view.n))
 
     if json_:
         return print_json({"file": str(to), "sha256": view.sha256, "run": view.run, "version": view.n})
@@ -139,10 +139,11 @@ def promote(
 
     with exit_on_error(), connected(data) as client:
         view = find_version(client, version)
-        _warn_if_outdated(client, view.run, view.n)
+        lineage = client.lineage(view.run, view.n)
+        _warn_if_outdated(client, lineage)
         change = client.promote(view.run, view.n, alias)
         previous = change.before or change.version  # a new alias has no previous version
-        new_sites = client.lineage(change.version.run, change.version.n).sites
+        new_sites = lineage.sites
         old_sites = client.lineage(previous.run, previous.n).sites
 
     # These are the sites that measured each version; empty if they are unknown.
@@ -289,18 +290,18 @@ model.command()(evaluate)
 model.command()(ask)
 
 
-def _warn_if_outdated(client: Client, run_id: str, n: int) -> None:
+def _warn_if_outdated(client: Client, lineage: LineageView) -> None:
     """Warn of a failed run's unfinished version, and of a study's result that a later change has outdated."""
     from murmur.protocol.errors import NotFound
     from murmur.protocol.run_kinds import RunKind
 
-    run = client.lineage(run_id, n).run
+    run = lineage.run
     if run.state == "failed":
-        err.print(plain(f"The run {run_id} has failed, so its model is unfinished."), style="yellow", soft_wrap=True)
+        err.print(plain(f"The run {run.id} has failed, so its model is unfinished."), style="yellow", soft_wrap=True)
     if run.recipe.run_kind is not RunKind.ANALYSIS or run.state != "finished":
         return
     with suppress(NotFound):  # without its study or its last version, there is nothing to compare
-        for warning in client.study(run.recipe.task).result(run_id).history_warnings:
+        for warning in client.study(run.recipe.task).result(run.id).history_warnings:
             err.print(plain(warning), style="yellow", soft_wrap=True)
 
 

@@ -81,10 +81,10 @@ def test_more_rounds_leave_the_lineage_of_the_finished_versions_alone(
     assert "round 2 of 3" in model_card(service(world).lineage(run, 2))
     assert "it failed" in model_card(service(world).lineage(run, 2))
 
-    client = Mock(lineage=service(world).lineage)
-    _warn_if_outdated(client, run, 1)
+    client = Mock()
+    _warn_if_outdated(client, service(world).lineage(run, 1))
     assert capsys.readouterr().err == ""
-    _warn_if_outdated(client, run, 2)
+    _warn_if_outdated(client, service(world).lineage(run, 2))
     assert "its model is unfinished" in capsys.readouterr().err
 
 
