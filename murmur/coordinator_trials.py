@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from murmur.client import Client
 from murmur.privacy.dp.plan import event_of
@@ -14,7 +14,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.preparation import ValuesRequest
 from murmur.protocol.reasons import Reason, Why, read
-from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipes.choices import request_values
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.recipes.resolve import Resolved
 from murmur.protocol.recipes.sites import profile_at_sites, resolve_for_sites, sites_with_task
@@ -40,6 +41,11 @@ class WithoutValues(NamedTuple):
 FirstModels = Callable[[Recipe], AbstractContextManager[Path | WithoutValues]]
 
 
+def model_of_sites(_recipe: Recipe) -> AbstractContextManager[WithoutValues]:
+    """Leave each trial's first model to the sites."""
+    return nullcontext(WithoutValues(None, ValuesRequest()))
+
+
 class CoordinatorTrials:
     """A search's backend that runs trials one after the other on a coordinator, and stops pruned ones.
 
@@ -56,8 +62,11 @@ class CoordinatorTrials:
         first_model: FirstModels,
         search_name: str,
         profile: Callable[[Recipe], TaskProfile | None] | None = None,
+        arguments: Mapping[str, Any] | None = None,
     ) -> None:
+        """`arguments` are those that a script gets in every trial."""
         self._client = client
+        self._arguments = {**(arguments or {})}
         self._first_model = first_model
         self._search_name = search_name
         self._profile = profile
@@ -66,6 +75,7 @@ class CoordinatorTrials:
 
     def resolve(self, recipe: Recipe) -> Resolved:
         """Return the settings with which a trial would run."""
+        recipe = _with_arguments(recipe, self._arguments)
         return resolve_for_sites(recipe, self._client.clients(), self._profile_of(recipe))
 
     def _profile_of(self, recipe: Recipe) -> TaskProfile | None:
@@ -183,7 +193,11 @@ class CoordinatorTrials:
         profile = self._profile_of(recipe) or profile_at_sites(recipe, sites_with_task(recipe, clients))
         expected = resolve_for_sites(recipe, clients, profile).recipe
         stored = expected.model_copy(update={"description": "", "tags": ()})
-        same_runs = (run for run in self._client.runs(name=recipe.name) if run.recipe == stored)
+        request = request_values(recipe)  # the sites may have completed the stored recipe
+        runs = self._client.runs(name=recipe.name)
+        same_runs = (
+            run for run in runs if run.recipe == stored or (run.provenance and run.provenance.request == request)
+        )
         if active_id := next((run.id for run in same_runs if run.state not in OVER), None):
             return active_id
         with self._first_model(recipe) as first:
@@ -194,7 +208,8 @@ class CoordinatorTrials:
         """Return the recipe of a trial's run."""
         name = f"{attempt.recipe.name[:30]}.{_slugify(self._search_name)[:24]}.{attempt.n}"
         # Setting the seed explicitly keeps it the same in all trials; otherwise the coordinator may choose one.
-        return attempt.recipe.model_copy(update={"name": name, "seed": attempt.recipe.seed + seed_offset})
+        recipe = _with_arguments(attempt.recipe, self._arguments | attempt.script_arguments)
+        return recipe.model_copy(update={"name": name, "seed": recipe.seed + seed_offset})
 
     def _report_progress(self, attempt: RunningTrial, detail: RunDetail) -> None:
         """Give the trial its privacy cost and the metrics of all trained versions, which may raise `Pruned`."""
@@ -208,6 +223,10 @@ class CoordinatorTrials:
         """Store the run's cost in client-level privacy with the trial: one event for each round that it has spent."""
         if detail.run.privacy and attempt.recipe.dp.of_clients and detail.run.privacy.spent:
             attempt.spend({ALL_CLIENTS: (event_of(attempt.recipe.dp),) * detail.run.privacy.spent})
+
+
+def _with_arguments(recipe: Recipe, arguments: Mapping[str, Any]) -> Recipe:
+    return parse_recipe(request_values(recipe) | {"args": arguments}) if arguments else recipe
 
 
 def _metrics_of_version(detail: RunDetail, version: int) -> dict[str, float]:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 from murmur.client import Client
-from murmur.coordinator_trials import CoordinatorTrials, FirstModels
+from murmur.coordinator_trials import CoordinatorTrials, FirstModels, model_of_sites
 from murmur.privacy.dp.plan import event_of
+from murmur.protocol.arguments import is_value
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.metrics import default_metric, parse_metric
@@ -62,7 +64,7 @@ def tune(
         recipe: A recipe file, a folder with one, or its values. Its table [tune] can have the settings below.
         federation: As for `simulate`, with `clients` and `options`; by default, the recipe's folder.
         space: Values by dotted name: "1e-3..1e-1:log", "8..64:8", a list of choices, or one value for all trials.
-            In a simulation, "args.lr" stands for a script's own argument --lr.
+            "args.lr" stands for a script's own argument --lr.
         metric: "accuracy", "loss", or with a direction "name:min" or "name:max".
         trials: The number of trials, including those of earlier calls; by default one for each point of a grid, or 20.
         seed: The seed of the search; by default the recipe's.
@@ -87,11 +89,13 @@ def tune(
     values, recipe_folder = read_recipe_values(recipe)
     tune_table = _validate_tune_table(values.pop("tune", {}))
     # With dotted names, each of the caller's entries replaces only that entry of the file.
-    flat_space = _flatten(tune_table.get("space", {})) | _flatten(space or {})
+    of_recipe = _flatten({"args": values.pop("args", {})})
+    flat_space = of_recipe | _flatten(tune_table.get("space", {})) | _flatten(space or {})
     # Ranges and lists are searched. Single values are applied to the recipe's values.
     search_space, base_values = parse_space(flat_space, values)
     base_recipe = parse_recipe(dict(base_values))
     first_point = {key: dimension.boundary_values[0] for key, dimension in search_space.items()}
+    fixed_arguments = script_arguments({key: value for key, value in flat_space.items() if key not in search_space})
 
     backend: SimulatedTrials | CoordinatorTrials
     if coordinator is not None:
@@ -100,16 +104,14 @@ def tune(
                 'with dp.mode = "local", every site has its own ledger and budget: leave out the search\'s '
                 "budget, or simulate"
             )
-        if first_model is None:
+        if first_model is None and not script_arguments(flat_space):
             raise OperatorError("runs on a coordinator need a first model: use first_model, --task or --init")
-        if script_arguments(flat_space):
-            raise OperatorError("each site gives its script its own arguments: vary them in a simulation")
-        backend = CoordinatorTrials(coordinator, first_model, Path(folder).resolve().name, profile)
+        search_name = Path(folder).resolve().name
+        backend = CoordinatorTrials(coordinator, first_model or model_of_sites, search_name, profile, fixed_arguments)
     else:
         source = federation if federation is not None else recipe_folder
         if source is None:
             raise OperatorError("name a federation to simulate, as for murmur.simulate")
-        fixed_arguments = script_arguments({key: flat_space[key] for key in flat_space.keys() - search_space.keys()})
         if isinstance(source, str) and names_code(source):  # before it gets arguments that it may not take
             require_effect(InputKind.of(source), search_space)
         load = partial(_load_federation, source, clients, {**(options or {}), **fixed_arguments}, base_recipe)
@@ -128,9 +130,10 @@ def tune(
         return argument if argument is not None else tune_table.get(name, default)
 
     searched_metric = choose_setting("metric", metric, _default_metric(resolved))
-    if coordinator is not None and "metrics" not in search_space:  # before sites work in vain
+    awaits_metrics = resolved.provenance.profile.kind is InputKind.SCRIPT and not resolved.provenance.profile.is_loaded
+    if coordinator is not None and "metrics" not in search_space and not awaits_metrics:  # before sites work in vain
         _require_measured(searched_metric, base_recipe)
-    return search(
+    result = search(
         base_values,
         search_space,
         backend,
@@ -143,6 +146,9 @@ def tune(
         on_start=on_start,
         on_trial=on_trial,
     )
+    best_arguments = fixed_arguments | script_arguments(result.best.params if result.best else {})
+    args = {name: value for name, value in best_arguments.items() if is_value(value)}  # a recipe has no switches
+    return replace(result, recipe={**result.recipe, "args": args}) if args else result
 
 
 def _cost_of_app(resolved: Resolved) -> dict[str, Any]:
@@ -258,7 +264,7 @@ class SimulatedTrials:
         """Return the settings with which a trial would run."""
         from murmur.simulation.resolve_recipe import resolve_recipe
 
-        federation = self._federation.with_task_options(recipe.task_options)
+        federation = self._federation.with_task_options(recipe.code_options)
         with federation.returning_modules():
             return resolve_recipe(recipe, federation, secure=_masks_of(recipe))
 

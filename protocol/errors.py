@@ -44,7 +44,8 @@ class MurmurError(Exception):
         status: Its HTTP status.
         title: A short description of this kind of error.
         detail: The message; the title if none was given.
-        facts: Further values for the problem document, from the constructor's keyword arguments.
+        facts: Further values for the problem document, from the constructor's keyword arguments. At a site, `public`
+            replaces the message for the coordinator, and `summary` only says what kind of error it is.
     """
 
     code: ClassVar[str] = "error"

@@ -23,6 +23,9 @@ KEPT_WORK = "kept_work"  # keeps training when an attempt ends, and sends the sa
 ONE_SUM = "one_sum"  # has the variants of SCAFFOLD and `auto` in `methods`
 PREPARES = "prepares"  # gets shared values for a first model, and compares that with the other sites'
 COUNT = "count"  # counts its examples before round 1, follows a timetable, and sends metrics with open names
+# An agent lists this one in `AgentInfo.features`, because the header is full. Without it, a site has no open arguments,
+# evaluates each model with its current code, and can't describe a script without sending a model.
+RUN_CODE = "run_code"
 
 
 class Introduction(NamedTuple):
@@ -57,6 +60,10 @@ OLDER_AGENTS = {
 }
 FEATURES = ",".join(OLDER_AGENTS)  # every agent of this release has these
 MAX_HEADER_CHARS = 200  # coordinators ignore the rest of an agent's list
+
+
+def has_run_code(info: Mapping[str, Any]) -> bool:
+    return RUN_CODE in info.get("features", ())
 
 
 def lacks(info: Mapping[str, Any], feature: str) -> bool:

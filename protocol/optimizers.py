@@ -49,10 +49,10 @@ def check_optimizer(name: str, options: Iterable[str], key: str) -> None:
         key: The recipe's key that names the optimizer, for the message.
     """
     if name not in OPTIMIZERS:
-        raise OperatorError(f"{key}: {why_unusable(name, OPTIMIZERS)}")
+        raise OperatorError(f"{key}: {why_unusable(name, OPTIMIZERS)}").without_data()
     if unknown := sorted({*options} - {*OPTIMIZERS[name]}):
         hint = suggest_names(unknown[0], sorted(OPTIMIZERS[name]))
-        raise OperatorError(f"{key}_options: torch.optim.{name} has no option {unknown[0]!r}{hint}")
+        raise OperatorError(f"{key}_options: torch.optim.{name} has no option {unknown[0]!r}{hint}").without_data()
 
 
 def why_unusable(name: str, known: Iterable[str]) -> str:

@@ -3,7 +3,8 @@
     1. The sites start the code. If one lacks a value of `murmur.shared`, a *run of values* computes them all.
     2. For `auto`, they add up their examples (`privacy.counting`). A script may need the total to build its schedule.
     3. They build the model. If it may describe its site, as a script's may, they compare theirs (`privacy.equality`).
-    4. One site, the *judge*, learns the result. It sends its model if all are the same.
+    4. One site, the *judge*, learns the result. It sends its model if all are the same, with its epochs and metrics. A
+       run that continues from a stored model only asks for these.
 
 A run of values is named after the run that it prepares: heart-1a2b3c4d.1 is the first of heart-1a2b3c4d.
 """
@@ -82,6 +83,7 @@ class Preparation(Section):
         may_compare: Whether the site can ask for a comparison.
         counting: The terms of this attempt, if it counts.
         has_model: Whether the run has its version 0 with its values, and only lacks the count.
+        has_weights: Whether the starter has given the first weights, so that the judge only reports its settings.
     """
 
     values: str = Field(default="", max_length=MAX_BYTES)
@@ -89,6 +91,7 @@ class Preparation(Section):
     comparison: Comparison | None = None
     counting: Counting | None = Field(default=None, exclude_if=lambda terms: terms is None)
     has_model: bool = Field(default=False, exclude_if=lambda has_model: not has_model)
+    has_weights: bool = Field(default=False, exclude_if=lambda has_weights: not has_weights)
 
     @property
     def asks_for_share(self) -> bool:

@@ -125,6 +125,15 @@ class Why(Enum):
     CODE_NOT_OFFERED = "its task only runs offered code; start the run with --offer, or pin an offer's whole hash"
     OFFERS_CLOSED = "its task is not open to offered code"
     AGENT_TOO_OLD = "upgrade needed: its agent can't check the task's code or set its options"
+    ARGUMENT_CLOSED = "its staff have not opened the script's argument {name}: ask them to run `{command}`"
+    CODE_NOT_KEPT = (
+        "it lacks the code {code} that has trained {version}: install that code there once, or measure with today's "
+        "code by `murmur model evaluate --any-code`"
+    )
+    CODE_WITHDRAWN = (
+        "its staff have withdrawn the code {code} that has trained {version}: ask them to accept it again, or measure "
+        "with today's code by `murmur model evaluate --any-code`"
+    )
     NO_TRAINING_DATA = "it has only test data"
     SUSPENDED = "suspended by {by}"
     OFFLINE = "its agent is offline"
@@ -192,6 +201,7 @@ class Why(Enum):
     )
     NOT_MEASURED = "the last version has no metrics, because with an earlier sum they could reveal those of {clients}"
     MORE_ROUNDS = "the run got more rounds after this evaluation"
+    MORE_ROUNDS_FAILED = "its further rounds have failed, so it ends with version {n}: {why}"
     NO_EXAMPLES = "the cohort trained on no example"
     STEP_DIVERGED = "the server's step makes {name!r} infinite or NaN: lower server_lr or train.lr"
     ROUND_FAILED = "round {n} failed {attempts} times (cohort.attempts), the last time because {why}"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
+from .arguments import MAX_ARGUMENTS, UsedArguments
 from .messages import Message
 
 SHORT_DIGITS = 12  # of a hash that people read
@@ -16,6 +17,18 @@ class RanCode(Message):
     """The code that a site's trainer had loaded for a job. An agent sends it before the update, if it is news."""
 
     code: str = Field(pattern=r"^[0-9a-f]{64}:.{0,200}$")
+
+
+class RanWith(Message):
+    """What else a run should know about a site's job. An agent sends it before its first update, and after a change.
+
+    Attributes:
+        arguments: The numbers and choices of its script.
+        has_shrunk: Whether its training data has less than half the examples that it had recently.
+    """
+
+    arguments: UsedArguments = Field(default={}, max_length=MAX_ARGUMENTS)
+    has_shrunk: bool = False
 
 
 def digest_of(code: str) -> str:

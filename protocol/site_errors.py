@@ -10,6 +10,7 @@ from .messages import Message
 from .views.base import View
 
 MAX_CHARACTERS = 8000
+SEE_SITE = "the site's staff can send the error from their page"
 
 
 class ErrorText(Message):

@@ -18,13 +18,13 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from murmur.aggregation.algorithm.installed import digest, installed
 from murmur.engine.machine.fork_server import ForkServer, use_fork_server
-from murmur.engine.task.task_code import task_code
 from murmur.protocol.algorithms import header_entry
 from murmur.protocol.errors import (
     BadRequest,
@@ -38,12 +38,13 @@ from murmur.protocol.errors import (
     TooLate,
     Unavailable,
 )
-from murmur.protocol.messages import AgentInfo, Assignment, Poll, TrainDefaults
-from murmur.protocol.offers import OPEN
+from murmur.protocol.features import RUN_CODE
+from murmur.protocol.messages import Assignment, Poll, Progress, TrainDefaults, Work
 from murmur.protocol.system import logs
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.folders import require_writable
 from murmur.protocol.system.locks import try_lock, unlock
+from murmur.protocol.task_references import OFFERS
 
 from ..flower_defaults import app_runs
 from ..identity import load_identity
@@ -58,7 +59,7 @@ from ..site.prepared_data import cache_option
 from ..site.stop_switch import refusal
 from ..trainer.multi_node import Nodes
 from ..trainer.trainer import Trainer
-from .agent_state import AgentState, JobRunner
+from .agent_state import AgentState
 from .catching_up import CatchingUp
 from .conversation import Conversation
 from .coordinator_api import Link
@@ -68,6 +69,8 @@ from .first_start import enrol_once
 from .last_rounds import LastRounds
 from .moving import Moving
 from .studies import table_options
+from .task_reports import installed_codes, open_arguments
+from .task_trainer import MakeTrainer, ManagedTrainer, TaskTrainer
 from .totals_answers import OwnAnswer
 from .trainings import Trainings, has_ended
 from .work_folders import work_digest
@@ -84,20 +87,6 @@ MAX_POLL_PAUSE_S = 3600.0
 SWITCH_S = 0.5  # between two checks of the site's stop switch
 IDLE_S = 60.0  # after its last job, a trainer gives its GPU memory back, unless a script waits for its next round
 FAREWELL_S = 3.0  # for reporting unfinished work at the end
-
-
-class ManagedTrainer(JobRunner, Protocol):
-    """A trainer that the agent also starts and closes."""
-
-    @property
-    def paused_run(self) -> str | None: ...
-
-    def warm(self) -> None: ...
-
-    def close(self) -> None: ...
-
-
-MakeTrainer = Callable[[str, TaskEntry], ManagedTrainer]
 
 
 class _ActiveConversation(NamedTuple):
@@ -121,7 +110,6 @@ class Agent:
             OperatorError: The directory does not belong to an enrolled client, or another agent uses it or its working
                 folder.
         """
-        self.settings = settings
         identity = load_identity(settings.key_file)
         self._lock = _lock(settings.directory / "agent.lock")
         self._workdir_lock = claim_workdir(settings)
@@ -144,13 +132,14 @@ class Agent:
         if settings.machines:
             secret = secret_of_agent(settings.directory)
             self._machines = Roster(settings.machines, settings.machines_port, settings.workdir, secret=secret)
-        make_trainer = make_trainer or self._make_trainer
-        self._trainers: Mapping[str, ManagedTrainer] = {
-            name: make_trainer(name, entry) for name, entry in settings.tasks.items()
-        }
+        self._create_trainer = make_trainer or self._make_trainer
+        self._trainers: Mapping[str, TaskTrainer] = {}  # it is replaced when it grows, because threads loop over it
+        self._add_trainers()
         self._info = agent_info(settings)
         self._polls_carry_mappings = bool(self.settings.studies)
         self._polls_carry_code_hashes = True
+        self._polls_carry_arguments = True
+        self._polled_tasks: dict[str, Any] | None = None  # what the current poll says about them
         port = settings.site.port
         self.page = SitePage(self._site, port) if port != "off" else None
 
@@ -161,6 +150,11 @@ class Agent:
         self._stopped = threading.Event()
         self._waiting_for_approval = False
         self._tidying_errors = set[str]()
+
+    @property
+    def settings(self) -> Settings:
+        """The current settings, with the edits of client.toml."""
+        return self._site.settings
 
     def run(self) -> None:
         """Start the trainers, the site's page and the background threads, then poll for work until `stop` is called.
@@ -191,9 +185,8 @@ class Agent:
             # The steward's thread describes new runs and notifies the site's data steward.
             steward = self._site.steward
             threading.Thread(target=steward.run, args=(self._link, self._stopped), name="steward", daemon=True).start()
-            if self.settings.open_tasks or self._site.offers.all():
-                watch = self._site.offer_watch
-                threading.Thread(target=watch.run, args=(self._link, self._stopped), name="offers", daemon=True).start()
+            watch = self._site.offer_watch
+            threading.Thread(target=watch.run, args=(self._link, self._stopped), name="offers", daemon=True).start()
 
             # Polls carry the runs that the installed Flower apps would start.
             apps = app_runs(self.settings.tasks, self._stopped)
@@ -306,10 +299,18 @@ class Agent:
         own_answer = OwnAnswer(self.settings.name, self._site.identity, self._site.memory)
         while not self._stopped.wait(SWITCH_S):
             self._site.reporter.send(self._link)
-            self._site.reload_totals_answer()
+            self._site.reload_settings()
+            self._announce_edits()
             # A restored folder may have an answer that the staff have withdrawn since.
             if self._catching_up.is_up_to_date:
                 own_answer.send_if_due(self._link, self._site.settings.share_totals)
+
+    def _announce_edits(self) -> None:
+        """End the current poll if the site's tasks have changed since it began."""
+        polled_tasks = self._polled_tasks
+        with suppress(MurmurError):  # an earlier coordinator learns of them with the next poll
+            if polled_tasks is not None and not self._link.trouble and polled_tasks != self._describe_tasks():
+                self._link.end_poll()
 
     def _poll_once(self) -> float:
         """Poll the coordinator once, act on its response, and return the seconds to wait before the next poll.
@@ -323,8 +324,7 @@ class Agent:
 
             busy = {key: conversation.heartbeat for key, (conversation, _) in list(self._conversations.items())}
             # A long poll, which is retried without limit while the coordinator is unavailable.
-            poll = Poll(info=self._current_info(), busy=busy)
-            work = self._link.poll(poll, before_retry=self._catching_up.compare_if_due)
+            work = self._poll_with(busy)
             lost_ids = self._catching_up.compare_if_due()  # the poll may have needed a new token
         except NotApproved:
             if not self._waiting_for_approval:
@@ -344,6 +344,9 @@ class Agent:
             return REFUSED_S
         except MurmurError as error:
             # An older coordinator rejects fields that it does not know, so omit them one after the other.
+            if isinstance(error, BadRequest) and self._polls_carry_arguments:
+                self._polls_carry_arguments = False
+                return MIN_POLL_PAUSE_S
             if isinstance(error, BadRequest) and self._info.apps:
                 self._info = self._info.model_copy(update={"apps": {}})
                 return MIN_POLL_PAUSE_S
@@ -379,14 +382,27 @@ class Agent:
             with suppress(MurmurError):  # such as a full disk; the next refusal tries again
                 self._site.memory.refused_key = self._site.identity.fingerprint
 
-    def _current_info(self) -> AgentInfo:
-        """Return the agent's description for a poll, with the current state of its studies and its tasks' code."""
+    def _poll_with(self, busy: dict[str, Progress]) -> Work:
+        """Poll with the current state of the site's studies and tasks."""
         studies = self._site.studies.summaries()
         mappings = self._site.studies.mappings() if self._polls_carry_mappings else {}
-        tasks = self.settings.tasks if self._polls_carry_code_hashes else {}
-        codes = {name: code for name, entry in tasks.items() if (code := task_code(entry.reference))}
-        codes |= {name: OPEN for name in tasks if name in self.settings.open_tasks}
-        return self._info.model_copy(update={"studies": studies, "mappings": mappings, "code": codes})
+        tasks = self._describe_tasks()
+        info = self._info.model_copy(update={"studies": studies, "mappings": mappings, **tasks})
+
+        self._polled_tasks = tasks
+        try:
+            return self._link.poll(Poll(info=info, busy=busy), before_retry=self._catching_up.compare_if_due)
+        finally:
+            self._polled_tasks = None
+
+    def _describe_tasks(self) -> dict[str, Any]:
+        """Return the fields of `AgentInfo` that an edit of a task changes, as far as the coordinator reads them."""
+        fields: dict[str, Any] = {"tasks": tuple(sorted(self.settings.tasks))}
+        if self._polls_carry_code_hashes:
+            fields["code"] = installed_codes(self.settings)
+        if self._polls_carry_arguments:
+            fields |= open_arguments(self.settings, self._site.offers) | {"features": (RUN_CODE,)}
+        return fields
 
     def _start_conversation(self, assignment: Assignment) -> None:
         """Start a conversation about an assignment in a new thread, unless it already has one.
@@ -399,6 +415,8 @@ class Agent:
             return
 
         self._ended_runs.note_work(assignment.run)
+        self._site.reload_settings()
+        self._add_trainers()
         trainer = self._trainers.get(assignment.task)
         conversation = Conversation(
             assignment, site=self._site, trainings=self._trainings, link=self._link, trainer=trainer
@@ -425,11 +443,17 @@ class Agent:
                 self._review_last_rounds()
                 thread.start()
 
+    def _add_trainers(self) -> None:
+        for task in self.settings.tasks.keys() - self._trainers.keys():
+            self._trainers = {**self._trainers, task: TaskTrainer(task, self._site, self._create_trainer)}
+
     def _make_trainer(self, name: str, entry: TaskEntry) -> ManagedTrainer:
         workdir = self.settings.workdir / "trainers" / name
         workdir.mkdir(parents=True, exist_ok=True)
-        if name in self.settings.open_tasks:
-            return OfferTrainer(name, self._site.offers, lambda: self._site.settings, self._site.reporter.queued)
+        if entry.reference.startswith(OFFERS):
+            return OfferTrainer(
+                name, self._site.offers, partial(self._with_task, name, entry), self._site.reporter.queued
+            )
         if name in self.settings.studies:
             return Trainer(entry.reference, table_options(self.settings, name), processes=1, workdir=workdir)
 
@@ -446,6 +470,10 @@ class Agent:
         ranks_command = command_line("murmur", "client", "ranks", dir=self.settings.directory, task=name)
         nodes = Nodes(workdir, self.settings.nodes, ranks_command) if self.settings.nodes > 1 else None
         return Trainer(entry.reference, options, processes=self.settings.ranks, workdir=workdir, nodes=nodes)
+
+    def _with_task(self, name: str, entry: TaskEntry) -> Settings:
+        settings = self.settings
+        return settings.model_copy(update={"tasks": {**settings.tasks, name: entry}})
 
     def _close(self) -> None:
         self._stopped.set()

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
+import threading
 from collections.abc import Callable
-from pathlib import Path
 from typing import Protocol
 
 import httpx
@@ -14,15 +13,16 @@ from murmur.engine.task.local_state import SPARE_BYTES, LocalState
 from murmur.protocol import catch_up, moves, totals_answers
 from murmur.protocol.availability import ROUTE
 from murmur.protocol.data_names import FoundNames
-from murmur.protocol.errors import OperatorError
 from murmur.protocol.joining import route
 from murmur.protocol.messages import COMPARE, CREATE, WAITING, Progress
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.site_code import RanWith
 
 from ..identity import Identity
 from ..offers.decisions import SiteOffers
+from ..offers.kept_code import KeptCode
 from ..offers.watch import OfferWatch
-from ..settings import FILE, Settings, SitePolicy, load_settings
+from ..settings import Settings, SitePolicy
 from ..site.memory import Memory
 from ..site.message_kinds import describe
 from ..site.privacy_ledger import FILE as LEDGER
@@ -32,6 +32,7 @@ from ..site.record import Record
 from ..site.steward import Steward
 from ..site.stop_switch import Switch, refusal
 from .availability import Reporter
+from .changed_settings import POLICY_AT_START, SettingsFile
 from .coordinator_api import Link
 from .model_cache import ModelCache
 from .peer_journal import PeerJournal
@@ -39,10 +40,6 @@ from .studies import SiteStudies
 from .turns import Turns
 from .workdir import recover_workdir
 
-log = logging.getLogger(__name__)
-
-# Settings of the policy that only change with a restart, because trainers and stores keep their values.
-AT_START = ("resume", "min_people", "require_padding", "totals_agreed")
 LONG_JOB_S = 3600.0  # for longer trainings, a hundredth may take longer than the coordinator waits for progress
 
 
@@ -66,6 +63,7 @@ class AgentState:
         record: The site's record of requests, decisions and sent messages.
         memory: The part of the record that the site compares with the coordinator's.
         offers: The part of the record with offered code and the decisions about it.
+        kept_code: The part of the record with the code and the options of the site's models.
         current_progress: The progress of the job that is training. Waiting conversations repeat it for coordinators of
             earlier releases.
         last_trainer: The trainer of the last job, which may still hold GPU memory.
@@ -89,6 +87,7 @@ class AgentState:
         if is_new_workdir:
             recover_workdir(settings.workdir, self.memory, self.journal, self.local_state)
         self.offers = SiteOffers(self.record)
+        self.kept_code = KeptCode(self.record, self.offers)
         self.switch = Switch(settings.directory)
         self.studies = SiteStudies(settings)
         self.turns = Turns(settings.studies)
@@ -98,37 +97,32 @@ class AgentState:
         self.last_trainer: JobRunner | None = None
         self.reported_names: dict[str, FoundNames] = {}
         self.reported_code: dict[str, str] = {}
+        self.reported_with: dict[str, RanWith] = {}
         self.reported_omitted: dict[str, Omitted] = {}
         self.steward = Steward(settings, self.record)
         self.link: Link | None = None  # set by the agent
-        self._settings_stamp = _stamp(settings.directory / FILE)
+        self._settings_file = SettingsFile(settings.directory)
+        self._settings_lock = threading.RLock()
 
     def _may_work(self) -> bool:
         return self.reporter.site_wait() is None
 
     def use_policy(self, policy: SitePolicy) -> None:
-        """Apply a policy to further assignments, except for the settings in `AT_START`."""
-        unchanged = {name: getattr(self.settings.policy, name) for name in AT_START}
-        policy = policy.model_copy(update=unchanged)
-        self.settings = self.settings.model_copy(update={"policy": policy})
-        self.journal.require(policy.min_clients, policy.totals_agreed, policy.min_people)
-        self._announce_policy()
-
-    def reload_totals_answer(self) -> None:
-        """Apply the answer about the site's totals that client.toml has now, if the file has changed."""
-        stamp = _stamp(self.settings.directory / FILE)
-        if stamp == self._settings_stamp:
-            return
-        self._settings_stamp = stamp
-
-        try:
-            answer = load_settings(self.settings.directory).share_totals
-        except OperatorError as error:
-            log.error("the changed settings can't be read", extra={"why": error.detail})
-            return
-        if answer != self.settings.share_totals:
-            self.settings = self.settings.model_copy(update={"share_totals": answer})
+        """Apply a policy to further assignments, except for the settings in `POLICY_AT_START`."""
+        with self._settings_lock:
+            unchanged = {name: getattr(self.settings.policy, name) for name in POLICY_AT_START}
+            policy = policy.model_copy(update=unchanged)
+            self.settings = self.settings.model_copy(update={"policy": policy})
+            self.journal.require(policy.min_clients, policy.totals_agreed, policy.min_people)
             self._announce_policy()
+
+    def reload_settings(self) -> None:
+        """Apply the edits of client.toml to further assignments, as far as that needs no restart."""
+        with self._settings_lock:
+            edited = self._settings_file.with_edits(self.settings)
+            if edited is not self.settings:
+                self.settings = edited
+                self.use_policy(edited.policy)
 
     def _announce_policy(self) -> None:
         """Let the next polls say what the site allows."""
@@ -155,15 +149,6 @@ class AgentState:
         if self.switch.stopped() and not is_always_allowed and describe(request).kind not in {"failure", "token"}:
             raise refusal()
         self.record.outgoing.add(request)
-
-
-def _stamp(file: Path) -> tuple[int, int] | None:
-    """Return a value that changes when a file is edited or replaced; None if the file can't be found."""
-    try:
-        status = file.stat()
-    except OSError:
-        return None
-    return status.st_mtime_ns, status.st_ino
 
 
 def still_working(shown: Progress, counted: Progress) -> Progress:

@@ -41,7 +41,7 @@ from murmur.protocol.messages import (
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.preparation import PreparationAnswer
 from murmur.protocol.recipes.profile import TaskReport
-from murmur.protocol.site_code import RanCode
+from murmur.protocol.site_code import RanCode, RanWith
 from murmur.protocol.site_errors import ErrorText
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.totals_answers import ROUTE as TOTALS_ROUTE
@@ -186,6 +186,10 @@ class Link(Transfers):
 
         return self._retries.persist(attempt)
 
+    def end_poll(self) -> None:
+        """Let the coordinator answer the current poll now, so that the next one brings it news."""
+        self.bearer("DELETE", "/v1/poll", Accepted, tries=1)
+
     def _poll_once(self, poll: Poll) -> Work:
         """Send one long poll. If a proxy seems to have cut it off, halve the wait of all later polls."""
         wait_s = self._wait_s
@@ -268,6 +272,10 @@ class Link(Transfers):
     def report_code(self, assignment: Assignment, ran: RanCode) -> None:
         """Report the code that the trainer has run. An earlier coordinator raises NotFound."""
         self.signed(f"{assignment_path(assignment)}/code", message_json(ran), Accepted)
+
+    def report_job(self, assignment: Assignment, ran_with: RanWith) -> None:
+        """Report a script's arguments, and whether the data has shrunk. An earlier coordinator raises NotFound."""
+        self.signed(f"{assignment_path(assignment)}/job", message_json(ran_with), Accepted)
 
     def report_omitted(self, assignment: Assignment, rounded: Omitted) -> None:
         """Report the examples that were left out or cut. An earlier coordinator raises NotFound."""

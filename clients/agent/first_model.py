@@ -77,7 +77,8 @@ class FirstModel:
 
     def _test(self, comparison: Comparison) -> EqualityTest:
         # With other inputs under the same subject, two shares would show which tensors depend on them.
-        inputs = self._assignment.model_dump(include={"run", "task", "task_sha256", "task_options", "seed", "metrics"})
+        fields = {"run", "task", "task_sha256", "task_options", "args", "seed", "metrics"}
+        inputs = self._assignment.model_dump(include=fields)
         subject = sha256_hex(canonical_json(["first model", inputs, comparison.attempt, self._preparation.values]))
         keys = {name: unb64(key) for name, key in comparison.keys.items()}
         return EqualityTest(self._site.identity.key, self._site.settings.name, keys, comparison.judge, subject)

@@ -5,17 +5,20 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from murmur.engine.task.job import Result
 from murmur.protocol.catch_up import LostState
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import NotFound
-from murmur.protocol.messages import Assignment
+from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipes.profile import TaskReport
-from murmur.protocol.site_code import RanCode
+from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.site_code import RanCode, RanWith
 
 from ..site.policy import require_pinned_code, withholds_unprotected
 from .agent_state import AgentState
 from .coordinator_api import Link
+from .permission import arguments_for
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +42,38 @@ class JobReports:
         except NotFound:
             log.info("the coordinator is too old to record the code that ran", extra={"run": run})
         self._site.reported_code[run] = code
+
+    def report_job(self, result: Result) -> None:
+        """Tell the coordinator a training's arguments, and whether the data has shrunk sharply, if that is news."""
+        assignment = self._assignment
+        run = assignment.run
+        if assignment.run_kind is not RunKind.TRAINING or assignment.task not in self._site.settings.tasks:
+            return
+
+        earlier = self._site.reported_with.get(run, RanWith())
+        arguments = earlier.arguments
+        if result.arguments is not None:
+            arguments = arguments_for(assignment, self._site).used(assignment.args, result.arguments)
+        ran_with = RanWith(arguments=arguments, has_shrunk=earlier.has_shrunk or self._has_shrunk(result))
+        if ran_with == earlier:
+            return
+        try:
+            self._link.report_job(assignment, ran_with)
+        except NotFound:
+            log.info("the coordinator is too old to record the script's arguments", extra={"run": run})
+        self._site.reported_with[run] = ran_with
+
+    def _has_shrunk(self, result: Result) -> bool:
+        """Return whether the coordinator may learn that the training data has shrunk sharply. The log has the sizes."""
+        assignment = self._assignment
+        if assignment.kind is not Kind.TRAIN or not result.examples:
+            return False
+        recent_examples = self._site.kept_code.recent_examples(assignment.task, assignment.run)
+        if 2 * result.examples >= recent_examples:
+            return False
+        sizes = {"examples": result.examples, "before": recent_examples}
+        log.warning("the training data has shrunk sharply", extra={"run": assignment.run, **sizes})
+        return not self._withholds_unprotected
 
     def report_names(self, found: FoundNames) -> None:
         """Let the coordinator compare the names in the site's data with those of the other sites, once for each run."""

@@ -44,6 +44,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
 
     settings = site.settings
     preparation = assignment.preparation
+    has_weights = preparation is not None and preparation.has_weights  # then the site's own model stays here
     return Job(
         id=f"{assignment.id}.{assignment.fence}",
         kind="count" if assignment.counts else assignment.kind.value,
@@ -57,12 +58,12 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         round=assignment.round,
         run=assignment.run,
         task_sha256=assignment.task_sha256,
-        task_options=assignment.task_options,
+        task_options=assignment.code_options,
         rounds=assignment.rounds,
         timetable=assignment.run_timetable,
         pooled_examples=assignment.count.examples if assignment.count else 0,
         # With create_models = "random", a job of the kind CREATE refuses a model with loaded or computed weights.
-        random_only=settings.policy.create_models is not True,
+        random_only=settings.policy.create_models is not True and not has_weights,
         may_compare=preparation is not None and preparation.may_compare,
         shared=preparation.values if preparation else None,
         may_lack_values=preparation is not None and not preparation.has_model,

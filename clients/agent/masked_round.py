@@ -120,7 +120,7 @@ class MaskedPart:
                 self._journal.remember_sum(self._in_journal, self.survivors, self._read_answers(), self._rows)
                 return AnswerKind.REVEAL, unmasking_shares
             case _:
-                raise PeerError(f"{step.kind} asks for nothing")
+                raise PeerError(f"{step.kind} asks for nothing").without_data()
 
     def write(self, path: Path, result: Result) -> None:
         """Write the trainer's result as the masked upload. The file alone reveals nothing.

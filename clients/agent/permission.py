@@ -8,9 +8,15 @@ from murmur.protocol.messages import Assignment
 from murmur.protocol.reasons import Why
 
 from ..offers.trainer import require_accepted
+from ..site.arguments import SiteArguments
 from ..site.policy import check_assignment, require_pinned_code
 from ..site.stop_switch import refusal
 from .agent_state import AgentState
+
+
+def arguments_for(assignment: Assignment, site: AgentState) -> SiteArguments:
+    """Return the arguments of the script that an assignment runs."""
+    return SiteArguments.of(assignment.task, site.settings.tasks[assignment.task], site.offers, assignment.task_sha256)
 
 
 def has_permission(assignment: Assignment, site: AgentState) -> bool:
@@ -39,6 +45,8 @@ def require_permission(assignment: Assignment, site: AgentState) -> None:
         require_accepted(site.offers, settings, assignment.task, assignment.task_sha256)
     elif assignment.task_sha256:
         require_pinned_code(assignment, code_digest(settings.tasks[assignment.task].reference))
+    if assignment.args:
+        arguments_for(assignment, site).require_allowed(assignment.args)
     # A study's run must use the data dictionary that this site has accepted.
     site.studies.check(assignment)
     if settings.policy.ask and site.record.consent(assignment) == "denied":

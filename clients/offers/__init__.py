@@ -7,4 +7,6 @@
 3. Accepted code is checked (`trial.py`) and then trains (`trainer.py`), in a separate folder (`workplace.py`) and in
    the sandbox (`clients/launcher/sandbox.py`).
 4. The agent validates what the code returns (`untrusted.py`).
+
+The same store keeps copies of installed code, with which the site evaluates its earlier models (`kept_code.py`).
 """

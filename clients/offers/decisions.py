@@ -23,8 +23,9 @@ Decision = Literal["waiting", "accepted", "denied"]
 # The newest decision counts, and so does its check.
 _OFFERS = """
 SELECT o.sha256, task, author, purpose, o.at, is_open, coalesce(state, 'waiting'), coalesce(reviewer, ''), d.id, d.at,
-       checked
+       checked, names, coalesce((SELECT max(code) FROM installed_code WHERE sha256 = o.sha256), '')
 FROM offer o LEFT JOIN offer_decision d ON d.id = (SELECT max(id) FROM offer_decision WHERE sha256 = o.sha256)
+             LEFT JOIN offer_arguments ON decision = d.id
 """
 
 
@@ -67,6 +68,9 @@ class ReceivedOffer:
         reviewer: The trusted site that has accepted it; empty if this site's staff have decided.
         decision_id: Identifies that decision; None if there is none.
         trial: The check after that decision, once it has ended.
+        open_args: The script's arguments that the staff have opened with that decision.
+        has_argument_decision: Whether they have been asked, unlike with an earlier release or a reviewer.
+        installed_code: If it is a copy of an installed task, the name of that code in runs.
     """
 
     sha256: str
@@ -80,10 +84,19 @@ class ReceivedOffer:
     decision_id: int | None
     decided_at: str | None
     trial: Trial | None
+    open_args: tuple[str, ...] = ()
+    has_argument_decision: bool = False
+    installed_code: str = ""
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether it is only the copy of an installed task, which no run offers."""
+        return bool(self.installed_code) and not self.is_open
 
     @property
     def short_hash(self) -> str:
-        return short_hash(self.sha256)
+        """The start of the hash by which runs name it."""
+        return short_hash(self.installed_code if self.is_copy else self.sha256)
 
     @property
     def needs_decision(self) -> bool:
@@ -107,6 +120,13 @@ class SiteOffers:
                 (offer.sha256, offer.task, author, purpose, utc_now(), offer.model_dump_json()),
             )
 
+    def add_installed(self, files: Offer, code: str) -> None:
+        """Keep a copy of an installed task, whose hash in runs is `code`. That doesn't accept it as an offer."""
+        with self._record.file.write() as sql:
+            row = (files.sha256, files.task, utc_now(), files.model_dump_json())
+            sql.execute("INSERT OR IGNORE INTO offer VALUES (?, ?, '', '', ?, 0, ?)", row)
+            sql.execute("INSERT OR IGNORE INTO installed_code VALUES (?, ?, ?)", (files.task, code, files.sha256))
+
     def set_open(self, hashes: Collection[str]) -> None:
         """Record which offers belong to open runs."""
         changed = [offer for offer in self.all() if offer.is_open != (offer.sha256 in hashes)]
@@ -114,7 +134,7 @@ class SiteOffers:
             with self._record.file.write(durable=False) as sql:
                 sql.execute("UPDATE offer SET is_open = ? WHERE sha256 = ?", (not offer.is_open, offer.sha256))
 
-    def decide(self, sha256: str, state: Decision, reviewer: str = "") -> None:
+    def decide(self, sha256: str, state: Decision, reviewer: str = "", open_args: Sequence[str] | None = None) -> None:
         """Add a decision about a received offer. Each acceptance gets a new check.
 
         A decision that follows a `reviewer` never replaces one of the site's own staff.
@@ -123,10 +143,12 @@ class SiteOffers:
             query = "SELECT reviewer FROM offer_decision WHERE sha256 = ? ORDER BY id DESC LIMIT 1"
             staff_have_decided = sql.execute(query, (sha256,)).fetchone() == ("",)
             if not (reviewer and staff_have_decided):
-                sql.execute(
+                decision_id = sql.execute(
                     "INSERT INTO offer_decision (sha256, state, reviewer, at) VALUES (?, ?, ?, ?)",
                     (sha256, state, reviewer, datetime.now(UTC).isoformat(timespec="microseconds")),
-                )
+                ).lastrowid
+                if open_args is not None:
+                    sql.execute("INSERT INTO offer_arguments VALUES (?, ?)", (decision_id, json.dumps([*open_args])))
 
     def keep_trial(self, offer: ReceivedOffer, trial: Trial) -> None:
         findings = [finding.to_json() for finding in trial.findings]
@@ -143,11 +165,12 @@ class SiteOffers:
         return _received_offer(*rows[0]) if rows else None
 
     def named(self, digits: str) -> ReceivedOffer:
-        """Return the only offer whose hash starts with these digits. Raises NotFound or OperatorError."""
+        """Return the only offer or copy whose hash starts with these digits. Raises NotFound or OperatorError."""
         digits = digits.strip().lower()
         if not re.fullmatch(rf"[0-9a-f]{{{SHORT_DIGITS},64}}", digits):
             raise OperatorError(f"name the code by {SHORT_DIGITS} or more digits of its hash")
         matches = [offer for offer in self.all() if offer.sha256.startswith(digits)]
+        matches = matches or [offer for offer in self.all() if offer.installed_code.startswith(digits)]
         if not matches:
             list_command = command_line("murmur", "client", "code", "list", dir=self._record.directory)
             raise NotFound(f"this site has no offer {digits}: `{list_command}` shows those that it has")
@@ -165,7 +188,9 @@ class SiteOffers:
 
     def last_accepted(self, task: str, *, before: ReceivedOffer | None = None) -> ReceivedOffer | None:
         """Return the code of a task that was accepted last and still is; with `before`, earlier than that offer."""
-        accepted = [offer for offer in self.all() if offer.task == task and offer.state == "accepted"]
+        accepted = [
+            offer for offer in self.all() if offer.task == task and offer.state == "accepted" and not offer.is_copy
+        ]
         accepted.sort(key=lambda offer: offer.decision_id or 0)
         if before in accepted:
             accepted = accepted[: accepted.index(before)]
@@ -183,12 +208,14 @@ class SiteOffers:
             history[name] = [
                 dict(zip(columns, row, strict=True)) for row in self._record.file.read(query, since, until)
             ]
+        copies = {offer.sha256 for offer in self.all() if offer.installed_code and not offer.author}
+        history["offers"] = [offer for offer in history["offers"] if offer["sha256"] not in copies]
         return history
 
 
 def _received_offer(*row: Any) -> ReceivedOffer:
     sha256, task, author, purpose, received_at, is_open, *decision = row
-    state, reviewer, decision_id, decided_at, checked = decision
+    state, reviewer, decision_id, decided_at, checked, open_args, installed_code = decision
     trial = None
     if checked:
         values = json.loads(checked)
@@ -206,4 +233,7 @@ def _received_offer(*row: Any) -> ReceivedOffer:
         decision_id=decision_id,
         decided_at=decided_at,
         trial=trial,
+        open_args=tuple(json.loads(open_args or "[]")),
+        has_argument_decision=open_args is not None,
+        installed_code=installed_code,
     )

@@ -149,6 +149,7 @@ class _ConfinedTrainer:
             model=update if job.prepares else workplace.bring_in(job.model, inputs),
             own=workplace.bring_in(job.own, inputs) if job.own else None,
             controls=workplace.bring_in(job.controls, inputs) if job.controls else None,
+            predictions=workplace.bring_in(job.predictions, inputs) if job.predictions else None,
             update=update,
             checkpoint=workplace.outputs / "checkpoint" if job.checkpoint else None,
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -34,7 +34,12 @@ _FINDING = TypeAdapter(CheckResult)
 
 
 def run_trial(
-    settings: Settings, offer: Offer, recipe: dict[str, Any], run: str, given_up: Callable[[], bool] = lambda: False
+    settings: Settings,
+    offer: Offer,
+    recipe: dict[str, Any],
+    run: str,
+    given_up: Callable[[], bool] = lambda: False,
+    open_args: Collection[str] = (),
 ) -> Trial:
     """Check accepted code with a run's recipe and the site's data. Raise Cancelled if `given_up` returns True."""
     remedy = "correct it, and check the code again"
@@ -43,6 +48,9 @@ def run_trial(
         with closing(Workplace(settings, offer)) as workplace:
             subject = "recipe"
             unpinned_recipe = parse_recipe(recipe | {"task_sha256": ""})  # an offer's hash is not that of its files
+            open_names = {*settings.tasks[offer.task].open_args, *open_args}
+            allowed = {name: value for name, value in unpinned_recipe.args.items() if name in open_names}
+            unpinned_recipe = unpinned_recipe.model_copy(update={"args": allowed})
             site = SiteUnderCheck(entry=workplace.entry, recipe=unpinned_recipe, settings=settings)
             subject = "data source"
             workplace.prepare_data()

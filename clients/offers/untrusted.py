@@ -21,13 +21,13 @@ from murmur.protocol.offers import Offer
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipes.profile import TaskReport
 from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.site_errors import SEE_SITE
 
 from ..launcher.launcher import TrainerNotStarted
 from ..trainer.trainer import OutOfMemory, TrainerFailed
 from .changes import visible
 
 MAX_TEXT = 4000  # characters of an error in the site's log and record
-SEE_SITE = "the site's staff can send the error from their page"
 NOT_STARTED = f"the site's machine could not start the trainer; {SEE_SITE}"
 _PLACE = re.compile(r"(?P<kind>\w{1,40}) \((?P<file>[\w.-]{1,100}), line (?P<line>\d{1,6})\b", re.ASCII)
 
@@ -52,6 +52,7 @@ class _Figures(BaseModel):
     effective_steps: _Amount
     only_measured: StrictBool
     lacks_values: StrictBool
+    arguments: dict[Annotated[str, Field(max_length=200)], int | float | str] | None = Field(max_length=10_000)
 
 
 class CheckedProgress:

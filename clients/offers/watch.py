@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
@@ -43,7 +44,7 @@ class OfferWatch:
     """The background work of a site that has open tasks, or had them.
 
     Attributes:
-        sandbox_problem: Why the sandbox failed its test when the agent started, or empty.
+        sandbox_problem: Why the sandbox failed its last test, or empty.
     """
 
     def __init__(
@@ -59,21 +60,34 @@ class OfferWatch:
         self.sandbox_problem = ""
 
     def run(self, link: Channel, stopped: threading.Event) -> None:
-        """Test the sandbox, and then call `update` until `stopped` is set."""
-        has_open_tasks = bool(self._settings().open_tasks)
-        self.sandbox_problem = find_sandbox_problem(self._settings()) if has_open_tasks else ""
-        if self.sandbox_problem:
-            log.error("this site refuses all offers", extra={"why": self.sandbox_problem})
-
+        """Call `update` until `stopped` is set. The sandbox is tested first, and whenever its settings change."""
+        has_had_offers = any(not received.is_copy for received in self._offers.all())
+        tested_for: object = None
+        ask_at = 0.0
         pause_s = 0.0
         while not stopped.wait(pause_s):
-            pause_s = (ASK_S if has_open_tasks else CLOSED_S) * jitter.uniform(0.8, 1.2)
+            pause_s = ASK_S * jitter.uniform(0.8, 1.2)
+            settings = self._settings()
+            if (settings.open_tasks, settings.trainer) != tested_for:
+                tested_for = (settings.open_tasks, settings.trainer)
+                self._test_sandbox(settings)
+                has_had_offers |= bool(settings.open_tasks)
+                ask_at = 0.0
+            if not has_had_offers or time.monotonic() < ask_at:
+                continue
+
+            ask_at = 0.0 if settings.open_tasks else time.monotonic() + CLOSED_S
             try:
                 self.update(link)
             except NotFound:
-                pause_s = OLD_COORDINATOR_S
+                ask_at = time.monotonic() + OLD_COORDINATOR_S
             except (MurmurError, OSError) as error:  # polls meet the same error, and log it
                 log.debug("offers not updated", extra={"why": str(error)})
+
+    def _test_sandbox(self, settings: Settings) -> None:
+        self.sandbox_problem = find_sandbox_problem(settings) if settings.open_tasks else ""
+        if self.sandbox_problem:
+            log.error("this site refuses all offers", extra={"why": self.sandbox_problem})
 
     def update(self, link: Channel) -> None:
         """Fetch new offers, follow the site's reviewers, start a check that is due, and send changed answers."""
@@ -91,7 +105,7 @@ class OfferWatch:
         """Send the denials of old offers once, because other sites may still rely on this one's signature."""
         for received in self._offers.all():
             is_news = received.state == "denied" and received.decision_id not in self._sent_decisions
-            if is_news and received.sha256 not in listed_hashes:
+            if is_news and received.sha256 not in listed_hashes and not received.is_copy:
                 with suppress(NotFound):
                     _send_answer(link, received, self._answer(received, None))
                 self._sent_decisions.add(received.decision_id)
@@ -171,7 +185,7 @@ class OfferWatch:
         facts = {"code": received.sha256}
         try:
             offer = self._offers.files(received.sha256)
-            trial = run_trial(self._settings(), offer, listed.recipe, listed.run or "", given_up)
+            trial = run_trial(self._settings(), offer, listed.recipe, listed.run or "", given_up, received.open_args)
             self._offers.keep_trial(received, trial)
             log.info("offered code was checked", extra={**facts, "ready": trial.ok})
             _log_machine_problems(trial)

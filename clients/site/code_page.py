@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from murmur.protocol.offers import Offer
 from murmur.protocol.studies import STUDY
+from murmur.protocol.system.declared_arguments import declarations_in_offer
 from murmur.web.text.language import _
 
 from ..offers.changes import FileChange, file_changes, visible
@@ -20,11 +21,13 @@ class CodeReview:
 
     Attributes:
         facts: Its author, purpose and so on, each with a label.
+        arguments: As `suggested_arguments` returns them.
         earlier: The accepted code that the files are compared with, if any.
     """
 
     received: ReceivedOffer
     facts: list[tuple[str, str]]
+    arguments: dict[str, bool]
     earlier: ReceivedOffer | None
     files: list[FileChange]
 
@@ -41,11 +44,34 @@ def review_of(offers: SiteOffers, settings: Settings, received: ReceivedOffer, *
         (_("Data that it may read"), _describe_data(settings, received.task)),
         (_("Requirements"), _describe_requirements(settings, offer, earlier_offer)),
     ]
-    return CodeReview(received=received, facts=facts, earlier=earlier, files=file_changes(offer, earlier_offer))
+    arguments = suggested_arguments(offers, received)
+    if arguments:
+        facts.append((_("Numbers and choices"), ", ".join(arguments)))
+    if received.is_copy:
+        facts = [(_("Purpose"), _("A copy of installed code, which evaluates the models that it has trained"))]
+    files = file_changes(offer, earlier_offer)
+    return CodeReview(received=received, facts=facts, arguments=arguments, earlier=earlier, files=files)
+
+
+def suggested_arguments(offers: SiteOffers, received: ReceivedOffer) -> dict[str, bool]:
+    """Return an offer's numbers and choices, each with whether its acceptance should open it.
+
+    One that the staff have kept closed in the task's last accepted code stays closed.
+    """
+    if received.is_copy:
+        return {}
+    names = declarations_in_offer(offers.files(received.sha256)).by_name
+    earlier = received if received.state == "accepted" else offers.last_accepted(received.task)
+    closed = set[str]()
+    if earlier and earlier.has_argument_decision:
+        closed = declarations_in_offer(offers.files(earlier.sha256)).by_name.keys() - {*earlier.open_args}
+    return {name: name not in closed for name in names}
 
 
 def status_of(offer: ReceivedOffer) -> tuple[str, str]:
     """Return an offer's state in words, and its tone: "ok", "warn", "bad" or "mute"."""
+    if offer.is_copy:
+        return (_("Withdrawn"), "mute") if offer.state == "denied" else (_("Kept for its models"), "ok")
     if offer.state == "denied":
         return _("Denied"), "mute"
     if offer.state == "waiting":

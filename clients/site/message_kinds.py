@@ -43,6 +43,10 @@ KINDS = {
     "error": ("Text of an error", "what your staff read and sent, for the admins and the run's owner"),
     "names": ("Columns and classes", "their number and short hashes of their names, to compare them with other sites"),
     "code": ("Code that ran", "the hash of the task's files and the name of its class"),
+    "job": (
+        "Arguments that ran",
+        "a script's numbers and choices, except your own values of closed ones; whether the data has shrunk by half",
+    ),
     "offer": ("Answer to offered code", "its acceptance or denial, missing packages, and the status of its check"),
     "omitted": ("Examples left out or cut", "their numbers, rounded up, for the page of the run"),
     "settings": (
@@ -52,8 +56,8 @@ KINDS = {
     "enrolment": ("Enrolment", "this site's name and public key"),
     INFO: (
         "About this agent",
-        "release, names of tasks and hashes of their code, which columns fit a study, settings of Flower apps, GPUs "
-        "and CPU cores",
+        "release, names of tasks and hashes of their code, open arguments, which columns fit a study, settings of "
+        "Flower apps, GPUs and CPU cores",
     ),
     "availability": ("Availability", "why this site is not working, and its answers to requests"),
     "totals": ("Answer about totals", "who may learn this site's totals and results, signed for the other sites"),
@@ -139,7 +143,7 @@ def describe(request: httpx.Request) -> Outgoing:
         return _describe_preparation(outgoing, body)
     if action == "POST failure" and body is not None:
         return replace(outgoing, kind="failure", sha256=_sha256(body), said=_fields(body, "code", "detail"))
-    is_report = action in ("POST error", "POST names", "POST code", "POST omitted", "POST settings")
+    is_report = action in ("POST error", "POST names", "POST code", "POST job", "POST omitted", "POST settings")
     if is_report and match and body is not None:
         return replace(outgoing, kind=match["action"], sha256=_sha256(body), said=_json(body))
     if action == "POST progress":

@@ -24,7 +24,7 @@ from .outgoing import Counted, SentMessage
 from .policy_text import describe_policy
 from .privacy_ledger import Charge, spent
 from .record import Consent, RunSummary
-from .run_requests import describe_work, request_in_words, stored_request
+from .run_requests import describe_arguments, describe_work, request_in_words, stored_request
 from .stop_switch import SiteStop
 
 STATES = TranslatedLabels(
@@ -330,6 +330,8 @@ def facts(assignment: Assignment) -> list[tuple[str, str]]:
     """Return a run's settings for its page, as pairs of translated labels and values."""
     task_options = [f"{name} = {value}" for name, value in assignment.task_options.items()]
     rows = [(_("Task"), ", ".join([assignment.task, *task_options]))]
+    if assignment.args:
+        rows.append((_("Arguments"), describe_arguments(assignment)))
     if app_settings := FlowerMessages.model_validate(assignment.train.flower).describe():
         rows.append((_("Settings of Flower apps"), app_settings))
     # A statistic sends nothing of a model, so the training settings are left out.

@@ -43,7 +43,7 @@ from ..agent.agent_state import AgentState
 from ..offers.decisions import ReceivedOffer
 from ..settings import load_settings
 from . import page_content, page_errors, totals_question
-from .code_page import review_of, status_of
+from .code_page import review_of, status_of, suggested_arguments
 from .comparison_job import STEPS, ComparisonJob, comparable_runs
 from .page_content import Boards
 from .page_links import is_link
@@ -167,7 +167,7 @@ class _Site:
             path=request.url.path,
             name=settings.name,
             known=self._is_signed_in(self._cookie.read(request)),
-            has_open_tasks=bool(settings.open_tasks),
+            has_code=bool(settings.open_tasks or self._site.offers.all()),
             has_studies=bool(settings.studies),
             pictures=self._pictures(),  # of the tasks' data, from `murmur client check`
             **values,
@@ -451,8 +451,14 @@ class _Site:
             raise NotFound(_("This code was not offered to this site."))
 
         if request.method == "POST":
-            is_accepted = from_thread.run(_read_form, request).get("decision") == "accepted"
-            site.offers.decide(received.sha256, "accepted" if is_accepted else "denied")
+            form = from_thread.run(_read_form, request)
+            if form.get("decision") == "accepted":
+                open_args = [
+                    name for name in suggested_arguments(site.offers, received) if name in form.getlist("open")
+                ]
+                site.offers.decide(received.sha256, "accepted", open_args=open_args)
+            else:
+                site.offers.decide(received.sha256, "denied")
             return RedirectResponse(f"/code/{received.sha256}", 303)
         return self._html(
             request,
@@ -495,7 +501,7 @@ class _Site:
     def answer_about_totals(self, request: Request) -> Response:
         form = from_thread.run(_read_form, request)
         totals_question.save_answer(self._site.settings.directory, str(form.get("answer", "")))
-        self._site.reload_totals_answer()
+        self._site.reload_settings()
         return RedirectResponse("/policy?saved", 303)
 
     def decide(self, request: Request) -> Response:

@@ -41,8 +41,9 @@ def check_assignment(
         raise NotAllowed(Why.TASK_NOT_INSTALLED(task=assignment.task, here=installed_tasks)).without_data()
 
     creates_model = assignment.kind is Kind.CREATE
-    only_sends_share = assignment.preparation is not None and assignment.preparation.asks_for_share
-    if creates_model and not only_sends_share and not policy.create_models:
+    preparation = assignment.preparation
+    keeps_model = preparation is not None and (preparation.asks_for_share or preparation.has_weights)
+    if creates_model and not keeps_model and not policy.create_models:
         raise PrivacyRefusal("policy_create", Why.CREATES_NO_MODELS())
     if not creates_model or assignment.counts:  # a run's own algorithm is only known once it has seen the model
         _check_algorithm(assignment, policy, installed(algorithms or {}))

@@ -13,7 +13,8 @@ from murmur.protocol.errors import BadRequest, Conflict, OperatorError
 from murmur.protocol.mistakes import mistakes
 from murmur.web.text.language import _
 
-from ..agent.agent_state import AT_START, AgentState
+from ..agent.agent_state import AgentState
+from ..agent.changed_settings import POLICY_AT_START
 from ..settings import Settings, SitePolicy, change_settings, load_settings, variables
 
 USUAL_SETTINGS = ("ask", "require_secure", "min_clients", "hours", "timezone")  # the form starts with these settings
@@ -53,7 +54,7 @@ class PolicyField(NamedTuple):
 
     @property
     def needs_restart(self) -> bool:
-        return self.name in AT_START
+        return self.name in POLICY_AT_START
 
 
 def policy_fields(policy: SitePolicy) -> list[PolicyField]:
@@ -97,8 +98,8 @@ def policy_digest(policy: SitePolicy) -> str:
 def save_policy(site: AgentState, form: Mapping[str, str]) -> None:
     """Write the settings that a submitted form has changed to client.toml, and apply them to the running agent.
 
-    Settings that the form lacks, or that an environment variable sets, keep their values. Those in `AT_START` are
-    saved, but only take effect when the agent restarts.
+    Settings that the form lacks, or that an environment variable sets, keep their values. Those in
+    `POLICY_AT_START` are saved, but only take effect when the agent restarts.
 
     Raises:
         Conflict: The policy has changed since the form was shown.

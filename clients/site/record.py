@@ -179,7 +179,7 @@ class Record:
         if request is None or request.preparation is None or request.preparation.has_model or request.dp.mode != "off":
             return "waiting"
 
-        same_fields = {"task", "task_sha256", "task_options"}
+        same_fields = {"task", "task_sha256", "task_options", "args"}
         has_same_code = request.model_dump(include=same_fields) == assignment.model_dump(include=same_fields)
         has_masks = assignment.secure is not None or request.secure is None
         query = "SELECT state FROM consent WHERE run = ? AND terms = ? ORDER BY rowid DESC LIMIT 1"

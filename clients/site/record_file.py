@@ -93,6 +93,25 @@ CREATE TABLE IF NOT EXISTS offer_decision (
     checked TEXT                        -- JSON: the check after an acceptance
 ) STRICT;
 CREATE INDEX IF NOT EXISTS decision_by_offer ON offer_decision (sha256);
+CREATE TABLE IF NOT EXISTS offer_arguments (
+    decision INTEGER PRIMARY KEY,       -- an acceptance in offer_decision
+    names TEXT NOT NULL                 -- JSON: the script's arguments that it has opened
+) STRICT;
+CREATE TABLE IF NOT EXISTS installed_code ( -- a copy of an installed task's files: see `clients.offers.kept_code`
+    task TEXT NOT NULL,
+    code TEXT NOT NULL,                 -- SHA256:Class, as runs name it
+    sha256 TEXT NOT NULL,               -- of its row in offer
+    PRIMARY KEY (task, code)
+) STRICT;
+CREATE TABLE IF NOT EXISTS trained (    -- how this site has trained a run, from a round on
+    run TEXT NOT NULL,
+    round INTEGER NOT NULL,
+    task TEXT NOT NULL,
+    code TEXT NOT NULL,
+    options TEXT NOT NULL,              -- JSON: those of the site, and those of the run
+    examples INTEGER NOT NULL,
+    PRIMARY KEY (run, round)
+) STRICT;
 """
 
 

@@ -49,6 +49,7 @@ def request_in_words(assignment: Assignment, settings: Settings, record: Record)
         (_("Why"), purpose),
         (_("What"), describe_work(assignment)),
         *([(_("Code"), short_hash(assignment.task_sha256))] if assignment.task in settings.open_tasks else ()),
+        *([(_("Arguments"), describe_arguments(assignment))] if assignment.args else ()),
         (_("With"), _describe_sites(assignment, request) or unknown),
         *(_describe_keys(request, settings) if assignment.secure else ()),
         (_("How long"), _describe_duration(assignment, request.rounds or assignment.rounds, record) or unknown),
@@ -70,6 +71,10 @@ def request_in_words(assignment: Assignment, settings: Settings, record: Record)
             cost += " " + _("In all rounds, it uploads and downloads about {size}.", size=traffic)
         rows.append((_("What it costs"), cost))
     return [(label, _printable(text)) for label, text in rows]
+
+
+def describe_arguments(assignment: Assignment) -> str:
+    return ", ".join(f"{name} = {value}" for name, value in assignment.args.items())
 
 
 def describe_work(assignment: Assignment) -> str:

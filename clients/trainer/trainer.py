@@ -224,7 +224,7 @@ class Trainer:
             raise OperatorError(
                 f"the plan asks for {planned} processes, and {started} were started on this client's nodes: start as "
                 "many, or set parallel.data = 0"
-            )
+            ).without_data()
         return started
 
     def _attempt(self, world: int, job: Job, on_progress: Callable[[JobProgress], None] | None) -> list[dict[str, Any]]:
@@ -334,7 +334,7 @@ class Trainer:
 
         if world not in (0, group.world):
             group.end()
-            raise OperatorError(f"this client's nodes had {world} ranks, but {group.world} reconnected")
+            raise OperatorError(f"this client's nodes had {world} ranks, but {group.world} reconnected").without_data()
         return group
 
     def _launch(self, launcher: Launcher) -> LauncherRanks:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from murmur.protocol.encoding import b64
-from murmur.protocol.features import PREPARES
+from murmur.protocol.features import PREPARES, has_run_code
 from murmur.protocol.messages import CREATE, Kind
 from murmur.protocol.preparation import Comparison
 from murmur.protocol.reasons import Why
@@ -104,7 +104,9 @@ def possible_creators(store: Store, attempt: Attempt) -> dict[str, int]:
 
 
 def able_creators(store: Store, sites: Sequence[str], progress: Progress) -> list[str]:
-    """Return those of the sites whose policy and agent let them send a run's first model."""
+    """Return those of the sites whose policy and agent let them send a run's first model, or only its settings."""
+    if progress.terms.has_weights:
+        return [site.id for site in store.clients.all() if site.id in sites and has_run_code(site.info)]
     creators = store.clients.with_feature(sites, CREATE)
     has_values = progress.terms.values or progress.request.is_needed
     return store.clients.with_feature(creators, PREPARES) if has_values else creators

@@ -15,7 +15,7 @@ from .waits import LACKS, LATER, before_round, why_absent
 
 CHECK_S = 20 * 60.0  # a site's check of accepted code delays a run for at most this long
 _NOT_EXPECTED = {Why.DENIED_AT_SITE, Why.NO_TRAINING_DATA, Why.TASK_MISSING}  # nothing suggests that these will pass
-_UNDECIDED = {Why.AWAITS_APPROVAL, Why.AWAITS_CODE, Why.CHECKING_CODE}
+_UNDECIDED = {Why.AWAITS_APPROVAL, Why.AWAITS_CODE, Why.CHECKING_CODE, Why.ARGUMENT_CLOSED}
 # Other obstacles need the word "ready" in a reason.
 _COVERED_BY_ONLINE = {*LACKS, Why.OFFLINE, Why.AGENT_SHUT_DOWN} - {Why.APP_NEEDS_NOISE}
 

@@ -66,7 +66,7 @@ class Preparer:
             return ask_for_count(self._store, self._hub, attempt, progress, candidates, cohort)
         if progress.terms.has_model:
             return self._begin_with_stored_model(attempt)
-        if progress.model:
+        if progress.model and not progress.terms.has_weights:
             return self._add_values_to_model(attempt, progress)
         return ask_for_first_model(self._store, self._hub, attempt, progress, cohort)
 
@@ -85,6 +85,8 @@ class Preparer:
         counted = None
 
         if any(answer.lacks_values for answer in answers):
+            if progress.keeps_values:
+                raise OperatorError("the code needs a shared value that this model lacks: start from a new model")
             why = _why_values_lack(progress) if progress.stage is Stage.FINAL else ""
             progress = progress.with_changes(stage=Stage.NEEDED, why_no_sums="").with_terms(comparison=None)
             if why:
@@ -97,6 +99,8 @@ class Preparer:
         elif comparison and not comparison.result:
             result = b64(combine(map(_share_of, answers)))
             progress = progress.with_terms(comparison=comparison.model_copy(update={"result": result}))
+        elif progress.terms.has_weights:  # the judge has reported the settings
+            progress = progress.with_terms(has_weights=False, comparison=None)
         elif progress.compares:
             raise PeerError("a site has sent no first model, and needs nothing that it could get")
         else:

@@ -33,7 +33,7 @@ class EarlierValues(NamedTuple):
 
     Attributes:
         values: As a new run would get them, with its own values that sums can't give.
-        is_current: Whether the sites' code, the task's options and those other values are still the same.
+        is_current: Whether the sites' code, its options and arguments, and those other values are still the same.
     """
 
     run: RunView
@@ -98,7 +98,7 @@ def recipe_of_values(recipe: Recipe, sites: Sequence[str]) -> Recipe:
     """Return the settings of the run of values that prepares a training."""
     cohort = recipe.cohort.model_dump(include={"attempts", "patience_s"}) | {"min": len(sites), "clients": [*sites]}
     masks = recipe.secure.model_dump(include={"on", "threshold", "degree", "corrupt", "dropout"}, exclude_defaults=True)
-    settings = recipe.model_dump(include={"task", "task_sha256", "task_options"}) | {
+    settings = recipe.model_dump(include={"task", "task_sha256", "task_options", "args"}) | {
         "name": f"{recipe.name[:50]}-shared",
         "description": f"The values of murmur.shared for the training of {recipe.name}",
         "rounds": MAX_ROUNDS,
@@ -143,5 +143,5 @@ def _all_earlier_values(store: Store, blobs: Blobs, recipe: Recipe, given: str) 
 def _has_same_code(store: Store, recipe: Recipe, earlier: RunView) -> bool:
     installed_codes = codes_at_sites(recipe.task, sites_with_task(recipe, store.clients.all()))
     codes = {recipe.task_sha256} if recipe.task_sha256 else installed_codes
-    has_same_options = earlier.recipe.task_options == recipe.task_options
+    has_same_options = earlier.recipe.code_options == recipe.code_options
     return has_same_options and all(is_same_code(code, earlier.code) for code in codes)

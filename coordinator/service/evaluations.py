@@ -8,9 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from murmur.protocol.arguments import as_settings
 from murmur.protocol.errors import NotFound, OperatorError
-from murmur.protocol.evaluation.question import MODELS, Question, Request, TrainingCode, evaluation_question
+from murmur.protocol.evaluation.question import MODELS, Question, Request, Training, TrainingCode, evaluation_question
 from murmur.protocol.evaluation.results import Evaluation
+from murmur.protocol.features import has_run_code
 from murmur.protocol.offers import OPEN
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.inputs import Feature, InputKind
@@ -77,9 +79,16 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
 
     # Whoever names another task has asked for its code. The result still says if that differs.
     names_other_task = origin is not None and task_origin is None
-    if not request.any_code and not names_other_task:
+    needs_training_code = not request.any_code and not names_other_task
+    sites_keep_code = all(has_run_code(info_by_site[site]) for site in question.cohort)
+    if needs_training_code and sites_keep_code:
+        versions = (origin, other_origin) if request.against else (origin,)
+        trainings = tuple(version and _training_of(store, version) for version in versions)
+        question = question.model_copy(update={"trainings": trainings, "other_options": ()})
+        recipe.pop("args", None)
+    elif needs_training_code:
         _require_training_code(question, code_by_site)
-    elif not offer:
+    if not offer and (sites_keep_code or not needs_training_code):
         recipe.pop("task_sha256", None)
     recipe |= {
         "name": "evaluation",
@@ -125,6 +134,18 @@ def _training_code(version: LineageView | None) -> TrainingCode | None:
     return TrainingCode(usual=version.site_code, by_site=version.other_site_code)
 
 
+def _training_of(store: Store, version: LineageView) -> Training:
+    recipe = version.run.recipe
+    return Training(
+        run=version.version.run,
+        version=version.version.n,
+        code=_training_code(version),
+        offer=recipe.task_sha256 if store.offers.find(recipe.task_sha256) else "",
+        task_options=recipe.task_options,
+        args=recipe.args,
+    )
+
+
 def of_version(store: Store, version: LineageView) -> list[Evaluation]:
     """Return the evaluations of a version's file, except those as a version with other code, the newest first."""
     evaluations = store.evaluations.of_file(version.version.sha256)
@@ -140,16 +161,20 @@ def _speaks_for(evaluation: Evaluation, version: LineageView) -> bool:
 
 def _differing_options(measured_as: LineageView | None, *versions: LineageView | None) -> list[str]:
     """Return the task options that any of the versions was trained with differently than `measured_as`."""
-    used = measured_as.run.recipe.task_options if measured_as else {}
+    used = _options_of(measured_as) if measured_as else {}
     differing = set[str]()
     for version in filter(None, versions):
-        trained = version.run.recipe.task_options
+        trained = _options_of(version)
         differing |= {name for name in used.keys() | trained.keys() if used.get(name) != trained.get(name)}
     return sorted(differing)
 
 
+def _options_of(version: LineageView) -> dict[str, Any]:
+    return version.run.recipe.task_options | as_settings(version.run.recipe.args)
+
+
 def _require_training_code(question: Question, code_by_site: Mapping[str, str]) -> None:
-    """Raise OperatorError if sites would measure a model with other code or options than it was trained with."""
+    """Raise OperatorError if older agents, which keep no code, would measure a model with other code than its own."""
     if question.other_options:
         raise OperatorError(
             f"{question.against_name} was trained with other task options ({', '.join(question.other_options)}), and a "
@@ -217,7 +242,7 @@ def _inherited_settings(
     if template_run:
         settings |= template_run.recipe.model_dump(include={"train": {"batch_size", "micro_batch", "precision"}})
     if task_origin:
-        settings |= task_origin.run.recipe.model_dump(mode="json", include={"task_options", "task_sha256"})
+        settings |= task_origin.run.recipe.model_dump(mode="json", include={"task_options", "args", "task_sha256"})
     return settings
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound
+from murmur.protocol.reasons import reason_fields
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_kinds import DeletedVersions
 from murmur.protocol.views import PrivacyView, RunView, VersionView
@@ -70,10 +71,17 @@ def lineage(store: Store, run: str, n: int) -> LineageView:
     version = versions[0]
     origin = store.registry.origin(run, n)
     privacy = _privacy_spent(store, run_view, n)
-    if finished_recipe := store.reopening.finished_recipe(run, n):  # later rounds don't change a finished model's past
-        recipe = Recipe.model_validate(finished_recipe)
-        run_view = run_view.model_copy(update={"recipe": recipe, "rounds": recipe.rounds, "state": "finished"})
-        origin = origin._replace(recipe=sha256_hex(canonical_json(finished_recipe)))
+    if finish := store.reopening.finished_with(run, n):  # later rounds don't change a finished model's past
+        recipe = Recipe.model_validate(finish.recipe)
+        as_finished = {
+            "recipe": recipe,
+            "rounds": recipe.rounds,
+            "state": "finished",
+            **reason_fields(""),
+            **finish.arguments,
+        }
+        run_view = run_view.model_copy(update=as_finished)
+        origin = origin._replace(recipe=sha256_hex(canonical_json(finish.recipe)))
 
     offer = store.offers.find(run_view.recipe.task_sha256) if run_view.recipe.task_sha256 else None
     return LineageView(

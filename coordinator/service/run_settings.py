@@ -1,7 +1,7 @@
 """Gives `resolve` the profile of a real run's code, which the coordinator never loads.
 
 The profile comes from whoever starts the run, or else from the run that it clones or continues, or else from the site
-that creates its first model.
+that creates its first model, or would have.
 """
 
 from __future__ import annotations
@@ -9,18 +9,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.features import has_run_code
 from murmur.protocol.optimizers import TASK_OPTIMIZER, check_optimizer
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.built_in import REQUIRED_OPTION
-from murmur.protocol.recipes.choices import DEFAULTS, Choices, settings_of
+from murmur.protocol.recipes.choices import DEFAULTS, Choices, request_values, settings_of
 from murmur.protocol.recipes.clones import with_sources_of
 from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import MAX_REPORTED_METRICS, TaskProfile, TaskReport
 from murmur.protocol.recipes.provenance import Provenance, Source
 from murmur.protocol.recipes.resolve import Resolved
-from murmur.protocol.recipes.sites import codes_at_sites, kind_at_sites, resolve_for_sites, sites_with_task
+from murmur.protocol.recipes.site_arguments import require_possible
+from murmur.protocol.recipes.sites import codes_at_sites, has_code_of, kind_at_sites, resolve_for_sites, sites_with_task
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.site_code import is_same_code
+from murmur.protocol.system.declared_arguments import declarations_in_offer
 from murmur.protocol.task_references import names_script
 from murmur.protocol.views import ClientView, RunView
 
@@ -49,13 +51,33 @@ def of_new_run(
     offer = store.offers.find(recipe.task_sha256)
     if profile is None and offer and names_script(offer.reference):
         profile = TaskProfile(kind=InputKind.SCRIPT)
+    declared = {name: one.argument for name, one in declarations_in_offer(offer).by_name.items()} if offer else None
+    require_possible(recipe, sites_with_task(recipe, clients), declared)
 
     resolved = resolve_for_sites(recipe, clients, profile)
-    if original:
-        return Resolved(resolved.recipe, with_sources_of(original, resolved))
-    if model:
+    provenance = with_sources_of(original, resolved) if original else resolved.provenance
+    resolved = Resolved(resolved.recipe, provenance.model_copy(update={"request": request_values(recipe)}))
+    if model and not asks_sites(resolved, clients, original):
         return resolved.with_warnings(*_gaps(resolved, clients))
     return resolved
+
+
+def asks_sites(resolved: Resolved, clients: Sequence[ClientView], original: RunView | None) -> bool:
+    """Return whether a run from a stored model first asks its sites for the settings of their code.
+
+    A script's run does, and a clone whose original knew them for other code.
+    """
+    recipe, provenance = resolved
+    if provenance.profile.is_loaded or not _can_describe(recipe, clients):
+        return False
+    was_known = original is not None and original.provenance is not None and original.provenance.profile.is_loaded
+    return provenance.profile.kind is InputKind.SCRIPT or (was_known and provenance.profile.kind is InputKind.TASK)
+
+
+def _can_describe(recipe: Recipe, clients: Sequence[ClientView]) -> bool:
+    sites = sites_with_task(recipe, clients)
+    trains = recipe.run_kind is RunKind.TRAINING and recipe.rounds > 0
+    return trains and bool(sites) and all(has_run_code(site.info) for site in sites)
 
 
 def complete(store: Store, run_id: str, report: TaskReport, *, by: str) -> None:
@@ -122,6 +144,7 @@ def _merged(at_start: Provenance, later: Provenance) -> Provenance:
         notes=at_start.notes or later.notes,
         preparation=at_start.preparation,
         warnings=tuple(warnings),
+        request=at_start.request,
     )
 
 
@@ -134,11 +157,11 @@ def _inherited_profile(earlier: RunView, recipe: Recipe, clients: Sequence[Clien
     """Return the profile of an earlier run, if that had the code and the options that the new one will have."""
     if earlier.provenance is None or earlier.simulation or not earlier.provenance.profile.is_loaded:
         return None
-    if (earlier.recipe.task, earlier.recipe.task_options) != (recipe.task, recipe.task_options):
+    if (earlier.recipe.task, earlier.recipe.code_options) != (recipe.task, recipe.code_options):
         return None
-    installed_codes = codes_at_sites(recipe.task, sites_with_task(recipe, clients))
-    codes = {recipe.task_sha256} if recipe.task_sha256 else installed_codes
-    if not all(is_same_code(code, earlier.model_code or earlier.code) for code in codes):
+    if not has_code_of(earlier, recipe, sites_with_task(recipe, clients)):
+        return None
+    if earlier.is_script and _can_describe(recipe, clients):  # their own arguments may have changed
         return None
 
     profile = earlier.provenance.profile

@@ -23,10 +23,12 @@ from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.recipes.resolve import Resolved
 from murmur.protocol.recipes.rounds import AUTO
+from murmur.protocol.recipes.sites import has_code_of, sites_with_task
 from murmur.protocol.shared_values import require_public_sample, warnings_about_budget
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout
 from murmur.protocol.views import (
     RunEstimate,
+    RunView,
 )
 
 from ..blobs import Blobs
@@ -113,7 +115,9 @@ class Starting(Studies):
         if custom:  # it runs at the sites, so only clients that have this very file count
             eligible = self._store.clients.with_feature(eligible, header_entry(custom.name, custom.sha256))
         is_script = run.provenance.profile.kind is InputKind.SCRIPT
-        return estimate(start.recipe, layout, eligible, custom, is_script=is_script)
+        has_open_rounds = run.progress.terms.has_weights and run.provenance.has_open_rounds
+        result = estimate(start.recipe, layout, eligible, custom, is_script=is_script)
+        return result.model_copy(update={"has_open_rounds": has_open_rounds})
 
     def _prepare(self, recipe: Recipe, sha256: str | None) -> Start:
         """Check a recipe, and return what its run would start with. Raises OperatorError if the run can't work.
@@ -162,6 +166,7 @@ class Starting(Studies):
         profile: TaskProfile | None = None,
         clone_of: str = "",
         values: ValuesRequest | None = None,
+        is_from_code: bool = False,
     ) -> str:
         """Start a run, and return its id.
 
@@ -180,6 +185,7 @@ class Starting(Studies):
             profile: What the task brings, if the caller has loaded it.
             clone_of: The id of the run whose recipe this is, apart from the user's changes.
             values: What the caller knows about shared values that the model lacks.
+            is_from_code: Whether the caller's code has built the model, so that a clone may build it again.
 
         Raises:
             NotFound: The model was not uploaded.
@@ -195,7 +201,7 @@ class Starting(Studies):
         run = self._check_new_run(
             recipe, sha256, is_random=is_random, profile=profile, clone_of=clone_of, values=values
         )
-        start = run.start
+        start = Start(recipe=run.start.recipe, sha256="", bytes=0) if run.progress.model else run.start
         self._store.runs.start(
             run_id,
             start.recipe,
@@ -208,6 +214,7 @@ class Starting(Studies):
             plan=start.plan,
             provenance=run.provenance,
             is_random=run.is_random,
+            is_from_code=is_from_code,
             why_replaced=run.why_replaced,
             progress=run.progress,
         )
@@ -237,6 +244,9 @@ class Starting(Studies):
 
         is_script = provenance.profile.kind is InputKind.SCRIPT
         is_offer = self._store.offers.find(recipe.task_sha256) is not None
+        original = self._store.runs.view(clone_of) if clone_of else None
+        if original and not sha256 and not values:
+            values = self._values_of_sample(original, recipe)
         progress = Progress(request=values or ValuesRequest(), compares=is_script or is_offer)
         require_public_sample(progress.request.given, recipe.dp)
         if sha256 and progress.request.is_needed:  # these weights become version 0 once they have their values
@@ -259,9 +269,24 @@ class Starting(Studies):
             start = self._prepare(recipe.model_copy(update={"seed": replacement.seed}), None)
 
         refuse_endless_run(self._store, start if progress.model else self._with_expected_model(start))
-        if start.sha256 and recipe.awaits_count:
+        has_weights = bool(progress.model or (sha256 and start.sha256))
+        if has_weights and run_settings.asks_sites(Resolved(recipe, provenance), self._store.clients.all(), original):
+            progress = progress.with_changes(model=progress.model or sha256).with_terms(has_weights=True)
+            if shared_values:
+                progress = progress.with_changes(stage=Stage.FINAL, keeps_values=True).with_terms(values=shared_values)
+        elif start.sha256 and recipe.awaits_count:
             progress = Progress(stage=Stage.FINAL).with_terms(values=shared_values, has_model=True)
         return _NewRun(start, provenance, progress, is_replaceable, replacement.why if replacement else why_new_seed)
+
+    def _values_of_sample(self, original: RunView, clone: Recipe) -> ValuesRequest | None:
+        """Return the shared values that a run's starter has given, for a clone with the same code. Sites can't."""
+        if not has_code_of(original, clone, sites_with_task(clone, self._store.clients.all())):
+            return None
+        progress = self._store.preparations.of(original.id)
+        if progress.request.given or not original.model_is_from_code:
+            return ValuesRequest(given=progress.request.given)
+        versions = [version for version in self._store.runs.versions(original.id, n=0) if not version.deleted]
+        return ValuesRequest(given=read_layout(self._blobs.path(versions[0].sha256)).shared) if versions else None
 
     def _with_usable_seed(self, recipe: Recipe, *, is_chosen: bool, creates_model: bool) -> tuple[Recipe, str]:
         """Return the recipe, with a new seed if its own would repeat a masked run, and any reason to show for that.

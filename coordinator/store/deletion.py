@@ -16,6 +16,7 @@ from murmur.protocol.views.registry import Retention
 
 from . import tables
 from .access.audit import append_audit_entry
+from .registry import rollback_targets
 from .sql.database import Database, Transaction
 from .stored_kinds import stored_run_kind
 from .tables import alias, result, retention, run, version
@@ -152,12 +153,13 @@ class Deletion:
             if not deleted_count:  # an alias points or pointed to it
                 raise Conflict(Why.VERSION_ALIASED())
 
-    def delete(self, run_id: str, *, by: str) -> None:
+    def delete(self, run_id: str, *, by: str, force: bool = False) -> None:
         """Remove an ended run from all lists, and mark its versions as deleted.
 
         Raises:
             NotFound: There is no such run, or it is already deleted.
-            Conflict: It is running or paused, or an alias points to one of its versions.
+            Conflict: It is running or paused, or an alias points to one of its versions. Or one could roll back to
+                them, unless that is `force`d.
         """
         with self._db.write() as transaction:
             row = transaction.execute(select(run.c.state, run.c.deleted_at).where(run.c.id == run_id)).first()
@@ -167,6 +169,11 @@ class Deletion:
                 raise Conflict("the run has not ended: stop it first")
             if name := _alias_pointing_to(transaction, run_id):
                 raise Conflict(f"the alias {name} points to a version of this run: move or remove it first")
+            if not force and (targets := rollback_targets(transaction, run_id)):
+                raise Conflict(
+                    f"a rollback could return to {', '.join(targets)}, and would skip that after the deletion: to "
+                    "delete the run anyway, add --force"
+                )
 
             assignments = select(tables.assignment.c.id).where(tables.assignment.c.run == run_id)
             transaction.execute(delete(tables.site_error).where(tables.site_error.c.assignment.in_(assignments)))

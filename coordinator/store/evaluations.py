@@ -139,6 +139,8 @@ def _evaluation_of(row: Row[Any]) -> Evaluation:
 
 def _sites_with_other_code(question: Question, task_code: dict[str, Any] | None) -> list[str]:
     """Return the sites that ran other code or options in an evaluation than its models were trained with."""
+    if question.trainings:
+        return []
     if question.other_options:
         return sorted(question.cohort)
 

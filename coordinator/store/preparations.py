@@ -27,7 +27,8 @@ class Progress(BaseModel, frozen=True):
     """The state of a run's preparation.
 
     Attributes:
-        model: The blob with the starter's own first weights, which only lack the values.
+        model: The blob with the starter's own first weights, which only lack the values or the code's settings.
+        keeps_values: Whether these weights have been trained with the values in `terms`.
         compares: Whether the sites are known to need a comparison of their models.
         runs_of_values: How many were started.
         why_no_sums: Why the final values are those of an earlier run.
@@ -36,6 +37,7 @@ class Progress(BaseModel, frozen=True):
 
     request: ValuesRequest = ValuesRequest()
     model: str = ""
+    keeps_values: bool = False
     compares: bool = False
     stage: Stage = Stage.NEW
     runs_of_values: int = 0

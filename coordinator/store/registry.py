@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, RowMapping, Select, and_, func, insert, select
@@ -78,7 +78,13 @@ class Registry:
         query = _MOVES.join(newest_moves, is_newest).where(alias.c.action != "removed")
         if model is not None:
             query = query.where(alias.c.model == model)
-        return self._read_views(query.order_by(alias.c.model, alias.c.alias))
+        with self._db.read() as connection:
+            moves = connection.execute(query.order_by(alias.c.model, alias.c.alias)).mappings().all()
+            return [_with_usable_rollback(connection, move) for move in moves]
+
+    def rollback_targets(self, run_id: str) -> list[str]:
+        with self._db.read() as connection:
+            return rollback_targets(connection, run_id)
 
     def models(self, search: str, most: int) -> tuple[list[tuple[str, int, str]], int]:
         """List models, which are the names of trainings: those with aliases first, then those with the newest runs.
@@ -138,7 +144,7 @@ class Registry:
             _append_move(transaction, model, name, newest, target, before=rollback_move, action="promoted", by=by)
 
     def rollback(self, model: str, name: str, *, by: str, seen: int | None = None) -> None:
-        """Set an alias back to the target before its last promotion that was not undone.
+        """Set an alias back to the target before its last promotion that was not undone, and whose file still exists.
 
         Args:
             model: The model.
@@ -148,15 +154,14 @@ class Registry:
 
         Raises:
             NotFound: The model has no such alias.
-            Conflict: There is no previous target, its file was deleted, or the alias was changed since `seen`.
+            Conflict: There is no such target, or the alias was changed since `seen`.
         """
         with self._db.write() as transaction:
             newest = _current_move(transaction, model, name, seen)
-            if not newest["before"]:
+            restored = next(_rollback_moves(transaction, newest), None)
+            if restored is None:
                 raise Conflict(f"{name} has no version before {newest['run']}@{newest['version']}: promote one")
 
-            query = select(alias).where(*_is_alias(model, name), alias.c.n == newest["before"])
-            restored = transaction.execute(query).mappings().one()
             target = VersionRef(run=restored["run"], n=restored["version"])
             _append_move(
                 transaction, model, name, newest, target, before=restored["before"], action="rolled_back", by=by
@@ -224,6 +229,36 @@ class Registry:
             return [_alias_view(row) for row in connection.execute(query).mappings()]
 
 
+def rollback_targets(connection: Connection | Transaction, run_id: str) -> list[str]:
+    """Return the versions of a run that repeated rollbacks would reach, each as "heart-1a2b3c4d@5 (production)"."""
+    targets: list[str] = []
+    for model, name in connection.execute(
+        select(alias.c.model, alias.c.alias).where(alias.c.run == run_id).distinct()
+    ).all():
+        newest = _newest_move(connection, model, name)
+        moves = _rollback_moves(connection, newest) if newest else ()
+        targets += [f"{run_id}@{move['version']} ({name})" for move in moves if move["run"] == run_id]
+    return sorted({*targets})
+
+
+def _rollback_moves(connection: Connection | Transaction, newest: RowMapping) -> Iterator[RowMapping]:
+    """Yield the earlier moves of an alias to which rollbacks return, one after the other. They skip deleted files."""
+    query = select(alias, version.c.deleted_at).where(*_is_alias(newest["model"], newest["alias"]))
+    query = query.join(version, and_(version.c.run == alias.c.run, version.c.n == alias.c.version))
+    moves = {move["n"]: move for move in connection.execute(query).mappings()}
+    move = newest
+    while move["before"]:
+        move = moves[move["before"]]
+        if move["deleted_at"] is None:
+            yield move
+
+
+def _with_usable_rollback(connection: Connection, newest: RowMapping) -> AliasView:
+    earlier = next(_rollback_moves(connection, newest), None) if newest["before"] else None
+    before = VersionRef(run=earlier["run"], n=earlier["version"]) if earlier else None
+    return _alias_view(newest).model_copy(update={"before": before})
+
+
 def _newest_run(connection: Connection, model: str, ignored: Collection[str]) -> str:
     """Return the id of a model's newest finished run, or else of its newest run, except deleted and ignored ones."""
     query = select(run.c.id).where(run.c.deleted_at.is_(None), run.c.name == model).order_by(run.c.created_at.desc())
@@ -238,7 +273,7 @@ def _is_alias(model: str, name: str) -> tuple[ColumnElement[bool], ColumnElement
     return alias.c.model == model, alias.c.alias == name
 
 
-def _newest_move(transaction: Transaction, model: str, name: str) -> RowMapping | None:
+def _newest_move(transaction: Connection | Transaction, model: str, name: str) -> RowMapping | None:
     query = select(alias).where(*_is_alias(model, name)).order_by(alias.c.n.desc()).limit(1)
     return transaction.execute(query).mappings().first()
 

@@ -6,17 +6,20 @@ state, so an end that no longer holds must not look like one. The audit log is o
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
-from sqlalchemy import delete, func, select, update
+from sqlalchemy import Connection, delete, func, select, update
 
 from murmur.protocol.errors import Conflict
 from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.views import OVER
 
 from .access.audit import append_audit_entry
-from .run_steps import open_attempt
+from .run_arguments import argument_fields
+from .run_steps import end_run, open_attempt, record_provenance
 from .sql.database import Database, Transaction
 from .tables import attempt, event, manifest, round_, run, version
 from .tallies import subtract_run
@@ -28,13 +31,20 @@ EARLIER_END = "ended"
 FINAL_STATE_KEY = "as"
 
 
+class Finish(NamedTuple):
+    """A run as it had finished: its stored recipe, and the fields of a `RunView` with its script's arguments."""
+
+    recipe: dict[str, Any]
+    arguments: dict[str, Any]
+
+
 class Reopening:
     """Makes ended runs run again."""
 
     def __init__(self, db: Database) -> None:
         self._db = db
 
-    def reopen(self, run_id: str, recipe: Recipe, *, by: str) -> None:
+    def reopen(self, run_id: str, recipe: Recipe, *, by: str, provenance: Provenance | None = None) -> None:
         """Continue an ended run with a new attempt at its last round.
 
         Earlier attempts no longer count against `cohort.attempts`. If the run gets more rounds and had reached its
@@ -42,8 +52,10 @@ class Reopening:
 
         Args:
             run_id: The run.
-            recipe: Its recipe, perhaps with more rounds. Nothing else is taken from it.
+            recipe: Its recipe, perhaps with more rounds, and with the script's arguments for them. Nothing else is
+                taken from it.
             by: The user, for the logs.
+            provenance: Replaces the run's, if it is given.
 
         Raises:
             Conflict: The run is running, its last version's file was deleted, or it is to get more rounds although
@@ -70,28 +82,56 @@ class Reopening:
                     raise no_more_rounds(STOPPED_EARLY, run_id, last_version)
                 details |= _train_instead(transaction, run_id, last_round.n)
 
-            stored_recipe = _with_rounds(row.recipe, recipe.rounds)
+            stored_recipe = _with_rounds(row.recipe, recipe.rounds, recipe.args)
+            if provenance:
+                record_provenance(transaction, run_id, provenance)
             _set_running(transaction, run_id, stored_recipe, last_round.n)
-            _mark_as_earlier_end(transaction, run_id, last_version)
+            arguments = {"args": row.recipe.get("args"), "arguments": (row.task_code or {}).get("arguments")}
+            at_end = {"version": last_version} | {name: values for name, values in arguments.items() if values}
+            _mark_as_earlier_end(transaction, run_id, at_end)
             transaction.append_event("run", run_id, state="running", by=by, rounds=recipe.rounds)
             open_attempt(transaction, run_id, last_round.n, last_round.attempt + 1)
             append_audit_entry(transaction, "run resumed", run_id, by=by, **details)
 
     def finished_versions(self, run_id: str) -> list[int]:
         """Return the versions with which a run had finished before it got more rounds, newest first."""
-        query = select(event.c.data).where(event.c.run == run_id, event.c.kind == "run").order_by(event.c.id.desc())
         with self._db.read() as connection:
-            finishes = [facts for facts in connection.scalars(query) if facts.get(FINAL_STATE_KEY) == "finished"]
-        return [facts["version"] for facts in finishes if "version" in facts]
+            return [finish["version"] for finish in _earlier_finishes(connection, run_id)]
 
-    def finished_recipe(self, run_id: str, n: int) -> dict[str, Any] | None:
-        """Return the stored recipe with which a run finished after version n; None unless it then got more rounds."""
-        ends = [last_version for last_version in self.finished_versions(run_id) if last_version >= n]
-        if not ends:
-            return None
+    def finished_with(self, run_id: str, n: int) -> Finish | None:
+        """Return how a run finished after version n; None unless it then got more rounds."""
         with self._db.read() as connection:
+            finishes = [finish for finish in _earlier_finishes(connection, run_id) if finish["version"] >= n]
+            if not finishes:
+                return None
             stored_recipe = connection.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
-        return _with_rounds(stored_recipe, min(ends))
+        first = finishes[-1]
+        fields = argument_fields(first)
+        arguments = {name: fields[name] for name in ("arguments", "other_arguments")}
+        return Finish(_with_rounds(stored_recipe, first["version"], first.get("args", {})), arguments)
+
+
+def end_after_failure(transaction: Transaction, run_id: str, reason: str) -> None:
+    """End a run that can't go on. If it had finished before it got more rounds, it finishes with its newest version."""
+    finishes = _earlier_finishes(transaction, run_id)
+    if not finishes:
+        return end_run(transaction, run_id, "failed", reason, by="coordinator")
+
+    row = transaction.execute(select(run.c.recipe, run.c.task_code).where(run.c.id == run_id)).one()
+    newest = transaction.execute(select(func.max(version.c.n)).where(version.c.run == run_id)).scalar_one()
+    values = {"recipe": _with_rounds(row.recipe, newest, row.recipe.get("args", {}))}
+    if newest == finishes[0]["version"]:  # nothing was trained with the new arguments
+        values["recipe"] = _with_rounds(row.recipe, newest, finishes[0].get("args", {}))
+        values["task_code"] = row.task_code and row.task_code | {"arguments": finishes[0].get("arguments", [])}
+    transaction.execute(update(run).where(run.c.id == run_id).values(values))
+    end_run(transaction, run_id, "finished", Why.MORE_ROUNDS_FAILED(n=newest, why=reason), by="coordinator")
+
+
+def _earlier_finishes(connection: Connection | Transaction, run_id: str) -> list[dict[str, Any]]:
+    """Return the facts of each event with which a run had finished before it got more rounds, newest first."""
+    query = select(event.c.data).where(event.c.run == run_id, event.c.kind == "run").order_by(event.c.id.desc())
+    all_facts = connection.execute(query).scalars()
+    return [facts for facts in all_facts if facts.get(FINAL_STATE_KEY) == "finished" and "version" in facts]
 
 
 def no_more_rounds(cause: str, run_id: str, last_version: int) -> Conflict:
@@ -102,10 +142,12 @@ def no_more_rounds(cause: str, run_id: str, last_version: int) -> Conflict:
     )
 
 
-def _with_rounds(stored_recipe: dict[str, Any], rounds: int) -> dict[str, Any]:
-    """Return a run's stored recipe with other rounds, and with their epochs if it names these."""
+def _with_rounds(stored_recipe: dict[str, Any], rounds: int, args: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's stored recipe with other rounds and arguments, and with their epochs if it names these."""
     recipe = Recipe.model_validate(stored_recipe)
-    changed = stored_recipe | {"rounds": rounds}
+    changed = stored_recipe | {"rounds": rounds, "args": {**args}}
+    if not args:
+        del changed["args"]
     if recipe.train.total_epochs:
         changed["train"] = stored_recipe["train"] | {"total_epochs": recipe.run_timetable.epochs_in(rounds)}
     return changed
@@ -120,12 +162,12 @@ def _set_running(transaction: Transaction, run_id: str, recipe: dict[str, Any], 
     transaction.execute(update(attempt).where(attempt.c.run == run_id, attempt.c.round == n).values(excused=True))
 
 
-def _mark_as_earlier_end(transaction: Transaction, run_id: str, last_version: int) -> None:
-    """Rewrite the event of the run's end, and note in it the version with which the run ended."""
+def _mark_as_earlier_end(transaction: Transaction, run_id: str, at_end: Mapping[str, Any]) -> None:
+    """Rewrite the event of the run's end, and note in it the version and the arguments with which the run ended."""
     run_events = select(event.c.id, event.c.data).where(event.c.run == run_id, event.c.kind == "run")
     for event_id, facts in transaction.execute(run_events).all():
         if facts["state"] in OVER:
-            marks = {"state": EARLIER_END, FINAL_STATE_KEY: facts["state"], "version": last_version}
+            marks = {"state": EARLIER_END, FINAL_STATE_KEY: facts["state"], **at_end}
             transaction.execute(update(event).where(event.c.id == event_id).values(data=facts | marks))
 
 

@@ -10,22 +10,26 @@ from typing import Any, NamedTuple
 from sqlalchemy import ColumnElement, Connection, select, update
 
 from murmur.protocol.data_names import FoundNames, name_differences
+from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.features import TASK_TERMS
 from murmur.protocol.offers import OPEN
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.site_arguments import why_closed
+from murmur.protocol.site_code import RanWith
 from murmur.protocol.studies import reported_columns
 
 from .offers import is_offer, offer_waits
+from .run_arguments import argument_fields, with_report
 from .sql.database import Database, Transaction
 from .tables import client, run
 
 # A run's `task_code` may also have "names": each `FoundNames` that was reported, with the sites that have it.
 # That of an analysis has "site_columns", as in `RunView`. "omitted" has each site's `Omitted`.
 # "code_ran" says that a site has reported running "code". "code_changes" has what sites ran instead, as `CodeChange`.
-# "without_offer" has the sites that can't run the run's offered code, each with the reason.
-# "model_is_random" and "why_model_replaced" are about the first model, as in `RunView`.
+# "without_offer" has the sites that can't run the run's offered code or take its arguments, each with the reason.
+# "model_is_random", "model_is_from_code" and "why_model_replaced" are about the first model, as in `RunView`.
 _NOTHING_RECORDED: dict[str, Any] = {"code": "", "other_code": {}}
 
 
@@ -91,6 +95,14 @@ class RunSites:
             if task_code != recorded:
                 transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
 
+    def add_job(self, run_id: str, name: str, report: RanWith) -> None:
+        """Record a site's arguments, and whether its data has shrunk."""
+        with self._db.write() as transaction:
+            task_code = _lock_task_code(transaction, run_id)
+            of_run = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one().get("args", ())
+            changed = with_report(task_code, name, report, of_run)
+            transaction.execute(update(run).where(run.c.id == run_id).values(task_code=changed))
+
     def record_columns(self, run_id: str, recipe: Recipe) -> None:
         """Record what an analysis' sites now report about their columns, with the mappings of those that it uses."""
         used_columns = _used_columns(recipe)
@@ -147,9 +159,12 @@ class RunSites:
             transaction.execute(update(run).where(run.c.id == run_id).values(task_code=changed))
 
 
-def note_first_model(transaction: Transaction, run_id: str, *, is_random: bool, why_replaced: str) -> None:
-    """Record whether a new run's first model is drawn from its seed, and why either replaces another, if it does."""
-    task_code = _NOTHING_RECORDED | {"model_is_random": is_random, "why_model_replaced": str(why_replaced)}
+def note_first_model(
+    transaction: Transaction, run_id: str, *, is_random: bool, is_from_code: bool, why_replaced: str
+) -> None:
+    """Record where a new run's first model comes from, and why it or its seed replaces another, if it does."""
+    origin = {"model_is_random": is_random, "model_is_from_code": is_from_code}
+    task_code = _NOTHING_RECORDED | origin | {"why_model_replaced": str(why_replaced)}
     transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
 
 
@@ -173,6 +188,8 @@ def task_fields(task_code: Mapping[str, Any] | None) -> dict[str, Any]:
         "site_columns": recorded.get("site_columns", {}),
         "model_is_random": recorded.get("model_is_random", False),
         "why_model_replaced": recorded.get("why_model_replaced", ""),
+        "model_is_from_code": recorded.get("model_is_from_code", False),
+        **argument_fields(recorded),
     }
 
 
@@ -217,7 +234,7 @@ class _CodeComparison(NamedTuple):
     run_code: str  # the hash that counts as the run's
     differing: dict[str, str]  # the hash of each site that has other code, including the unfit ones
     unfit: dict[str, str]  # the hash of each site that can't take part
-    without_offer: dict[str, Reason]  # the sites that can't take part for a reason that concerns offers
+    without_offer: dict[str, Reason]  # the sites that can't take part for a reason that concerns offers or arguments
 
 
 def _online_candidates(recipe: Recipe, now: float) -> list[ColumnElement[bool]]:
@@ -262,6 +279,14 @@ def _compare_code(
             # "knows" lists the agent's features. TASK_TERMS is that of reading `task_sha256` and `task_options`.
             if recipe.task in info.get("tasks", ()) and TASK_TERMS not in info.get("knows", ()):
                 unfit[name] = ""
+    if recipe.args:
+        for name, info in connection.execute(select(client.c.id, client.c.info).where(*candidates)):
+            if recipe.task in info.get("tasks", ()) and (why := why_closed(info, recipe)):
+                without_offer.setdefault(name, why)
 
-    tolerated = {} if pinned_code else {name: code for name, code in codes.items() if code != run_code}
+    evaluation = evaluation_question(recipe.strategy)
+    uses_kept_code = evaluation is not None and bool(evaluation.trainings)
+    tolerated = (
+        {} if pinned_code or uses_kept_code else {name: code for name, code in codes.items() if code != run_code}
+    )
     return _CodeComparison(run_code=run_code, differing=tolerated | unfit, unfit=unfit, without_offer=without_offer)

@@ -64,7 +64,7 @@ class Ranks:
         if gpus and world > gpus:
             raise OperatorError(
                 f"{world} processes on {gpus} GPUs: each process needs its own GPU, set processes = {gpus}"
-            )
+            ).without_data()
 
         device = _device_with(rank)
         if starts_device:
@@ -85,7 +85,7 @@ class Ranks:
         if 1 < gpus < place.local_world:  # the launcher may show each rank only its own GPU
             raise OperatorError(
                 f"{place.local_world} processes on {gpus} GPUs of a machine: each process needs its own GPU"
-            )
+            ).without_data()
 
         device = _device_with(place.local if gpus > 1 else 0)
         one_machine = place.host in ("localhost", "127.0.0.1", "::1")

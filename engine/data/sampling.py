@@ -82,7 +82,7 @@ def sampler_for(job: Job, dataset: Dataset[Any], classes: Tensor | None, weights
         raise OperatorError(
             "local differential privacy draws every example of one data set with the same chance; "
             f"{weighting_setting or special_data} would invalidate the privacy accounting"
-        )
+        ).without_data()
 
     examples: int = len(dataset)  # pyright: ignore[reportArgumentType]: read() has checked it
     if isinstance(dataset, Stream):

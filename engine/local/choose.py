@@ -41,7 +41,9 @@ def rule_for(
     has_controls = bool(controls(layout))
     if has_controls != method.has_controls_in_version:
         verb = "has" if has_controls else "lacks"
-        raise OperatorError(f"the run's model {verb} control variates, and its algorithm is {job.algorithm!r}")
+        raise OperatorError(
+            f"the run's model {verb} control variates, and its algorithm is {job.algorithm!r}"
+        ).without_data()
 
     if method.has_controls_file:
         return _correction(job, parameters)
@@ -65,7 +67,7 @@ def _check_scaffold(job: Job, has_local_parts: bool) -> None:
         raise OperatorError(
             f'parallel.reduce = "{job.parallel.reduce}" at this site lets the weights of processes diverge, '
             'which SCAFFOLD does not support: set it to "allreduce" in client.toml'
-        )
+        ).without_data()
     if has_local_parts:
         raise OperatorError("SCAFFOLD does not support `local` parts: remove them from the task")
 

@@ -226,7 +226,8 @@ def check_model(layout: Layout, path: Path) -> Layout:
         raise OperatorError(
             f"the run's frozen base has the SHA-256 {stored.base or '(none)'}, this site's {layout.base or '(none)'}: "
             "every site needs the same. Compare the file that the task builds it from, the task's options, and what "
-            "the task freezes"
+            "the task freezes",
+            summary="the run's model has another frozen base than this site's",
         )
 
     try:
@@ -234,7 +235,8 @@ def check_model(layout: Layout, path: Path) -> Layout:
     except BadUpdate as error:
         raise OperatorError(
             f"the run's model does not fit the task's: {error.detail}. "
-            "Check the names, dtypes and shapes in its file, and that this site has the run's version of the task"
+            "Check the names, dtypes and shapes in its file, and that this site has the run's version of the task",
+            summary="the run's model does not fit the task's: start from a model that this code has built",
         ) from None
     return expected
 
@@ -309,7 +311,7 @@ def build_model(task: Task, device: torch.device | None = None, seed: str = "mod
     with task_imports(task), seeded(derive_seed(seed), device or current_device()):
         module: Any = task.model()
     if not isinstance(module, nn.Module):
-        raise OperatorError(f"the task's model() gave a {type(module).__name__}, not a torch.nn.Module")
+        raise OperatorError(f"the task's model() gave a {type(module).__name__}, not a torch.nn.Module").without_data()
 
     module = remove_compile_wrappers(module)
     names, required_count = _forward_parameters(module)

@@ -52,7 +52,9 @@ def create_first_model(task: Task, seed: int, path: Path, *, random_only: bool) 
         path.unlink()
         raise MayBePrivate(
             f"the model's tensor {fixed_name!r} is not random, so it may be private. "
-            "Start the run with --task or --init, or ask the site to set create_models = true in its policy"
+            "Start the run with --task or --init, or ask the site to set create_models = true in its policy",
+            public="a tensor of the model is not random, so it may be private. "
+            "Start the run with --task or --init, or ask the site to set create_models = true in its policy",
         )
 
 

@@ -47,7 +47,7 @@ def make_exchange(job: Job, ranks: Ranks, parameters: Sequence[nn.Parameter]) ->
         raise OperatorError(
             f'parallel.reduce = "{reduce}" with dp.mode = "local": DP-SGD needs an exact sum of the clipped '
             'gradients: set parallel.reduce = "allreduce"'
-        )
+        ).without_data()
 
     match reduce:
         case "powersgd":

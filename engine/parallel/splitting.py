@@ -68,7 +68,9 @@ def stages(
     if task_stages is not None:
         modules = _require_modules(task_stages(model, count), "stages(model, n)")
         if len(modules) != count:
-            raise OperatorError(f"the task's stages(model, {count}) returned {len(modules)} modules instead of {count}")
+            raise OperatorError(
+                f"the task's stages(model, {count}) returned {len(modules)} modules instead of {count}"
+            ).without_data()
         return modules
 
     layers = layers_of(model)
@@ -76,7 +78,7 @@ def stages(
         raise OperatorError(
             f"parallel.pipeline cuts a chain of layers, and this model is a {type(model).__name__}, not a Sequential: "
             "give the task stages(model, n) -> list of n modules, or use parallel.shard or parallel.tensor"
-        )
+        ).without_data()
 
     links = links_of(layers, inputs(), count)
     if len(links) < count:
@@ -86,7 +88,7 @@ def stages(
         raise OperatorError(
             f"the model is a chain of {len(links)} layers, and this plan needs {count} stages: lower parallel.pipeline"
             + alternative
-        )
+        ).without_data()
 
     modules = [link.module for link in links]
     cuts = cuts or balanced_cuts([link.cost for link in links], count)
@@ -97,7 +99,7 @@ def _require_modules(modules: Any, method: str) -> list[nn.Module]:
     """Return what a task's method returned as a list, or raise OperatorError if it is not a list of modules."""
     is_list = isinstance(modules, (list, tuple, nn.ModuleList))
     if not is_list or not all(isinstance(module, nn.Module) for module in modules):
-        raise OperatorError(f"the task's {method} must be a list of modules")
+        raise OperatorError(f"the task's {method} must be a list of modules").without_data()
     return list(modules)  # pyright: ignore[reportArgumentType]: just checked
 
 

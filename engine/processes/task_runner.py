@@ -75,6 +75,7 @@ class TaskRunner:
             return result
         self._task.end_if_idle()
         is_paused = bool(prepared_run(job.run)) or (job.kind != "evaluate" and job.run_kind is RunKind.TRAINING)
+        result = replace(result, arguments=self._task.parsed_arguments())
         return replace(result, has_paused_script=is_paused, script_peak_bytes=self._task.peak_bytes())
 
     def _run(self, job: Job, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Result:
@@ -82,6 +83,8 @@ class TaskRunner:
         if is_script(self._task) and not prepared_run(job.run):  # the run's own start computes its values
             self._task.rehearse(job.run_kind is not RunKind.TRAINING)
             self._task.compare_weights(job.prepares and job.may_compare)
+        if is_script(self._task) and job.round > 1 and job.run_kind is RunKind.TRAINING:
+            self._task.continue_for(job.timetable.epochs_in(job.rounds), job.train.epochs)
         if job.prepares:
             result = self._prepare(job)
         else:

@@ -64,6 +64,10 @@ class Host(Protocol):
         """Wait for the shared model if a round of `auto` ends with this step. Return whether the run has ended."""
         ...
 
+    def needed_length(self, length: int) -> int:
+        """Return a trainer's epochs or steps, or more if its run has got further rounds."""
+        ...
+
     def require_processes(self, wanted: int) -> None: ...
 
     def leave(self) -> None:

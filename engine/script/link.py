@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import builtins
 import json
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
 from traceback import FrameSummary
@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from murmur.aggregation.algorithm.files import DTYPE_NAMES, TORCH_DTYPES
+from murmur.protocol.arguments import Value
 from murmur.protocol.errors import MurmurError, OperatorError, from_problem
 from murmur.protocol.recipes.pace import Pace
 
@@ -31,6 +32,7 @@ class Command:
     """How a script is started.
 
     Attributes:
+        expected: The values that its parser must find among the `arguments`, by name.
         folder: Where it runs; None for the current folder.
         share: The part of its training data that it gets; None for all.
         plan: Where it has the data that is divided, as an earlier start has found; None to guess.
@@ -45,10 +47,12 @@ class Command:
         compares_weights: Whether its first weights should equal those of other sites.
         pace: What decides the length of its epochs; None unless the run repeats its data.
         waits_for_count: Whether it pauses when it needs that length, because the sites have yet to count.
+        extension: The rounds of a run that has begun, and the epochs of each. The script may have fewer epochs.
     """
 
     file: Path
     arguments: tuple[str, ...]
+    expected: dict[str, Value] = field(default_factory=dict[str, Value])
     folder: Path | None = None
     share: Share | None = None
     plan: tuple[Any, ...] | None = None
@@ -63,6 +67,7 @@ class Command:
     compares_weights: bool = False
     pace: Pace | None = None
     waits_for_count: bool = False
+    extension: tuple[int, int] | None = None
 
 
 class SecondLoop(OperatorError):
@@ -88,6 +93,7 @@ class AtLoop(NamedTuple):
         plan: Where it has its training data.
         fits_plan: Whether this start has divided that data in time.
         has_other_draws: As in `FirstWeights`.
+        arguments: As in `ParsedArguments`.
     """
 
     length: int
@@ -104,6 +110,7 @@ class AtLoop(NamedTuple):
     fits_plan: bool
     values: str
     has_other_draws: bool
+    arguments: dict[str, Value]
 
 
 class Trained(NamedTuple):

@@ -165,9 +165,8 @@ class ScriptProcess:
         except MurmurError:
             raise
         except Exception as error:
-            raise OperatorError(
-                f"the script has failed before its loop: {headline(error)}", before_loop=True
-            ) from error
+            summary = "the script has failed before its loop"
+            raise OperatorError(f"{summary}: {headline(error)}", summary=summary, before_loop=True) from error
 
         if waits_at == "loop":
             return AtLoop(*fields)

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from murmur.protocol.arguments import Value
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
 from murmur.protocol.open_metrics import LOCAL_PREFIX, OPEN_METRICS
@@ -57,6 +58,7 @@ class Rounds:
         "_ended_after",
         "_has_left_loop",
         "_idle_loop",
+        "_parsed_arguments",
         "_prepared_for",
         "_reported",
         "_run",
@@ -70,6 +72,7 @@ class Rounds:
         self.source = source
         self.process: ScriptProcess | None = None
         self._idle_loop: AtLoop | None = None
+        self._parsed_arguments: dict[str, Value] | None = None
         self._run = ""
         self._prepared_for: Job | None = None
         self._has_left_loop = False
@@ -87,6 +90,12 @@ class Rounds:
     def loop(self) -> AtLoop:
         return self._idle_loop or self.started().loop
 
+    @property
+    def parsed_arguments(self) -> dict[str, Value] | None:
+        """Those of the newest start that has reached its loop, also after its end."""
+        state = self.process.state if self.process else None
+        return state.arguments if isinstance(state, AtLoop) else self._parsed_arguments
+
     def end_if_idle(self) -> None:
         """End a script that doesn't train, and so only takes memory, perhaps on the first process's GPU."""
         state = self.process.state if self.process else None
@@ -95,6 +104,7 @@ class Rounds:
             self.close()
 
     def close(self) -> None:
+        self._parsed_arguments = self.parsed_arguments
         if self.process is not None:
             self.process.close()
         self.process = None

@@ -50,7 +50,7 @@ def read_script(file: Path) -> Source:
         OperatorError: The script is missing, or never joins a run. It would first train alone to its end.
     """
     if not file.is_file():
-        raise OperatorError(f"there is no file {file}") from FileNotFoundError()
+        raise OperatorError(f"there is no file {file}", summary="the script's file is missing") from FileNotFoundError()
 
     files = code_files(str(file))
     project = _project_of(file) if files else None
@@ -62,11 +62,13 @@ def read_script(file: Path) -> Source:
     if trees and not any(name in ("epochs", "join") for name, _ in calls):  # without trees, Python reports the error
         classes = [node.name for node in trees[0].body if isinstance(node, ast.ClassDef) and _is_task_class(node)]
         if classes:
-            raise OperatorError(f"{file.name} has a task: name its class, as in {file.name}:{classes[0]}")
+            raise OperatorError(
+                f"{file.name} has a task: name its class, as in {file.name}:{classes[0]}"
+            ).without_data()
         raise OperatorError(
             f"{file.name} does not join a run: import murmur, and write its loop as `for epoch in "
             "murmur.epochs(range(n), model, train_loader):`, or call `murmur.join(trainer)`"
-        )
+        ).without_data()
 
     keywords = (keyword for name, call in calls if name == "report" for keyword in call.keywords)
     words = frozenset(word for tree in trees for word in _words_in(tree))

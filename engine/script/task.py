@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -12,22 +11,24 @@ from typing import Any
 import numpy as np
 from torch import nn
 
+from murmur.protocol.arguments import Value
 from murmur.protocol.errors import ValuesMissing
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.metrics import Totals
 from murmur.protocol.open_metrics import LOCAL_PREFIX, OPEN_METRICS
 from murmur.protocol.recipes.model_use import ModelUse
-from murmur.protocol.recipes.own_settings import fit_loop
+from murmur.protocol.recipes.own_settings import extended_length, fit_loop
 from murmur.protocol.recipes.pace import Pace
 from murmur.protocol.recipes.profile import OwnLoop
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.system.memory import peak_bytes_of
-from murmur.protocol.task_references import FOLDER_OPTION
+from murmur.protocol.task_references import ARGS_OPTION, FOLDER_OPTION
 
 from ..shared.name_table import Integers
 from ..shared.summands import Summand
 from ..task.check_result import CheckResult
+from ..task.script_arguments import command_words, declarations_of
 from ..task_share import Share
 from ..training.custom_loop import TrainContext
 from .link import MAX_NUMBERS, AtCount, AtLoop, Command
@@ -58,9 +59,14 @@ class Script:
             OperatorError: The file is missing, or calls neither function.
         """
         path = Path(file).expanduser().resolve()
-        arguments = shlex.split(args) if isinstance(args, str) else [*map(str, args)]
-        folder = Path(options.pop(FOLDER_OPTION)).resolve() if FOLDER_OPTION in options else None
-        command = Command(file=path, arguments=(*arguments, *_flags(options)), folder=folder)
+        declarations = declarations_of(str(path))
+        of_run = options.get(ARGS_OPTION, {})
+        command = Command(
+            file=path,
+            arguments=tuple(command_words(options | {"args": args}, declarations)),
+            expected={name: value for name, value in of_run.items() if name in declarations.by_name},
+            folder=Path(options[FOLDER_OPTION]).resolve() if FOLDER_OPTION in options else None,
+        )
         self._rounds = Rounds(command, read_script(path))
 
     def __getstate__(self) -> tuple[Any, ...]:
@@ -124,6 +130,20 @@ class Script:
     def warnings(self, settings: Train | None = None) -> list[CheckResult]:
         """Return what a user may not expect of the script. `settings` has no effect."""
         return [*self._rounds.source.warnings, *self._rounds.started().findings]
+
+    def parsed_arguments(self) -> dict[str, Value] | None:
+        """Return the values that argparse has given the script's newest start; None if it has not reached its loop."""
+        return self._rounds.parsed_arguments
+
+    def continue_for(self, rounds: int, per_round: int) -> None:
+        """Let a run that has begun have more epochs than the script. A trainer must know that when it starts."""
+        process = self._rounds.process
+        length = process.state.length if process and isinstance(process.state, AtLoop) else None
+        if process and length and extended_length(length, rounds, per_round) > length:
+            is_planned = process.command.extension == (rounds, per_round)
+            if not is_planned:
+                self.close()
+        self._change(extension=(rounds, per_round))
 
     def take_share(self, place: int, sites: int) -> None:
         self._change(share=Share(place, sites))
@@ -260,14 +280,3 @@ class _TrainingExamples:
 
     def __getitem__(self, row: int) -> Any:
         return self._start().ask("example", row=range(self._length)[row])
-
-
-def _flags(options: dict[str, Any]) -> Iterator[str]:
-    for name, value in options.items():
-        if value is False:
-            continue
-        yield f"--{name}"
-        if isinstance(value, list | tuple):
-            yield from map(str, value)
-        elif value is not True:
-            yield str(value)

@@ -45,7 +45,7 @@ def as_module(model: Any) -> nn.Module:
         return nn.ModuleList([as_module(part) for part in model])
     raise OperatorError(
         f"murmur.epochs got a {type(model).__name__} as the model: give it a torch.nn.Module, or a list of them"
-    )
+    ).without_data()
 
 
 def weights_from(parts: Sequence[Any]) -> Weights:
@@ -91,12 +91,14 @@ class ModelTensors:
             if name not in tensors or tensors[name].shape != self._shapes.get(name):
                 raise OperatorError(
                     f"the script has added, removed or resized {name!r} in its loop: complete the model before "
-                    "murmur.epochs"
+                    "murmur.epochs",
+                    summary="the script has added, removed or resized a tensor in its loop",
                 )
             if name in self._base and tensors[name].requires_grad:
                 raise OperatorError(
                     f"the script has unfrozen {name!r}, but a large frozen part is not sent: freeze it inside the loop "
-                    "instead of before it"
+                    "instead of before it",
+                    summary="the script has unfrozen a part of a large frozen model, which is not sent",
                 )
         return {name: _as_real(tensor) for name, tensor in tensors.items() if name not in self._base}
 

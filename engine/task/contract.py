@@ -51,9 +51,13 @@ def contract_of(task: Any) -> Contract | None:
     if declared is None or isinstance(declared, Contract):
         return declared
     if not isinstance(declared, Mapping):
-        raise OperatorError(f"the task's contract is a {type(declared).__name__}: a murmur.Contract is needed")
+        raise OperatorError(
+            f"the task's contract is a {type(declared).__name__}: a murmur.Contract is needed"
+        ).without_data()
 
     field_names = Contract.__dataclass_fields__
     if unknown := sorted(map(str, set(declared) - set(field_names))):
-        raise OperatorError(f"the task's contract has {unknown[0]!r}; a contract has {', '.join(field_names)}")
+        raise OperatorError(
+            f"the task's contract has {unknown[0]!r}; a contract has {', '.join(field_names)}"
+        ).without_data()
     return Contract(**declared)

@@ -1,26 +1,20 @@
 """Texts of errors: complete for users at the site, and without data for the coordinator.
 
-An exception's message may contain a table's cell. So by default, only its class, the line of the task's code, and
-Murmur's own message without its values leave the site.
-
-Such a message is rebuilt from the string literals in its `raise` statement. Text that reaches the statement through a
-variable counts as a value and is left out.
+An exception's message may contain a table's cell. So by default, one of Murmur's messages leaves the site whole
+if it can have no data. Of any other error, only its kind and the line of the task's code do.
 """
 
 from __future__ import annotations
 
-import ast
 import linecache
-import re
 import sys
 import traceback
 from collections.abc import Sequence
-from functools import lru_cache
 from pathlib import Path
 
 from murmur.protocol.errors import MurmurError, without_markers
 from murmur.protocol.reasons import WITHOUT_VALUES, Reason
-from murmur.protocol.system.syntax import parse_source
+from murmur.protocol.site_errors import SEE_SITE
 
 from .loader_errors import loader_error
 
@@ -29,16 +23,9 @@ _FOLDERS = "aggregation algorithms clients engine murmur privacy protocol rounds
 MURMUR_FOLDERS = {_ROOT / name for name in _FOLDERS.split()}
 _ALL_FOLDERS = MURMUR_FOLDERS | {_ROOT / "coordinator", _ROOT / "web"}  # a trainer needs only the others
 TASK_FAILURE = "task_failure"  # an attribute of an error from another process, with its `task_failure_text`
-VALUE = "{}"  # stands for a value in a message's template
-_LETTERS = "XYZUVWABCDEFGH"  # stand for the values that a sentence needs
 _MODULE_CALLS = "torch/nn/modules/module.py"
 # The parts of torch through which Murmur runs a task's model and criterion, and reads its data.
 _TASK_CALLS = (_MODULE_CALLS, "torch/nn/modules/loss.py", "torch/nn/functional.py", "torch/utils/data/")
-# Values that a sentence does not need: in parentheses, as a last clause, appended to a word, or a task's name.
-_NEEDLESS = re.compile(
-    r"(?<!,)(?<! as) \([^()]*\{\}[^()]*\)|(?:; [\w ]+)?(?:: \{\})+$"
-    r"|(?<=[a-z}])\{\}|(?<=\})…|(?<=\bthe task) \{\}(?= failed)"
-)
 
 
 def headline(error: BaseException) -> str:
@@ -97,41 +84,37 @@ def task_failure_text(error: BaseException) -> str | None:
 def public_text(error: BaseException) -> str:
     """Return the part of an error that a coordinator may read, because it contains none of the site's data.
 
-    For an error that Murmur's own code raised, that is the text marked as public, or else its message without values,
-    followed by the public text of a cause from outside Murmur. For any other, it is the error's type and where it was
-    raised, preferably in the task's code.
+    That is the whole message if Murmur's own code has marked it as public, or has raised it without any values.
+    Otherwise it is the error's `summary` or its type, and where it was raised, preferably in the task's code.
     """
     frames = traceback.extract_tb(error.__traceback__)
-    message = ""
+    summary = ""
     # A script's process sends some errors without raising them, because the script could catch them.
     if isinstance(error, MurmurError) and (not frames or _is_murmur_file(Path(frames[-1].filename))):
-        if "public" in error.facts:
-            return str(error.facts["public"])
-        message = _message_without_values(error, frames[-1]) if frames else ""
-
-    if not message:
-        frame = _task_frame(_origin(error)) or next(reversed(frames), None)
-        kind = error.title if isinstance(error, MurmurError) else type(error).__name__
-        return f"{kind} ({_describe_frame(frame)})" if frame else kind
+        if message := error.facts.get("public") or _message_without_values(error):
+            return str(message)
+        summary = error.facts.get("summary", "")
 
     cause = error.__cause__
-    if cause and not isinstance(cause, MurmurError):
-        return f"{message}: {public_text(cause)}"
-    return message
+    if cause and isinstance(error, MurmurError) and not isinstance(cause, MurmurError):
+        return f"{summary or error.title}: {_kind_and_place(cause)}; {SEE_SITE}"
+    return f"{summary or _kind_and_place(error)}; {SEE_SITE}"
 
 
-def without_values(template: str) -> str:
-    """Turn a message's template into a sentence without values; empty if no words remain.
+def _message_without_values(error: MurmurError) -> str:
+    """Return a message that is a constant of the function which raised it, or a reason's wording without values."""
+    detail = error.detail
+    if isinstance(detail, Reason) and detail.code:
+        return WITHOUT_VALUES.get(detail.code, "" if detail.values else detail)
+    frames = [frame for frame, _line in traceback.walk_tb(error.__traceback__)]
+    return detail if frames and detail in frames[-1].f_code.co_consts else ""
 
-    Values that the sentence does not need are dropped. Each other one becomes a letter, and the end says that the
-    site's log has them.
-    """
-    first, *rest = _NEEDLESS.sub("", template).split(VALUE)
-    letters = [_LETTERS[i % len(_LETTERS)] for i in range(len(rest))]
-    sentence = first + "".join(letter + text for letter, text in zip(letters, rest, strict=True))
-    if not re.search("[a-z]", sentence):
-        return ""
-    return f"{sentence} (the site's log has {', '.join(letters)})" if letters else sentence
+
+def _kind_and_place(error: BaseException) -> str:
+    frames = traceback.extract_tb(error.__traceback__)
+    frame = _task_frame(_origin(error)) or next(reversed(frames), None)
+    kind = error.title if isinstance(error, MurmurError) else type(error).__name__
+    return f"{kind} ({_describe_frame(frame)})" if frame else kind
 
 
 def _describe_frame(frame: traceback.FrameSummary) -> str:
@@ -195,40 +178,3 @@ def is_task_file(path: Path) -> bool:
 
 def _is_murmur_file(path: Path) -> bool:
     return bool(_ALL_FOLDERS & set(path.resolve().parents))
-
-
-def _message_without_values(error: MurmurError, frame: traceback.FrameSummary) -> str:
-    """Return the message of an error that Murmur raised in this frame, without values; empty if it is unknown.
-
-    Unless it is in the table of reasons, the template is read from the source code.
-    """
-    if isinstance(error.detail, Reason) and (code := error.detail.code):
-        return WITHOUT_VALUES.get(code) or without_values(re.sub(r"\{.+?\}", VALUE, code.value))
-    line = frame.lineno or 0
-    templates = [template for first, last, template in _raise_templates(frame.filename) if first <= line <= last]
-    return without_values(templates[-1]) if templates else ""
-
-
-@lru_cache(maxsize=8)
-def _raise_templates(file: str) -> tuple[tuple[int, int, str], ...]:
-    """Return the first line, the last line and the template of each `raise Kind("…")` in a file, in order."""
-    try:
-        tree = parse_source(Path(file).read_bytes())
-    except (OSError, SyntaxError, ValueError):
-        return ()
-    templates: list[tuple[int, int, str]] = []
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Raise) and isinstance(node.exc, ast.Call) and node.exc.args:
-            templates.append((node.lineno, node.end_lineno or node.lineno, _template_of(node.exc.args[-1])))
-    return tuple(sorted(templates))
-
-
-def _template_of(node: ast.expr) -> str:
-    """Return the string literals of an expression, with VALUE for everything else."""
-    if isinstance(node, ast.Constant) and isinstance(node.value, str):
-        return node.value
-    if isinstance(node, ast.JoinedStr):
-        return "".join(map(_template_of, node.values))
-    if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add):
-        return _template_of(node.left) + _template_of(node.right)
-    return VALUE

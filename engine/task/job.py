@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # imports numpy, which the agent avoids until it has work
 
 HeldUpdate = Mapping[str, Any]  # an update's tensors by name, as flat numpy arrays in the order of its file
 Update = Path | HeldUpdate
-_OPTIONAL_PATHS = ("checkpoint", "own", "controls")
+_OPTIONAL_PATHS = ("checkpoint", "own", "controls", "predictions")
 
 
 class Cancelled(MurmurError):
@@ -80,7 +80,9 @@ class Job:
         may_lack_values: Whether these jobs report missing values instead of failing, because the run can get more.
         run: The run's id, at a real site. The first job of each run loads the task and its data again.
         task_sha256: The recipe's, which selects the offer that an open task runs.
-        task_options: The recipe's options, with which a trainer creates the task.
+        task_options: The recipe's `code_options`, with which a trainer creates the task.
+        only_predicts: Whether an evaluation only writes to `update` what its second model predicts.
+        predictions: The file of such a job, if that model needs other code than the first.
         disclosure: For evaluations, scans and analyses, the policy's limits, and what the site lets results reveal.
         secret: At a real site, 64 hex digits that replace `seed` for code that trains by itself. The same job has the
             same secret, and no other job has.
@@ -121,6 +123,8 @@ class Job:
     run: str = ""
     task_sha256: str = ""
     task_options: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    only_predicts: bool = False
+    predictions: Path | None = None
     disclosure: Mapping[str, int] = field(default_factory=dict[str, int])
     secret: str = field(default="", repr=False)
 
@@ -208,6 +212,7 @@ class Result:
         needs_comparison: Whether that holds for the first model too.
         lacks_values: Whether there is no first model, because the code needs further shared values.
         code: The task's code as the trainer loaded it, as in `task_code`; empty if it has no file.
+        arguments: The values that argparse has given a script; None if no script has reached its loop.
         findings: What the trainer has found out about the task so far. They stay at the site.
         has_paused_script: Whether a script waits for the next round. To end it would cost its start and an epoch.
         script_peak_bytes: The most memory that the script's process has taken, if there is one.
@@ -229,6 +234,7 @@ class Result:
     needs_comparison: bool = False
     lacks_values: bool = False
     code: str = ""
+    arguments: dict[str, int | float | str] | None = None
     findings: tuple[CheckResult, ...] = ()
     has_paused_script: bool = False
     script_peak_bytes: int = 0

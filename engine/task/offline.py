@@ -49,7 +49,8 @@ def explaining_missing_downloads() -> Generator[None]:
         raise OperatorError(
             "the task needs files from the Hugging Face Hub, and training downloads nothing: download them once with "
             "`HF_HUB_OFFLINE=0 murmur client check`, or start the agent with HF_HUB_OFFLINE=0 "
-            f"({headline(error)})"
+            f"({headline(error)})",
+            summary="the task needs files from the Hugging Face Hub, and training downloads nothing",
         ) from None
 
 

@@ -55,11 +55,11 @@ def check_plan_settings(job: Job | Assignment) -> None:
         if plan.model > 1 and is_used:
             raise OperatorError(
                 f"{setting} needs the whole model on each process: use only parallel.data, or leave it out"
-            )
+            ).without_data()
 
     # Both split single tensors, and only an elementwise optimizer can step a part of a tensor.
     if plan.shard * plan.tensor > 1 and job.train.optimizer not in ELEMENTWISE:
         raise OperatorError(
             f"train.optimizer = {job.train.optimizer!r} looks at whole weights, of which each process has a part: use "
             f"one of {', '.join(sorted(ELEMENTWISE))}, or set parallel.shard and parallel.tensor to 1"
-        )
+        ).without_data()

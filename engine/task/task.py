@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import STUDY
 from murmur.protocol.task_references import (
+    ARGS_OPTION,
     BUILT_IN,
     CACHE_OPTION,
     FLOWER,
@@ -141,7 +142,7 @@ def load_task(reference: str, options: Mapping[str, Any], shared: Mapping[str, A
             in murmur.tasks; "flower:" and a Flower ClientApp, see `engine.flower`; or "study:path/to/map.toml" for a
             site's table.
         options: The arguments for the task's class or function, and perhaps `SHARE_OPTION` and `CACHE_OPTION`.
-        shared: A recipe's `task_options`, which override `options`. The task must list them in `shared_options`.
+        shared: A recipe's `code_options`, which override `options`. A task must list them in `shared_options`.
 
     Raises:
         OperatorError: The task can't be found or created. The message says what to change.
@@ -171,7 +172,8 @@ def load_task(reference: str, options: Mapping[str, Any], shared: Mapping[str, A
         except OperatorError:
             raise
         except Exception as error:
-            raise OperatorError(f"making the task {reference!r} failed: {_describe_error(error)}") from error
+            problem = f"making the task {reference!r} failed: {_describe_error(error)}"
+            raise OperatorError(problem, summary="making the task failed") from error
 
     if missing := _missing_members(task):
         raise OperatorError(f"{reference!r} gave a {type(task).__name__} without {', '.join(missing)}: see murmur.Task")
@@ -193,16 +195,26 @@ def _check_options(target: Callable[..., Any], options: Mapping[str, Any], refer
         inspect.signature(target).bind(**options)
     except TypeError as error:
         accepted = ", ".join(inspect.signature(target).parameters) or "none"
-        raise OperatorError(f"the options of {reference!r} do not fit: {error}. It takes: {accepted}") from None
+        raise OperatorError(
+            f"the options of {reference!r} do not fit: {error}. It takes: {accepted}",
+            summary="the task's options do not fit its class",
+        ) from None
     except ValueError:
         pass  # a callable without a signature, for example written in C: calling it will show errors
 
 
 def check_shared(task: object, shared: Mapping[str, Any]) -> None:
     """Raise OperatorError unless a task or its class lets recipes set these options."""
+    is_script = getattr(getattr(task, "func", task), "runs_script", False) is True  # `find` gives a partial
     declared = getattr(task, "shared_options", ())
     shareable = {declared} if isinstance(declared, str) else {*declared}  # a string is a tuple without its comma
-    if unknown := sorted(shared.keys() - shareable):
+    if ARGS_OPTION in shared and not is_script:
+        raise OperatorError("the recipe has args, which only a script takes: set train.* instead").without_data()
+
+    unknown = sorted(shared.keys() - shareable - {ARGS_OPTION})
+    if unknown and is_script:
+        raise OperatorError(f"a script has no task_options: set args.{unknown[0]} instead").without_data()
+    if unknown:
         raise OperatorError(
             f"the recipe sets task_options.{unknown[0]}, which the task does not share: name it in `shared_options` of "
             "the task's class, or remove it from the recipe"
@@ -280,7 +292,10 @@ def _import_module(name: str) -> ModuleType:
             raise OperatorError(
                 f"there is no module {error.name!r}: install it into this environment, or name its file, {name}.py:Name"
             ) from None
-        raise OperatorError(f"importing {name!r} failed: it needs {error.name!r}, which is not installed") from error
+        raise OperatorError(
+            f"importing {name!r} failed: it needs {error.name!r}, which is not installed",
+            summary="the task needs a package that is not installed",
+        ) from error
     except Exception as error:
         raise OperatorError(f"importing {name!r} failed: {_describe_error(error)}") from error
 
@@ -293,7 +308,9 @@ def _import_file(path: Path) -> ModuleType:
     file = path.resolve()
     if not file.is_file():
         hint = "" if path.is_absolute() else f" (looked in {Path.cwd()})"
-        raise OperatorError(f"there is no file {path}{hint}") from FileNotFoundError()
+        raise OperatorError(
+            f"there is no file {path}{hint}", summary="the task's file is missing"
+        ) from FileNotFoundError()
 
     name = PREFIX + hashlib.sha256(str(file).encode()).hexdigest()[:16]
     spec = importlib.util.spec_from_file_location(name, file)
@@ -305,7 +322,8 @@ def _import_file(path: Path) -> ModuleType:
             spec.loader.exec_module(module)
         except Exception as error:
             del sys.modules[name]
-            raise OperatorError(f"importing {path} failed: {_describe_error(error)}") from error
+            problem = f"importing {path} failed: {_describe_error(error)}"
+            raise OperatorError(problem, summary="importing the task failed") from error
     return module
 
 

@@ -61,14 +61,18 @@ def custom_algorithm(job: Job, task: Task) -> Algorithm | None:
     algorithm = job.code if isinstance(job.code, Algorithm) else load(str(job.code), job.custom)
     algorithm_name = type(algorithm).__name__
     if kind_of(task) is TaskKind.CUSTOM_LOOP and job.run_kind not in (RunKind.EVALUATION, RunKind.SHARED):
-        raise OperatorError(f"{algorithm_name} needs Murmur's own training loop, and the task trains by itself")
+        raise OperatorError(
+            f"{algorithm_name} needs Murmur's own training loop, and the task trains by itself"
+        ).without_data()
     if job.parallel.model > 1 or job.parallel.local:
         raise OperatorError(
             f"{algorithm_name} needs the whole model on each process: leave parallel.shard, tensor and pipeline at 1, "
             'and parallel.reduce at "allreduce"'
-        )
+        ).without_data()
     if job.dp.mode == "local":
-        raise OperatorError(f'{algorithm_name} does not support DP-SGD: dp.mode = "local" covers only plain training')
+        raise OperatorError(
+            f'{algorithm_name} does not support DP-SGD: dp.mode = "local" covers only plain training'
+        ).without_data()
     return algorithm
 
 
@@ -147,7 +151,9 @@ class EngineSite:
 
     def _require_model(self) -> None:
         if not self._has_model:
-            raise OperatorError(f"{self.algorithm_name} uses the task's model, and the task has data only")
+            raise OperatorError(
+                f"{self.algorithm_name} uses the task's model, and the task has data only"
+            ).without_data()
 
     @property
     def _parameters(self) -> dict[str, nn.Parameter]:
@@ -196,7 +202,9 @@ class EngineSite:
         dataset = self.data(split)
         count = example_count(dataset)
         if dataset is None or not count:
-            raise OperatorError(f'the task\'s data("{split}") is empty: this client has nothing to compute from')
+            raise OperatorError(
+                f'the task\'s data("{split}") is empty: this client has nothing to compute from'
+            ).without_data()
 
         if (backing := as_tensors(dataset)) is not None:
             columns, rows = backing  # a TensorDataset's tensors, and the rows of a Subset of it or None for all
@@ -205,14 +213,16 @@ class EngineSite:
         # Any other data set is loaded as a single batch.
         batch = next(self._session.batches(dataset, iter([torch.arange(count)]), seed=0))
         if not all(isinstance(column, Tensor) for column in batch):
-            raise OperatorError(f"the task's examples are not tensors: read them from site.data({split!r})")
+            raise OperatorError(
+                f"the task's examples are not tensors: read them from site.data({split!r})"
+            ).without_data()
         return move(tuple(batch), self._data_device)
 
     def loss(self, split: str = "train") -> float:
         """Return the task's mean loss on a split, with the current weights and in evaluation mode."""
         dataset = self.data(split)
         if dataset is None or not example_count(dataset):
-            raise OperatorError(f'the task\'s data("{split}") is empty: this client has no loss on it')
+            raise OperatorError(f'the task\'s data("{split}") is empty: this client has no loss on it').without_data()
         return self._mean_loss(dataset, self._watch or Watch(self._session.ranks, 0))
 
     def measure_training_data(self, watch: Watch) -> Totals:
@@ -244,11 +254,11 @@ class EngineSite:
         if hook is None or not hook.batch:
             raise OperatorError(
                 f"{self.algorithm_name} calls site.gradients() outside of the function given to train()"
-            )
+            ).without_data()
         if session.ranks.world > 1 or (session.objective.needs_whole_batch and len(hook.batch) > 1):
             raise OperatorError(
                 f"{self.algorithm_name} computes gradients again: train with train.micro_batch = 0 in one process"
-            )
+            ).without_data()
 
         total = Tensors({name: torch.zeros_like(parameter) for name, parameter in hook.chosen.items()})
         for micro_batch in hook.batch:
@@ -284,7 +294,7 @@ class EngineSite:
         """
         self._require_model()
         if self._watch is None:
-            raise OperatorError(f"{self.algorithm_name}.use trains: do that in work()")
+            raise OperatorError(f"{self.algorithm_name}.use trains: do that in work()").without_data()
         train = changed_train(self._job.train, settings, f"{self.algorithm_name}.work")
 
         # Each further training in a round gets a new seed, so that it does not repeat the batches of the first.
@@ -353,7 +363,7 @@ class EngineSite:
             raise OperatorError(
                 f"{custom.name} would send other tensors at this site than the run declares: sends() must follow from "
                 "the names and shapes of the model and the algorithm's options alone"
-            )
+            ).without_data()
 
         with self._running("work"):
             returned = self._algorithm.work(self)
@@ -432,7 +442,7 @@ class _AlgorithmHook(LocalRule):
         if not isinstance(changed, Mapping) or changed.keys() != gradients.keys():  # pyright: ignore[reportUnnecessaryIsInstance]: users write it
             raise OperatorError(
                 f"{self._algorithm_name}: the function given to train() must return all gradients, changed"
-            )
+            ).without_data()
         for name, gradient in gradients.items():
             gradient.copy_(changed[name])
 

@@ -37,7 +37,9 @@ def explaining_divergence(session: Session, job: Job) -> Generator[None]:
             raise
         raise OperatorError(
             f"training ended in NaN or infinity, and the training data has such values (the site's example {row}): "
-            "fill them in, or remove these examples"
+            "fill them in, or remove these examples",
+            public="training ended in NaN or infinity, and the training data has such values: fill them in, or remove "
+            "these examples",
         ) from None
 
 

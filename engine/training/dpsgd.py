@@ -166,5 +166,6 @@ def _check_buffers(module: nn.Module, before: Mapping[str, Tensor]) -> None:
         if not torch.equal(buffer.to(CPU), before[name]):
             raise OperatorError(
                 f"the buffer {name!r} of the model changes in training and would leave without noise: remove it, or "
-                "keep it constant"
+                "keep it constant",
+                summary="a buffer of the model changes in training, which local differential privacy would not protect",
             )

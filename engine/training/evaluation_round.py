@@ -7,9 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import monotonic
+from typing import get_args
 
 import numpy as np
 import torch
+from safetensors.numpy import load_file, save_file
 from torch import Tensor
 
 from murmur.aggregation.algorithm.base import Algorithm
@@ -17,6 +19,7 @@ from murmur.protocol.errors import OperatorError, PeerError
 from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.evaluation.question import MODELS, Question
+from murmur.protocol.evaluation.results import Kind
 
 from ..model.local_state import LOCAL, read_local_state
 from ..session import Session
@@ -27,6 +30,8 @@ from .custom_algorithm import EngineSite
 from .predictions import predict
 from .progress_watch import Watch
 
+_KINDS: tuple[Kind, ...] = get_args(Kind)
+
 
 def evaluation_round(
     algorithm: Algorithm, question: Question, task: Task, job: Job, session: Session, watch: Watch
@@ -36,6 +41,8 @@ def evaluation_round(
     In round 1, the version holds the files of the models to evaluate. They are run once, and their predictions stay in
     the site's state, from which the algorithm computes its sums in every round. The result of round 1 also has the
     site's own scores, which are not sent.
+
+    If the second model has other code, a job with that code predicts for it first.
     """
     started = monotonic()
     scores = ""
@@ -43,19 +50,25 @@ def evaluation_round(
     site = EngineSite(algorithm, job, session, has_model=False)
 
     if job.round == 1:
-        # The second model, to compare against, is optional. The site's local parts belong to the first.
-        hashes = (question.model, question.against)
-        local_states = (job.own, None)
         # `site.before` has the version's tensors; here, each is the bytes of one model's file.
-        predictions = [
-            _load_and_predict(site.before[name], sha256, task, replace(job, own=local_state), session, watch)
-            for name, sha256, local_state in zip(MODELS, hashes, local_states, strict=True)
-            if sha256
-        ]
-        if sharer_of(task) and not np.array_equal(predictions[0].actual, predictions[-1].actual, equal_nan=True):
-            raise OperatorError(
-                "the two models' shared values give them different classes or targets: evaluate each without --against"
-            ).without_data()
+        first_file, second_file = MODELS
+        without_local_parts = replace(job, own=None)  # the site's belong to the first model
+
+        def predict_second() -> Predictions:
+            file = site.before[second_file]
+            return _load_and_predict(file, question.against, task, without_local_parts, session, watch)
+
+        if job.only_predicts:
+            second = predict_second()
+            if session.ranks.rank == 0:
+                _write_predictions(second, job.update)
+            return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=monotonic() - started)
+
+        predictions = [_load_and_predict(site.before[first_file], question.model, task, job, session, watch)]
+        if question.against:
+            predictions.append(_read_predictions(job.predictions) if job.predictions else predict_second())
+        if job.predictions or sharer_of(task):
+            _require_same_examples(predictions[0], predictions[-1])
         # "people" numbers the person of each example, so that intervals count people.
         site.state = {"kind": predictions[0].kind, "people": torch.from_numpy(predictions[0].people)}
         site.state["knows_people"] = predictions[0].people_known == "all"
@@ -71,6 +84,28 @@ def evaluation_round(
     site.state |= job.disclosure
     site.work(examples=0)  # runs the algorithm, which writes its sums as the update and stores the state
     return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=monotonic() - started, scores=scores)
+
+
+def _require_same_examples(first: Predictions, second: Predictions) -> None:
+    has_same_people = np.array_equal(first.people, second.people)
+    has_same_targets = first.kind == second.kind and np.array_equal(first.actual, second.actual, equal_nan=True)
+    if not has_same_people or not has_same_targets:
+        raise OperatorError(
+            "the code, arguments or shared values of the two models give them different test examples, classes or "
+            "targets: evaluate each without --against"
+        ).without_data()
+
+
+def _write_predictions(predictions: Predictions, file: Path) -> None:
+    kind = np.array([_KINDS.index(predictions.kind)])
+    arrays = {"kind": kind, "predicted": predictions.predicted, "actual": predictions.actual}
+    arrays["people"] = predictions.people
+    save_file({name: np.ascontiguousarray(array) for name, array in arrays.items()}, file)
+
+
+def _read_predictions(file: Path) -> Predictions:
+    arrays = load_file(file)
+    return Predictions(_KINDS[int(arrays["kind"][0])], arrays["predicted"], arrays["actual"], arrays["people"])
 
 
 def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: Session, watch: Watch) -> Predictions:

@@ -35,6 +35,9 @@ def recording_example_gradients(module: nn.Module, frozen: set[nn.Module]) -> Ge
         module.zero_grad()
 
 
+NO_EXAMPLE_GRADIENTS = "a layer of the model has no per-example gradients, which local differential privacy needs"
+
+
 def per_example_gradients(name: str, parameter: nn.Parameter, examples: int) -> Tensor | None:
     """Return a parameter's gradients per example from Opacus' hooks, (B, *its shape), or None if it was not used.
 
@@ -47,13 +50,15 @@ def per_example_gradients(name: str, parameter: nn.Parameter, examples: int) -> 
     if not isinstance(per_example, Tensor):
         raise OperatorError(
             f"{describe_layer(name)} of the model has no per-example gradients, which local differential privacy "
-            f"needs: its parameter {name!r} is used outside of its own layer's forward()"
+            f"needs: its parameter {name!r} is used outside of its own layer's forward()",
+            summary=NO_EXAMPLE_GRADIENTS,
         )
     if len(per_example) != examples:
         raise OperatorError(
             f"{describe_layer(name)} of the model saw {len(per_example)} rows for {examples} examples. Local "
             "differential privacy bounds what an example adds, so each layer's input must have one row per example, in "
-            "its first dimension"
+            "its first dimension",
+            summary=NO_EXAMPLE_GRADIENTS,
         )
     return per_example
 
@@ -93,17 +98,23 @@ def _add_opacus_hooks(module: nn.Module, frozen: set[nn.Module]) -> Any:
         if isinstance(layer, nn.modules.batchnorm._BatchNorm):  # pyright: ignore[reportPrivateUsage]: all its kinds
             raise OperatorError(
                 f"{where} normalizes an example by the others of its batch, so no bound holds for what one example "
-                "adds: use GroupNorm, at all clients and in the model that the run starts from"
+                "adds: use GroupNorm, at all clients and in the model that the run starts from",
+                summary="a layer normalizes by its batch, which local differential privacy forbids: use GroupNorm",
             )
 
         opacus_check: Any = ModuleValidator.VALIDATORS.get(type(layer))
         if opacus_check is not None and (errors := opacus_check(layer)):
-            raise OperatorError(f"{where} cannot be trained with local differential privacy. Opacus says: {errors[0]}")
+            raise OperatorError(
+                f"{where} cannot be trained with local differential privacy. Opacus says: {errors[0]}",
+                summary=NO_EXAMPLE_GRADIENTS,
+            )
 
         buffers = [buffer_name for buffer_name, _ in layer.named_buffers()] if _is_trained(layer) else []
         if buffers:
             raise OperatorError(
-                f"{where} has parameters and the buffer {buffers[0]!r}: Opacus cannot compute its per-example gradients"
+                f"{where} has parameters and the buffer {buffers[0]!r}: Opacus cannot compute its per-example "
+                "gradients",
+                summary=NO_EXAMPLE_GRADIENTS,
             )
     return GradSampleHooks(module, loss_reduction="sum")
 

@@ -29,7 +29,8 @@ def apply_groups(optimizer: torch.optim.Optimizer, module: nn.Module, train: Tra
         if not any(fnmatchcase(name, pattern) for name in trained):
             raise OperatorError(
                 f'"{pattern}" in train.lr_factors or train.weight_decays matches no trained parameter, such as '
-                f"{', '.join([*trained][:3])}"
+                f"{', '.join([*trained][:3])}",
+                summary="a pattern in train.lr_factors or train.weight_decays matches no trained parameter",
             )
 
     by_settings: dict[tuple[float, float], list[nn.Parameter]] = {}

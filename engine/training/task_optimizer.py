@@ -72,7 +72,7 @@ def require_elementwise(created: TaskOptimizer) -> None:
         raise OperatorError(
             f"the task's {created.name} may look at whole weights, of which each process has a part: set "
             'train.optimizer, for example to "AdamW", or set parallel.shard, tensor and pipeline to 1'
-        )
+        ).without_data()
 
 
 def create_optimizer(task: Task, model: nn.Module) -> TaskOptimizer:
@@ -87,12 +87,14 @@ def create_optimizer(task: Task, model: nn.Module) -> TaskOptimizer:
     optimizers = [part for part in parts if not isinstance(part, Scheduler)]
     if len(optimizers) != 1:
         remedy = "give one optimizer several parameter groups, or write train(context)" if optimizers else _FORMS
-        raise OperatorError(f"the task defines {len(optimizers)} optimizers, and Murmur's loop steps one: {remedy}")
+        raise OperatorError(
+            f"the task defines {len(optimizers)} optimizers, and Murmur's loop steps one: {remedy}"
+        ).without_data()
 
     [optimizer] = optimizers
     name = type(optimizer).__name__
     if name in REFUSED or _required_arguments(optimizer.step):
-        raise OperatorError(f"Murmur's loop can't step the task's {name}: {_CUSTOM_LOOP}")
+        raise OperatorError(f"Murmur's loop can't step the task's {name}: {_CUSTOM_LOOP}").without_data()
 
     if not _optimizes(optimizer, model):  # without an argument, the task may have used another copy of its model
         _replace_parameters(optimizer, _held_copy(task, optimizer, model), dict(model.named_parameters()))
@@ -103,7 +105,9 @@ def _arguments(create: Callable[..., Any], model: nn.Module) -> tuple[Any, ...]:
     """Return what the task's function takes: the model, its parameters, or nothing."""
     required = _required_arguments(create)
     if len(required) > 1:
-        raise OperatorError(f"the task's optimizer gets only the model: give {', '.join(required[1:])} a default")
+        raise OperatorError(
+            f"the task's optimizer gets only the model: give {', '.join(required[1:])} a default"
+        ).without_data()
 
     first_name = next(iter(inspect.signature(create).parameters), "")
     if first_name in PARAMETER_NAMES:
@@ -139,7 +143,7 @@ def _flatten(value: Any) -> Iterator[Any]:
     elif hasattr(value, "step") and hasattr(value, "optimizer"):
         yield Scheduler.of(value, {})
     elif value is not None:
-        raise OperatorError(f"the task's optimizer gave a {type(value).__name__}: {_FORMS}")
+        raise OperatorError(f"the task's optimizer gave a {type(value).__name__}: {_FORMS}").without_data()
 
 
 def _optimizes(optimizer: Optimizer, model: nn.Module) -> bool:

@@ -37,7 +37,7 @@ from murmur.protocol.offers import Offer
 from murmur.protocol.preparation import ValuesRequest
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.choices import request_values
-from murmur.protocol.recipes.clones import cloned_recipe
+from murmur.protocol.recipes.clones import cloned_recipe, keeps_first_model
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.studies import StudyView
 from murmur.protocol.views import (
@@ -239,6 +239,7 @@ class Client(Transport):
         is_random: bool = False,
         profile: TaskProfile | None = None,
         values: ValuesRequest | None = None,
+        is_from_code: bool = False,
     ) -> str:
         """Start a run and return its id.
 
@@ -251,9 +252,11 @@ class Client(Transport):
                 these had other sites, like for a run without a model.
             profile: The task's own settings. Commands pass them if they have loaded the task.
             values: What is known about the values of `murmur.shared`, if `model` doesn't have them.
+            is_from_code: Whether the task's code has built the model, so that the sites may build a clone's again.
         """
         sha256 = model and send_model(self._request, model)
-        return start_recipe(self._request, recipe, sha256, code, is_random=is_random, profile=profile, values=values)
+        start = partial(start_recipe, is_random=is_random, is_from_code=is_from_code, profile=profile, values=values)
+        return start(self._request, recipe, sha256, code)
 
     def offer(self, offer: Offer) -> str:
         """Store a task's source files from `murmur.offering.make_offer`, and return their hash.
@@ -263,26 +266,31 @@ class Client(Transport):
         return self._request_json("POST", "/offers", json=offer.model_dump(mode="json"))["sha256"]
 
     def clone_run(self, run: str, *, init: str = "", **changes: Any) -> str:
-        """Start a run with the recipe and the first model of another, and return its id.
+        """Start a run with the settings that were chosen for another, and return its id. All others are derived again.
 
-        If that model is random and the sites have changed too much to train from it, a site creates a new one.
+        It keeps first weights that a user has given. The sites build a script's first model again, and a task's if
+        its code has changed, or if it is random and they have changed too much to train from it.
 
         Args:
             run: The other run's id.
             init: A version to start from instead, such as "heart@3".
-            **changes: Recipe settings, with `__` for the dot: `rounds=50, train__lr=0.1`. A masked run gets a new seed
+            **changes: Recipe settings, with `__` for the dot: `rounds=50, args__lr=0.1`. A masked run gets a new seed
                 unless you give one.
         """
         original = self.run(run, rounds=0).run
-        start = partial(start_recipe, self._request, cloned_recipe(original, changes), clone_of=original.id)
+        recipe = cloned_recipe(original, changes)
+        start = partial(start_recipe, self._request, recipe, clone_of=original.id)
         if init:
             return start(self.version(init).sha256)
 
         first_version = next((version for version in self.versions(run, n=0) if version.n == 0), None)
         if first_version is None:
             return start(None)
-        is_random = original.model_is_random or bool(self.lineage(run, 0).creator)  # earlier releases didn't record it
-        return start(first_version.sha256, is_random=is_random)
+        first = self.lineage(run, 0)
+        if not keeps_first_model(first, recipe, self.clients()):
+            return start(None)
+        is_random = original.model_is_random or bool(first.creator)  # earlier releases didn't record it
+        return start(first_version.sha256, original.model_code, is_random=is_random, is_from_code=first.comes_from_code)
 
     def stop_run(self, run: str) -> RunDetail:
         """End a run. Its versions stay."""
@@ -312,9 +320,14 @@ class Client(Transport):
         counts = self._request_json("POST", f"/runs/{run}/prune", json={"every": every})
         return Pruned(counts["versions"], counts["bytes"])
 
-    def delete_run(self, run: str) -> None:
-        """Delete an ended run with its model files. Its privacy budget and audit log stay."""
-        self._request("DELETE", f"/runs/{run}")
+    def delete_run(self, run: str, *, force: bool = False) -> None:
+        """Delete an ended run with its model files. Its privacy budget and audit log stay.
+
+        Args:
+            run: The run's id.
+            force: Also if an alias could roll back to one of its versions. A rollback then skips these.
+        """
+        self._request("DELETE", f"/runs/{run}", params={"force": True} if force else {})
 
     def delete_version(self, run: str, n: int) -> None:
         """Delete the file of a version. Its metrics and lineage stay."""

@@ -29,9 +29,11 @@ def start_recipe(
     profile: TaskProfile | None = None,
     clone_of: str = "",
     values: ValuesRequest | None = None,
+    is_from_code: bool = False,
 ) -> str:
     """Start a run from the uploaded model with this hash, or without a first model, and return the run's id."""
-    params = {name: value for name, value in (("code", code), ("is_random", is_random)) if value}
+    about_model = {"code": code, "is_random": is_random, "is_from_code": is_from_code}
+    params = {name: value for name, value in about_model.items() if value}
     body: dict[str, Any] = {"recipe": request_values(recipe), "model": sha256}
     if profile:
         body["profile"] = profile.model_dump(mode="json", exclude_defaults=True)
@@ -43,6 +45,8 @@ def start_recipe(
     try:
         return _start(request, body, params)
     except BadRequest as error:
+        if recipe.args:
+            raise OperatorError(f"args need a coordinator of release 0.7.0 or later: {error.detail}") from None
         if values:
             raise OperatorError(f"shared values need a coordinator of release 0.6.0 or later: {error.detail}") from None
         return _start(request, {"recipe": _for_older_coordinator(request, recipe, profile), "model": sha256}, params)

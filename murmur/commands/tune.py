@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.console import Console
@@ -33,8 +32,6 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
-    from murmur.coordinator_trials import FirstModels
-    from murmur.protocol.recipe import Recipe
     from murmur.simulation.search.search import Search, Trial
     from murmur.simulation.search.space import Value
 
@@ -85,11 +82,15 @@ def tune(
     """Search for the best settings with Optuna. Each trial is a simulation, or a run on a coordinator."""
     from murmur import tuning
     from murmur.client import Client, find_access
-    from murmur.commands.run.first_model import initial_weights, load_profile
-    from murmur.commands.run.new_recipe import presets_for_code, warn_of_local_arguments
+    from murmur.commands.run.first_model import initial_weights
+    from murmur.commands.run.new_recipe import presets_for_code
+    from murmur.commands.run.script_arguments import divide_arguments
+    from murmur.commands.trial_models import TrialModels
+    from murmur.protocol.arguments import as_settings
+    from murmur.protocol.recipe import parse_recipe
     from murmur.protocol.recipes.choices import nested
     from murmur.simulation.resolve_recipe import UNNAMED
-    from murmur.simulation.search.effects import idle_settings, script_arguments
+    from murmur.simulation.search.effects import idle_settings
 
     if pruner not in (None, "median", "halving", "none"):
         raise typer.BadParameter("median, halving or none", param_hint="--pruner")
@@ -117,11 +118,13 @@ def tune(
             access = federation if "://" in federation else find_access(Path(federation))
             client = stack.enter_context(Client(access))
             weights = stack.enter_context(initial_weights(init, client))
-            where_to_run = {"coordinator": client, "first_model": _first_models(code, options, weights)}
-            if code:
-                where_to_run["profile"] = partial(load_profile, code, options)
-                warn_of_local_arguments(code, options)
             base = recipe_file or nested(presets_for_code(code, client.clients(), space))
+            task_name = tuning.read_recipe_values(base)[0].get("task")
+            of_task = parse_recipe({"name": "search", "task": task_name})
+            divided = divide_arguments(code, options, of_task, client.clients())
+            search_settings["space"] = as_settings(divided.recipe.args) | space
+            models = TrialModels(code, divided.options, weights, names_sample=divided.names_sample)
+            where_to_run = {"coordinator": client, "first_model": models.first_model, "profile": models.profile}
         else:
             where_to_run = {"federation": code or None, "options": options or None, "init": init}
             base = recipe_file or UNNAMED
@@ -146,38 +149,12 @@ def tune(
         print_warning(warning)
     if search.best:
         heading = f"# Trial {search.best.n} of {len(search.trials)}: {search.metric} = {search.best.value:.6g}\n"
-        if best_arguments := script_arguments(search.best.params):
-            heading += f"# The script's arguments: {_format_params(best_arguments)}\n"
         (folder / BEST_RECIPE_FILE).write_text(heading + toml.document(search.recipe))
     if json_:
         print_json(search.to_json() | {"file": str(folder / BEST_RECIPE_FILE) if search.best else None})
     else:
         _show_search(search, folder)
     raise typer.Exit(0 if search.best else FAILED)
-
-
-def _first_models(code: str, options: dict[str, Any], init: Path | None) -> FirstModels:
-    """Return what makes the first model of each trial. The user confirms the sample's values once."""
-    from murmur.commands.run.first_model import prepare_first_model
-    from murmur.commands.run.shared_values import confirmed_values
-    from murmur.coordinator_trials import WithoutValues
-
-    known_values: dict[str, str] = {}
-
-    def share(recipe: Recipe, own_values: str) -> str:
-        key = repr([own_values, recipe.dp.mode])
-        if key not in known_values:
-            known_values[key] = confirmed_values(recipe, own_values)
-        return known_values[key]
-
-    @contextmanager
-    def first_model(recipe: Recipe) -> Generator[Path | WithoutValues]:
-        with prepare_first_model(
-            code, options, recipe, init, with_profile=False, share=partial(share, recipe)
-        ) as first:
-            yield WithoutValues(first.file, first.values) if first.values else cast(Path, first.file)
-
-    return first_model
 
 
 def _progress_bar(*, hidden: bool) -> Progress:
@@ -219,7 +196,7 @@ def _show_search(search: Search, folder: Path) -> None:
     if search.best:
         if best_arguments := script_arguments(search.best.params):
             flags = " ".join(f"--{name} {value}" for name, value in best_arguments.items())
-            out.print(f"the best arguments are [bold]{plain(flags)}[/]: give them to the script at each site")
+            out.print(f"the best arguments are [bold]{plain(flags)}[/]")
         out.print(f"the best recipe is in [bold]{plain(str(folder / BEST_RECIPE_FILE))}[/]", soft_wrap=True)
     else:
         out.print("[bold red]no trial finished[/]: see the reasons above")

@@ -37,7 +37,9 @@ def check_model(layout: Layout) -> None:
         if tensor.dtype != "BOOL" and not is_parameter:
             raise OperatorError(
                 f"differential privacy covers trained parameters, and {tensor.name!r} is not one: use GroupNorm or "
-                "LayerNorm instead of BatchNorm, and register constant buffers with persistent=False"
+                "LayerNorm instead of BatchNorm, and register constant buffers with persistent=False",
+                public="differential privacy only protects trained parameters, and the model has other tensors: use "
+                "GroupNorm or LayerNorm instead of BatchNorm, and register constant buffers with persistent=False",
             )
 
 

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Protocol
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from ..arguments import Arguments
 from ..fit_checks import AlertTarget
 from ..recipes.base import Name
 from ..run_kinds import RunKind
@@ -77,6 +78,23 @@ class TrainingCode(BaseModel):
         return self.by_site.get(site, self.usual)
 
 
+class Training(BaseModel):
+    """How a version was trained. A site that has taken part goes by its own record instead.
+
+    Attributes:
+        code: None if it is unknown.
+        offer: The hash of its run's offered code, if it had any.
+    """
+
+    model_config = ConfigDict(frozen=True)
+    run: str
+    version: int
+    code: TrainingCode | None = None
+    offer: Digest = ""
+    task_options: dict[str, Any] = {}
+    args: Arguments = {}
+
+
 class Question(Request):
     """A request, with what is already known about the model's results at the sites.
 
@@ -86,6 +104,7 @@ class Question(Request):
         private: Whether the model was trained with local differential privacy.
         codes: The code that trained each of the models, as far as it is known.
         other_options: The task's options with which a model is not measured as it was trained.
+        trainings: For each model that a run has trained, how it did. Empty if sites measure with their current code.
         exposed: The sites whose results follow from this evaluation and earlier ones, as they have agreed.
         left_out: The sites that would take part by default and can't, each with the reason.
         first_answers: In a task's first pooled evaluation, the pooled sites' answers about their totals.
@@ -96,6 +115,7 @@ class Question(Request):
     private: bool = False
     codes: tuple[TrainingCode, ...] = Field(default=(), exclude_if=lambda codes: not codes)
     other_options: tuple[str, ...] = Field(default=(), exclude_if=lambda names: not names)
+    trainings: tuple[Training | None, ...] = Field(default=(), max_length=2, exclude_if=lambda trainings: not trainings)
     exposed: tuple[Name, ...] = Field(default=(), exclude_if=lambda sites: not sites)
     left_out: dict[Name, str] = Field(default={}, exclude_if=lambda reasons: not reasons)
     first_answers: dict[Name, str] = Field(default={}, exclude_if=lambda answers: not answers)

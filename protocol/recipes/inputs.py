@@ -97,7 +97,7 @@ class InputKind(StrEnum):
             raise OperatorError(
                 f"only Murmur's own training loop supports {', '.join(keys)}, and a {self.noun} has its own: remove "
                 "the setting, or write a task with a loss"
-            )
+            ).without_data()
 
 
 class _Declaration(NamedTuple):

@@ -39,11 +39,11 @@ def with_optimizer(train: Train, own: OwnOptimizer, *, even_steps: str, has_own_
         raise OperatorError(
             f'strategy.name = "{even_steps}" works only with SGD, not with the task\'s {own.name}: set '
             'train.optimizer = "SGD" and train.lr, or strategy.name = "fedavg"'
-        )
+        ).without_data()
     if train.grouped and not own.is_in_recipes:
         raise OperatorError(
             f"train.lr_factors and weight_decays can't change the task's {own.name}: give it parameter groups"
-        )
+        ).without_data()
 
     values: dict[str, Any] = {"optimizer": own.name if own.is_in_recipes else TASK_OPTIMIZER}
     if own.lr:
@@ -90,6 +90,11 @@ def steps_of_large_rounds(loop: OwnLoop) -> int:
     return next((steps for steps in candidates if not 0 < loop.length % steps < least), loop.length)
 
 
+def extended_length(epochs: int, rounds: int, per_round: int) -> int:
+    """Return the epochs that a script needs for these rounds. If it has enough, they stay."""
+    return epochs if rounds <= math.ceil(epochs / per_round) else rounds * per_round
+
+
 def require_enough_epochs(epochs: int, unit: str, rounds: int, per_round: int) -> None:
     """Raise OperatorError if a run's last round would have nothing to train."""
     possible_rounds = math.ceil(epochs / per_round)
@@ -97,7 +102,10 @@ def require_enough_epochs(epochs: int, unit: str, rounds: int, per_round: int) -
         raise OperatorError(
             f"the run's rounds need {rounds * per_round} {unit}s, and the script has {epochs}: set rounds = "
             f"{possible_rounds}, or give the script more {unit}s. If it has resumed from a checkpoint, move that file "
-            "away"
+            "away",
+            # A site's own number may follow from the size of its data.
+            public=f"the run's rounds need {rounds * per_round} {unit}s, and the script has fewer here: set fewer "
+            f"rounds, or give the script more {unit}s",
         )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Any
 
 from pydantic import BaseModel
 
@@ -28,6 +29,8 @@ class Provenance(BaseModel, frozen=True):
         notes: Sentences about what the run has taken from that code.
         preparation: Sentences about what it has learned since its start: its shared values, first model and rounds.
         warnings: Sentences about what the user may not expect.
+        request: The nested values with which the user has asked for a real training. A clone asks for them again.
+        epochs_argument: The script's argument that was raised for further rounds, if any.
     """
 
     sources: dict[str, Source] = {}
@@ -35,6 +38,8 @@ class Provenance(BaseModel, frozen=True):
     notes: tuple[str, ...] = ()
     preparation: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    request: dict[str, Any] = {}
+    epochs_argument: str = ""
 
     @property
     def has_open_rounds(self) -> bool:

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from pydantic import Field, ValidationError, field_validator, model_validator
 
+from ..arguments import MAX_ARGUMENTS, Arguments
 from ..errors import OperatorError
 from ..methods import METHODS, Algorithm, Method
 from ..metrics import VALIDATION, Direction, parse_metric, selecting_metric, why_target_is_unclear
@@ -17,6 +18,7 @@ from ..reasons import Why
 from ..run_kinds import RunKind
 from ..system import toml
 from ..system.commands import command_line
+from ..task_references import with_arguments
 from ..thresholds import MaskGraph, min_remaining_clients
 from .base import MetricName, Name, Section
 from .privacy import LEAST_BITS, SMALLEST_SUM, Dp, Secure, ring_room
@@ -43,6 +45,12 @@ class Recipe(Section):
         exclude_if=lambda options: not options,
         description="The [model] table: options that the task names in shared_options, for example {size = 128}",
     )
+    args: Arguments = Field(
+        default={},
+        max_length=MAX_ARGUMENTS,
+        exclude_if=lambda args: not args,  # programs of earlier releases reject it
+        description="A script's own arguments at all sites, for example {lr = 0.03}; each site must have opened them",
+    )
     description: str = Field(
         default="",
         max_length=2000,
@@ -55,7 +63,13 @@ class Recipe(Section):
     rounds: int = Field(
         default=10, ge=0, le=1_000_000, description="Number of training rounds; 0: sites only measure the first model"
     )
-    seed: int = Field(default=0, ge=0, lt=1 << 63, description="Seed for cohorts, batches and the first model")
+    seed: int = Field(
+        default=0,
+        ge=0,
+        lt=1 << 63,
+        description="Seed for cohorts, and for a task's batches and first model; at real sites, a script or a custom "
+        "loop trains with a secret seed instead",
+    )
     metrics: tuple[MetricName, ...] = Field(default=("loss", "accuracy"), description="Task metrics that sites report")
     directions: dict[Name, Direction] = Field(
         default={},
@@ -137,6 +151,11 @@ class Recipe(Section):
         return RunKind.of(self.strategy.name)
 
     @property
+    def code_options(self) -> dict[str, Any]:
+        """What the run adds to a site's options for its task: `task_options`, and a script's `args`."""
+        return with_arguments(self.task_options, self.args)
+
+    @property
     def total_rounds(self) -> int:
         """The number of the last round before the final evaluation: `rounds`, and those that only measure."""
         return self.rounds * (1 + self.strategy.measuring_rounds)
@@ -195,6 +214,7 @@ class Recipe(Section):
             "task": self.task,
             "task_sha256": self.task_sha256,
             "task_options": self.task_options,
+            "args": self.args,
             "train": self.train_at_sites,
             "timetable": self.timetable,
             "mu": self.strategy.mu,

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from ..errors import OperatorError
 from ..flower_apps import TRAIN_SETTINGS, AppRun
 from ..run_kinds import RunKind
 from .adoption import Adoption
@@ -91,6 +92,11 @@ def resolve(
         recipe, why = decide_auto(recipe, named, profile, sites, sites_without_auto)
         notes = [f"auto is FedAvg in this run, because {why}."] if why and recipe.rounds else []
     require_supported(recipe, profile.kind)
+    if recipe.args and profile.is_loaded and profile.kind is not InputKind.SCRIPT:
+        raise OperatorError(
+            f"args are for a script, and this is a {profile.kind.noun}: set train.* instead", key="args"
+        )
+    recipe = _without_ignored(recipe, profile.kind)
 
     values = recipe.model_dump() | {"train": _with_own_settings(recipe, choices, profile).model_dump()}
     if profile.is_loaded:
@@ -139,6 +145,16 @@ def require_supported(recipe: Recipe, kind: InputKind) -> None:
     strategy = recipe.strategy
     if recipe.rounds and not strategy.custom:
         kind.require_training(recipe.train, strategy.mu, strategy.method, recipe.parallel, recipe.dp)
+
+
+def _without_ignored(recipe: Recipe, kind: InputKind) -> Recipe:
+    """Reset the settings that have no effect, which sites and comparisons would otherwise take for facts."""
+    names = {key.removeprefix("train.") for key in kind.ignored_settings}
+    if not names:
+        return recipe
+    values = recipe.train.model_dump(exclude=names)
+    values["overrides"] = [name for name in recipe.train.overrides if name not in names]
+    return recipe.model_copy(update={"train": Train.model_validate(values)})
 
 
 def _has_only_sgd(recipe: Recipe, profile: TaskProfile, sources: Mapping[str, Source]) -> bool:
@@ -213,7 +229,8 @@ def _fallback(choices: Choices, profile: TaskProfile) -> dict[str, Any]:
 def _with_own_settings(recipe: Recipe, choices: Choices, profile: TaskProfile) -> Train:
     """Return [train] with the task's own optimizer and batches, and with the `overrides` that sites need."""
     train = recipe.train
-    chosen = {name for name in OVERRIDABLE if f"train.{name}" in choices.chosen}
+    keys = choices.chosen.keys() - {*profile.kind.ignored_settings}
+    chosen = {name for name in OVERRIDABLE if f"train.{name}" in keys}
     if not profile.optimizer and not profile.loader:
         # A site gets all settings, so it can't tell a chosen default from one that nobody has named.
         chosen_defaults = {name for name in chosen if not train.sets(name)}
@@ -272,4 +289,9 @@ def _unused_choices(choices: Choices, ignored: Sequence[str], recipe: Recipe, ki
         yield f"the run trains only {recipe.rounds} of its {total_epochs} epochs, one in each round: leave rounds unset"
     if ignored:
         keys = ", ".join(ignored)
-        yield f"a {kind.noun} trains with its own settings, and ignores {keys}: change the {kind.noun} instead"
+        remedy = (
+            "set its arguments instead, such as args.lr"
+            if kind is InputKind.SCRIPT
+            else f"change the {kind.noun} instead"
+        )
+        yield f"a {kind.noun} trains with its own settings, and ignores {keys}: {remedy}"

@@ -10,8 +10,9 @@ from ..flower_apps import UNKNOWN_STRATEGY, AppRun
 from ..flower_messages import FlowerMessages
 from ..open_metrics import OPEN_METRICS
 from ..run_kinds import RunKind
+from ..site_code import is_same_code
 from ..task_references import BUILT_IN, SCRIPT
-from ..views import ClientView
+from ..views import ClientView, RunView
 from .built_in import REQUIRED_OPTION, built_in_defaults
 from .choices import Choices
 from .flower_noise import drops_noise, with_recorded_choice
@@ -100,6 +101,12 @@ def profile_at_sites(recipe: Recipe, sites: Sequence[ClientView]) -> TaskProfile
 def codes_at_sites(task: str, sites: Sequence[ClientView]) -> set[str]:
     """Return the task's code at the sites that have reported it, each as "SHA256:Class"."""
     return {code for site in sites if (code := site.info.get("code", {}).get(task))}
+
+
+def has_code_of(earlier: RunView, recipe: Recipe, sites: Sequence[ClientView]) -> bool:
+    """Return whether a new run will have the code that has made an earlier run's first model, as far as is known."""
+    codes = {recipe.task_sha256} if recipe.task_sha256 else codes_at_sites(recipe.task, sites)
+    return all(is_same_code(code, earlier.model_code or earlier.code) for code in codes)
 
 
 def reported_app(site: ClientView, task: str) -> AppRun | None:

@@ -157,6 +157,11 @@ class LineageView(View):
         return digest_of(self.site_code) or self.code
 
     @property
+    def comes_from_code(self) -> bool:
+        """Whether the run's code has built its first model, and no user has given the weights."""
+        return bool(self.creator) or self.run.model_is_from_code or self.run.model_is_random
+
+    @property
     def sites(self) -> tuple[str, ...]:
         """The sites that measured the version; empty if they are unknown."""
         return next((point.sites for point in self.metrics if point.name == self.run.metric), ())

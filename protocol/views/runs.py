@@ -8,9 +8,11 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any, Literal
 
-from ..reasons import Reason, read
+from ..reasons import Reason, Why, read
+from ..recipes.inputs import InputKind
 from ..recipes.provenance import Provenance
 from ..recipes.recipe import Recipe
+from ..task_references import SCRIPT
 from .base import Explained, View
 from .clients import SiteWait
 from .rounds import RoundView
@@ -150,8 +152,14 @@ class RunView(Explained):
         code_changes: When each site began to run other code than before, or than `code`; oldest first.
         model_code: The SHA-256 of the task that made the first model; empty if it is unknown.
         model_is_random: Whether the first model is known to be drawn from the recipe's seed.
+        model_is_from_code: Whether the starter's code has built it, without weights that the user has given.
         why_model_replaced: Why the run has another first model or seed than the user asked for; empty if it has not.
-        without_offer: The sites that the newest round could not ask to run offered code, each with the reason.
+        without_offer: The sites that the newest round could not ask to run its offered code or its arguments, each with
+            the reason.
+        arguments: The numbers and choices with which all sites have run the script; None if they don't show one.
+        other_arguments: Those that differ, each with its value at every site.
+        changed_arguments: Those that a site has changed during the run, each with these sites.
+        shrunk: The sites whose training data has less than half the examples that it had recently.
         other_names: The sites whose data has other columns or classes than that of most sites.
         lost_state: The sites that continued without their local state, each with the round that had made it.
         left_out: The sites whose task has left out examples, each with their number, rounded up.
@@ -182,8 +190,13 @@ class RunView(Explained):
     code_changes: tuple[CodeChange, ...] = ()
     model_code: str = ""
     model_is_random: bool = False
+    model_is_from_code: bool = False
     why_model_replaced: str = ""
     without_offer: dict[str, str] = {}
+    arguments: dict[str, int | float | str | None] = {}
+    other_arguments: dict[str, dict[str, int | float | str | None]] = {}
+    changed_arguments: dict[str, tuple[str, ...]] = {}
+    shrunk: tuple[str, ...] = ()
     other_names: tuple[NameDifference, ...] = ()
     lost_state: dict[str, int] = {}
     left_out: dict[str, int] = {}
@@ -207,6 +220,17 @@ class RunView(Explained):
             return self.recipe.stop.metric
         candidates = ("accuracy", *self.recipe.metrics, *sorted(self.best))
         return next((name for name in candidates if name in self.best), "")
+
+    @property
+    def is_script(self) -> bool:
+        if self.provenance is None:
+            return self.code.endswith(f":{SCRIPT}")
+        return self.provenance.profile.kind is InputKind.SCRIPT
+
+    @property
+    def has_failed_extension(self) -> bool:
+        """Whether it has finished again because its further rounds have failed."""
+        return self.state == "finished" and self.why.code is Why.MORE_ROUNDS_FAILED
 
     def trained_best(self, metric: str) -> Best | None:
         """Return a metric's best value, unless it is that of version 0.

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from murmur.protocol.arguments import ARGUMENTS
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.inputs import InputKind
-
-ARGUMENTS = "args."  # in a search, "args.lr" stands for a script's own --lr
 
 
 def script_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -106,7 +106,7 @@ class Experiment:
         options = {**self.options, "seed": seed} if self.seeds_federation else self.options
         with seeded(seed, default_device()):
             federation, _ = load_federation(self.source, self.clients, options, self.recipe)
-            return federation.with_task_options(self.recipe.task_options)
+            return federation.with_task_options(self.recipe.code_options)
 
     def identify(self, federation: Federation, seed: int) -> dict[str, str]:
         """Return hashes of a seed's clients, data, first model and test data."""

@@ -56,5 +56,7 @@ def test_a_model_that_it_could_not_protect_is_refused_and_nothing_leaves(party, 
     party.talk(coordinator)
     for name in NAMES:
         found = coordinator.parts[name].failure
-        assert found is not None and "X is not one" in found.detail  # names of a task stay at the site
+        assert (
+            found is not None and "only protects" in found.detail and "'" not in found.detail.split(";")[0]
+        )  # names of a task stay at the site
         assert not coordinator.parts[name].received

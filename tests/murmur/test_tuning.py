@@ -230,7 +230,14 @@ class Runs:
             points.append(MetricPoint(version=known, name="loss", value=loss_of(rate, known), count=12))
         state = "stopped" if over else "finished" if known == recipe.rounds else "running"
         view = SimpleNamespace(
-            id=run, recipe=recipe, rounds=recipe.rounds, state=state, reason="", version=known, privacy=None
+            provenance=None,
+            id=run,
+            recipe=recipe,
+            rounds=recipe.rounds,
+            state=state,
+            reason="",
+            version=known,
+            privacy=None,
         )
         if recipe.dp.of_clients:
             view.privacy = SimpleNamespace(spent=known)

@@ -19,6 +19,7 @@ from murmur.commands.output import exit_on_error
 from murmur.engine.processes.rank_process import describe_failure
 from murmur.engine.task.error_text import public_text
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.site_errors import SEE_SITE
 from murmur.simulation import simulate
 
 # A cell that looks like a line of a traceback.
@@ -89,7 +90,7 @@ def test_the_coordinator_learns_the_line_of_an_error_in_a_loader_process_but_not
     with pytest.raises(ValueError) as caught:
         simulate({"a": FailsInLoader()}, rounds=1)
     line = Unreadable.__getitem__.__code__.co_firstlineno + 1
-    assert public_text(caught.value) == f"ValueError (test_task_errors.py, line {line}, in __getitem__)"
+    assert public_text(caught.value) == f"ValueError (test_task_errors.py, line {line}, in __getitem__); {SEE_SITE}"
 
     told = describe_failure(caught.value, world=1)
     failed = TrainerFailed(0, told["kind"], told["detail"], headline=told["headline"], public=told["public"])

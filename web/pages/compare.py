@@ -17,7 +17,7 @@ from .. import svg
 from ..charts.plot import plot
 from ..text import labels
 from ..text.language import _, many
-from . import recipe_form
+from .differences import differences_between
 from .run_labels import run_labels
 
 MAIN_CHART_HEIGHT = 300  # pixels
@@ -134,7 +134,7 @@ def _prepare_run(
                 seconds=seconds_by_version[metric.version],
                 bytes=bytes_by_version[metric.version],
                 clients=clients_by_round.get(measuring_round, frozenset()),
-                examples=metric.count,
+                examples=0 if detail.run.is_script else metric.count,
             )
             points.setdefault(metric.name, []).append(point)
 
@@ -274,5 +274,5 @@ def left_out(runs: Sequence[Compared], name: str) -> dict[str, list[str]]:
 
 def differing_settings(runs: Sequence[Compared]) -> list[tuple[str, list[str]]]:
     """Return the settings that differ between the runs, except their names, each with its value in every run."""
-    differences = recipe_form.differing_texts([run.detail.run.recipe for run in runs])
+    differences = differences_between([run.detail.run for run in runs])
     return [(key, values) for key, values in differences.items() if key != "name"]

@@ -13,6 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadRequest, NotFound
 from murmur.protocol.evaluation.question import Request as EvaluationRequest
 from murmur.protocol.mistakes import in_one_line
@@ -28,7 +29,7 @@ from ..run import summary
 from ..run.model_card import FIGURES
 from ..run.site_warnings import omitted_warnings
 from ..text.language import _
-from . import recipe_form
+from .differences import differences_between
 from .start_run import Fields
 
 ALIAS: TypeAdapter[str] = TypeAdapter(Alias)
@@ -52,6 +53,7 @@ def routes(console: Console, html: Callable[..., Response]) -> Iterator[tuple[st
     yield "/runs/{id}/versions/{n:int}", pages.version, "GET"
     yield "/runs/{id}/versions/{n:int}/card.md", pages.card, "GET"
     yield "/runs/{id}/versions/{n:int}/promote", pages.promote, "POST"
+    yield "/code/{sha256}", pages.code, "GET"
     yield "/models/retention", pages.retention, "GET"
     yield "/models/retention", pages.set_retention, "POST"
     yield "/models/retention/remove", pages.remove_retention, "POST"
@@ -195,13 +197,19 @@ class Registry:
         }
         return self._html(request, "model.html", **values)
 
+    def code(self, request: Request, sha256: str) -> Response:
+        """The files of offered or uploaded code."""
+        offer = self._console.offered_code(sha256) if DIGEST.fullmatch(sha256) else None
+        if offer is None:
+            raise NotFound(_("No run has offered this code."))
+        return self._html(request, "code.html", offer=offer)
+
     def difference(self, request: Request, old: str, new: str) -> Response:
         """What differs between two versions, each given as RUN@N."""
         before = self._find_version(old)
         after = self._find_version(new)
 
-        old_settings = recipe_form.effective_texts(before.run.recipe, before.run.provenance)
-        new_settings = recipe_form.effective_texts(after.run.recipe, after.run.provenance)
+        differences = differences_between([before.run, after.run], [before.code_sha256, after.code_sha256])
         metrics = summary.main_metrics((*before.version.metrics, *after.version.metrics), most=None)
         old_clients = set(before.version.who)
         new_clients = set(after.version.who)
@@ -210,9 +218,7 @@ class Registry:
             "old": before,
             "new": after,
             "metrics": [(name, before.version.metrics.get(name), after.version.metrics.get(name)) for name in metrics],
-            "settings": [
-                (key, value, new_settings[key]) for key, value in old_settings.items() if value != new_settings[key]
-            ],
+            "settings": [(key, *texts) for key, texts in differences.items()],
             "joined": sorted(new_clients - old_clients),
             "left": sorted(old_clients - new_clients),
         }

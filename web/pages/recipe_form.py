@@ -11,6 +11,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from murmur.protocol.arguments import ARGUMENTS, as_settings, value_of
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import Mistake, mistakes
 from murmur.protocol.recipe import Recipe, with_model_table
@@ -22,7 +23,8 @@ from ..run.settings import RunSettings
 from ..text.form_errors import plain_form_error
 from ..text.labels import heading
 
-OPEN_SECTIONS = ("basic",)  # sections that are initially open
+ARGUMENTS_SECTION = "args"  # a script has it, with a field for each argument
+OPEN_SECTIONS = ("basic", ARGUMENTS_SECTION)  # sections that are initially open
 SECTION_TITLES = {
     "": "Run",
     "cohort": "Sites",
@@ -182,7 +184,7 @@ def _make_sections(table: Mapping[str, Any], defs: Mapping[str, Any], path: tupl
         if "$ref" in schema:
             definition_name = schema["$ref"].rpartition("/")[2]
             subtables.append((name, defs[definition_name]))
-        elif ".".join((*path, name)) not in SET_BY_MURMUR:
+        elif ".".join((*path, name)) not in (*SET_BY_MURMUR, ARGUMENTS_SECTION):
             fields.append(_make_field((*path, name), schema, required=name in table.get("required", ())))
 
     key = ".".join(path)
@@ -239,7 +241,8 @@ def field_texts(values: Mapping[str, Any]) -> dict[str, str]:
 
 def entered_texts(values: Mapping[str, Any]) -> dict[str, str]:
     """Return the form's fields for the values that a user has chosen. All others are empty."""
-    return {field.key: _field_text(field, values, missing="") for field in _all_fields()}
+    arguments = as_settings({name: str(value) for name, value in values.get("args", {}).items()})
+    return {field.key: _field_text(field, values, missing="") for field in _all_fields()} | arguments
 
 
 def effective_texts(recipe: Recipe, provenance: Provenance | None) -> dict[str, str]:
@@ -296,6 +299,10 @@ def values_of(texts: Mapping[str, str]) -> dict[str, Any]:
             table[field.name] = text
         else:
             table[field.name] = _parse_value(text)
+
+    for key, text in texts.items():
+        if key.startswith(ARGUMENTS) and text.strip():
+            values.setdefault("args", {})[key.removeprefix(ARGUMENTS)] = value_of(text.strip())
     return values
 
 
@@ -355,6 +362,9 @@ def by_field(all_mistakes: Iterable[Mistake]) -> dict[str, list[str]]:
 
 def _field_key_of(mistake: Mistake, keys: set[str]) -> str:
     """Return the key of the field where a mistake is shown, or "" if it belongs to none of `keys`."""
+    if mistake.key.startswith(ARGUMENTS):
+        return ".".join(mistake.key.split(".")[:2])
+
     # Try shorter paths too, because pydantic appends the type to the path if a value has several types.
     for length in range(len(mistake.path), 0, -1):
         key = ".".join(mistake.path[:length])

@@ -364,7 +364,8 @@ class Pages:
 
     def run_recipe(self, request: Request, id: str) -> Response:
         may_delete = is_allowed(self.console, request.state.account, Right.DELETE, id=id)
-        return self._read_live_page(request, "run-recipe", "run_recipe.html", id, may_delete=may_delete)
+        about_deletion = {"may_delete": may_delete, "rollback_targets": self.console.rollback_targets(id)}
+        return self._read_live_page(request, "run-recipe", "run_recipe.html", id, **about_deletion)
 
     def round(self, request: Request, id: str, n: int) -> Response:
         """One round with its timeline."""
@@ -475,8 +476,8 @@ class Pages:
         self.console.prune_run(id, request.state.account.name, KEPT_EVERY)
         return RedirectResponse(f"/models?run={quote(id, safe='')}", 303)
 
-    def delete(self, request: Request, id: str) -> Response:
-        self.console.delete_run(id, request.state.account.name)
+    def delete(self, request: Request, id: str, force: bool = False) -> Response:
+        self.console.delete_run(id, request.state.account.name, force=force)
         return RedirectResponse("/runs", 303)
 
     def approve(self, request: Request, id: str) -> Response:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
+from murmur.protocol.arguments import ARGUMENTS
 from murmur.protocol.views import RunView
 
 from ..text.language import _
-from . import recipe_form, study_results
+from . import study_results
+from .differences import differences_between
 
 MOST_SETTINGS = 3  # in one label
 LONGEST_VALUE = 24  # characters
@@ -58,7 +60,7 @@ def labels_within_models(runs: Iterable[RunView]) -> dict[str, str]:
 
 def _differences(runs: Sequence[RunView]) -> dict[str, str]:
     """Return, by id, a run's values of the settings that differ. Of too many, it has those that are rarest."""
-    differing = recipe_form.differing_texts([run.recipe for run in runs])
+    differing = differences_between(runs)
     values_by_key = {key: values for key, values in differing.items() if key not in (*NOTES, SEED)}
     counts_by_key = {key: Counter(values) for key, values in values_by_key.items()}
     settings_by_run = [{key: values[index] for key, values in values_by_key.items()} for index in range(len(runs))]
@@ -99,7 +101,7 @@ def _describe(settings: Mapping[str, str], counts_by_key: Mapping[str, Counter[s
 def _name_of(key: str) -> str:
     """Return a setting's key without its usual table, or in words if the key alone says nothing."""
     in_words = {"dp.mode": _("differential privacy"), "secure.on": _("secure aggregation")}
-    return in_words.get(key, key.removeprefix("train."))
+    return in_words.get(key, key.removeprefix("train.").removeprefix(ARGUMENTS))
 
 
 def _shortened(text: str, length: int) -> str:

@@ -10,12 +10,14 @@ from urllib.parse import parse_qsl, urlencode
 from markupsafe import Markup
 from pydantic import ValidationError
 
+from murmur.protocol.arguments import ARGUMENTS
 from murmur.protocol.errors import BadRequest
 from murmur.protocol.metrics import Direction, lower_is_better, stated_directions
 from murmur.protocol.views import RunView
 from murmur.protocol.views.run_lists import BEST, METRIC, RunQuery
 
 from ..run import summary
+from ..run.settings import RunSettings
 from ..text import labels
 from ..text.language import _
 from . import recipe_form
@@ -106,7 +108,9 @@ def choice(address: str) -> Choice:
         raise BadRequest(_("This list can't be shown: {name} has an unknown value.", name=invalid)) from None
 
     settings = {field.key for section in recipe_form.sections() for field in section.fields}
-    valid_keys = [key for key in dict.fromkeys(column_keys) if key in settings or key.startswith((METRIC, BEST))]
+    valid_keys = [
+        key for key in dict.fromkeys(column_keys) if key in settings or key.startswith((METRIC, BEST, ARGUMENTS))
+    ]
     return Choice(query=query, keys=tuple(valid_keys[:MAX_COLUMNS]))
 
 
@@ -139,7 +143,7 @@ def cells(run: RunView, table_columns: Sequence[RunColumn]) -> list[tuple[str, s
     """Return a run's cell in each column, as its text and a smaller text below it."""
     settings: dict[str, str] = {}
     if any(not column.measured for column in table_columns):
-        settings = recipe_form.effective_texts(run.recipe, run.provenance)
+        settings = recipe_form.effective_texts(run.recipe, run.provenance) | RunSettings.of(run).argument_texts()
 
     row: list[tuple[str, str]] = []
     for column in table_columns:

@@ -16,6 +16,7 @@ from murmur.protocol.views.run_lists import BEST, METRIC, RunQuery
 
 from ..console import Console
 from ..paper.report import section_html
+from ..run.settings import RunSettings
 from ..text import labels
 from ..text.language import _
 from . import compare, content, recipe_form, run_table
@@ -44,6 +45,9 @@ class Listing:
         metrics = self._console.run_metrics()
         metric_columns = [run_table.column(f"{prefix}{name}") for name in metrics for prefix in (METRIC, BEST)]
         column_groups = [(_("Metrics"), metric_columns)]
+        argument_keys = dict.fromkeys(key for run in board.page.runs for key in RunSettings.of(run).argument_texts())
+        if argument_keys:
+            column_groups.append((_("Arguments of the script"), [*map(run_table.column, argument_keys)]))
         for section in recipe_form.sections():
             column_groups.append((section.title, [run_table.column(field.key) for field in section.fields]))
 

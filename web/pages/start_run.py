@@ -13,12 +13,14 @@ from starlette.datastructures import UploadFile
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from murmur.protocol.arguments import ARGUMENTS, MAX_ARGUMENTS
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import MurmurError, NotFound, TooLarge
 from murmur.protocol.mistakes import Mistake
 from murmur.protocol.offers import MAX_FILES, OPEN, Offer
 from murmur.protocol.recipe import Recipe, new_seed, parse_recipe
-from murmur.protocol.recipes.clones import values_to_repeat
+from murmur.protocol.recipes.clones import keeps_first_model, values_to_repeat
+from murmur.protocol.recipes.site_arguments import how_to_open
 from murmur.protocol.recipes.sites import codes_at_sites, profile_at_sites, sites_with_task
 from murmur.protocol.views import RunEstimate, VersionView
 from murmur.protocol.views.roles import Account
@@ -28,6 +30,7 @@ from ..security import MAX_FORM_BYTES
 from ..text.language import _
 from . import recipe_form
 from .offered_script import offer_of_upload
+from .script_form import sections_for
 
 SITES_KEY = "cohort.clients"
 SCRIPT_KEY = "script"  # the field for uploads
@@ -51,7 +54,7 @@ class Submitted(NamedTuple):
 
 
 async def read_form(request: Request) -> Submitted:
-    async with request.form(max_files=MAX_FILES, max_fields=300 + MAX_CHECKBOXES) as form:
+    async with request.form(max_files=MAX_FILES, max_fields=300 + MAX_CHECKBOXES + MAX_ARGUMENTS) as form:
         fields = {name: value for name, value in form.items() if isinstance(value, str)}
         if SITES_KEY in fields:
             fields[SITES_KEY] = ", ".join(map(str, form.getlist(SITES_KEY)))
@@ -110,11 +113,16 @@ class Starting:
             if run.recipe.secure.on:  # sites refuse a second sum of the same updates over other clients
                 values["seed"] = new_seed()
             initial_hashes = [version.sha256 for version in self._console.versions(source, n=0) if not version.deleted]
-            model = initial_hashes[0] if initial_hashes else ""
+            if initial_hashes and keeps_first_model(
+                self._console.lineage(source, 0), run.recipe, self._console.clients()
+            ):
+                model = initial_hashes[0]
 
         # The address can change settings, as in ?train.lr=0.01.
         settings = {field.key for section in recipe_form.sections() for field in section.fields}
-        changes = {key: value for key, value in request.query_params.items() if key in settings}
+        changes = {
+            key: value for key, value in request.query_params.items() if key in settings or key.startswith(ARGUMENTS)
+        }
         fields = recipe_form.entered_texts(values) | changes
 
         if not fields["task"]:
@@ -234,24 +242,28 @@ class Starting:
         chosen = draft.fields.get(SITES_KEY, "").replace(",", " ").split()
         use_checkboxes = len(clients) <= MAX_CHECKBOXES and set(chosen) <= {client.id for client in clients}
 
+        offer = self._offered(draft)
+        task = draft.fields.get("task", "")
+        sections = sections_for(task, offer, clients, draft.fields, draft.errors)
         return self._html(
             request,
             "start.html",
             status,
             draft=draft,
-            sections=recipe_form.form_sections(),
+            sections=sections,
             presets=[(name, urlencode(changes)) for name, changes in recipe_form.PRESETS.items()],
             models=models,
             # The text of the field for a SHA-256 that is not in the list.
             other="" if is_model_listed else draft.model,
             tasks=self._count_online_by_task(),
             open_tasks=self._open_tasks(),
-            offer=self._offered(draft),
+            offer=offer,
+            how_to_open=how_to_open(task, ["NAME"]),
             chosen=chosen,
             boxes=clients if use_checkboxes else [],
             source=request.query_params.get("source", ""),
             placeholders=self._placeholders(draft),
-            open=[section.key for section in recipe_form.form_sections() if _is_open(section, draft)],
+            open=[section.key for section in sections if _is_open(section, draft)],
         )
 
     def _placeholders(self, draft: Draft) -> dict[str, str]:
@@ -261,7 +273,7 @@ class Starting:
             with suppress(MurmurError):
                 resolved = self._console.preview(parse_recipe(values), draft.model or None)
                 texts = recipe_form.effective_texts(*resolved) | dict.fromkeys(names, "")
-                if resolved.provenance.has_open_rounds and not draft.model:
+                if resolved.provenance.has_open_rounds:
                     texts |= dict.fromkeys(("rounds", "train.total_epochs"), _("the script's own"))
                 return texts
         return recipe_form.field_texts({})
@@ -292,7 +304,7 @@ class Starting:
         return {study for client in self._console.clients() for study in client.info.get("studies", ())}
 
     def _initial_models(self) -> list[VersionView]:
-        """Return the versions that a run can start from: the newest one and the initial model of each recent run.
+        """Return the versions that a run can start from: promoted ones, and each recent run's newest and first.
 
         Each file is listed once, and deleted files are left out.
         """
@@ -305,9 +317,12 @@ class Starting:
                 initial_by_run[version.run] = version
 
         by_hash: dict[str, VersionView] = {}
+        for alias in self._console.aliases():
+            by_hash.setdefault(alias.sha256, self._console.versions(alias.version.run, n=alias.version.n, most=1)[0])
+        promoted = {*by_hash}
         for run, newest in newest_by_run.items():
             for version in (newest, initial_by_run.get(run, newest)):
-                if not version.deleted:
+                if not version.deleted and version.sha256 not in promoted:
                     by_hash[version.sha256] = version
         return list(by_hash.values())[:MAX_MODELS]
 

@@ -219,7 +219,7 @@ def describe_run_state(run: RunView) -> str:
 
 def describe_failure(run: RunView) -> str:
     """Return a sentence with the first cause of a run's failure and its site; empty if no client was lost."""
-    if run.state != "failed" or run.cause is None:
+    if run.cause is None or not (run.state == "failed" or run.has_failed_extension):
         return ""
 
     why = refusals.client_reason_text(run.cause.why)

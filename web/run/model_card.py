@@ -10,7 +10,6 @@ from typing import Any
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.shared_values import value_names
 from murmur.protocol.site_code import digest_of, short_hash
@@ -155,6 +154,8 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
             ("training", f"{recipe.strategy.name}; {RunSettings.of(lineage.run).summary()}"),
             ("updates", "simulated" if lineage.run.simulation else _describe_updates(recipe)),
         ]
+        if arguments := RunSettings.of(lineage.run).describe_arguments():
+            rows.append(("arguments", arguments))
         if lineage.origin:
             rows.append(("the run started from", f"`{lineage.origin}`"))
     if lineage.creator:
@@ -213,8 +214,7 @@ def _metrics_section(lineage: LineageView, evaluations: Sequence[Evaluation]) ->
         for metric in lineage.metrics:
             examples = f"{metric.count:,.0f}" if metric.count else "hidden"
             rows.append((metric.name, labels.number(metric.value), examples))
-        provenance = lineage.run.provenance
-        is_script = provenance is not None and provenance.profile.kind is InputKind.SCRIPT
+        is_script = lineage.run.is_script
         yield from _markdown_table(("metric", "value", "weight" if is_script else "examples"), sorted(rows))
         if is_script:
             yield (
@@ -341,6 +341,8 @@ def _limits_section(lineage: LineageView, evaluations: Sequence[Evaluation]) -> 
     if lineage.run.state in ("failed", "stopped"):
         outcome = "failed" if lineage.run.state == "failed" else "was stopped"
         yield f"- The run was not brought to its end: it {outcome}."
+    if lineage.run.has_failed_extension:
+        yield "- The run got more rounds, and failed before the last of them."
     if missing_count := len(lineage.version.missing):
         verb = "is" if missing_count == 1 else "are"
         yield f"- {labels.many(missing_count, 'site')} asked for this round {verb} not in it."

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from murmur.protocol.arguments import UNSET, as_settings
 from murmur.protocol.optimizers import TASK_OPTIMIZER
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.choices import DEFAULTS, SET_BY_MURMUR, settings_of
@@ -12,13 +14,13 @@ from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.recipes.provenance import Provenance, Source
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.system import toml
-from murmur.protocol.task_references import SCRIPT
 from murmur.protocol.views import RunView
 
 from ..text.language import _
 
 MAIN_SETTINGS = ("rounds", "train.epochs", "train.optimizer", "train.lr", "train.batch_size")
-_NOT_LISTED = ("name", "task", "description", "tags", "fallback", "train.overrides", *SET_BY_MURMUR)
+_NOT_LISTED = ("name", "task", "description", "tags", "args", "fallback", "train.overrides", *SET_BY_MURMUR)
+MOST_ARGUMENTS_IN_SUMMARY = 6  # of more, it has only the chosen ones
 _UNUSED_FALLBACK = (
     "the recipe's fallback is not used, because the task may have its own optimizer: start the run with --task, or "
     "set train.optimizer and train.lr"
@@ -41,6 +43,7 @@ class RunSettings:
         self._has_model = has_model
         self._recipe = recipe
         self._values = settings_of(recipe.without_timetable())
+        self._arguments: Mapping[str, str] = {name: str(value) for name, value in recipe.args.items()}
         self._has_sources = provenance is not None
         self._profile = provenance.profile if provenance else TaskProfile()
         self._warnings = provenance.warnings if provenance else ()
@@ -51,10 +54,21 @@ class RunSettings:
     @classmethod
     def of(cls, run: RunView) -> RunSettings:
         settings = cls(run.recipe, run.provenance, has_model=run.has_model)
-        if run.provenance is None and run.code.endswith(f":{SCRIPT}"):
+        settings._arguments = {**settings._arguments, **_used_arguments(run)}
+        if run.provenance is None and run.is_script:
             settings._profile = TaskProfile(kind=InputKind.SCRIPT)
             settings._sources = dict.fromkeys(InputKind.SCRIPT.ignored_settings, Source.CODE)
         return settings
+
+    def argument_texts(self) -> dict[str, str]:
+        """Return the numbers and choices of a script, by keys such as "args.lr": those of the sites, once known."""
+        return as_settings(self._arguments)
+
+    def describe_arguments(self) -> str:
+        return ", ".join(f"{name} {text}" for name, text in self._arguments.items())
+
+    def is_ignored(self, key: str) -> bool:
+        return self._sources.get(key) is Source.CODE
 
     def left_to_code(self) -> dict[str, str]:
         """Return words such as "the script's own" for each setting whose value in the recipe may have no effect."""
@@ -88,7 +102,7 @@ class RunSettings:
         """Return the main settings, and the others that the user has chosen or that differ from the defaults."""
         main_keys = self._main_keys()
         other_keys = [key for key in self._values if key not in (*main_keys, *_NOT_LISTED) and self._is_notable(key)]
-        return [self._row(key) for key in (*main_keys, *other_keys)]
+        return [*map(self._row, main_keys), *self._argument_rows(), *map(self._row, other_keys)]
 
     def summary(self) -> str:
         """Return the main settings by source, as in "lr 0.01 (chosen); optimizer AdamW (the task's own)"."""
@@ -99,6 +113,9 @@ class RunSettings:
             if self._is_left_to_code(key):
                 names_by_text.setdefault(value, []).append(name)
             else:
+                values_by_source.setdefault(source, []).append(f"{name} {value}")
+        for name, (_key, value, source) in zip(self._arguments, self._argument_rows(), strict=True):
+            if name in self._recipe.args or len(self._arguments) <= MOST_ARGUMENTS_IN_SUMMARY:
                 values_by_source.setdefault(source, []).append(f"{name} {value}")
 
         known = [", ".join(values) + (f" ({source})" if source else "") for source, values in values_by_source.items()]
@@ -111,7 +128,17 @@ class RunSettings:
         length = "train.total_epochs" if self._values["train.total_epochs"] else "train.epochs"
         if self._recipe.train.steps and not self._is_left_to_code("train.steps"):
             length = "train.steps"
-        return [length if key == "train.epochs" else key for key in MAIN_SETTINGS]
+        keys = [length if key == "train.epochs" else key for key in MAIN_SETTINGS]
+        if not self._arguments:
+            return keys
+        return [key for key in keys if key not in (*InputKind.SCRIPT.ignored_settings, "train.total_epochs")]
+
+    def _argument_rows(self) -> list[SettingRow]:
+        sources = (_("chosen") if name in self._recipe.args else _("at the sites") for name in self._arguments)
+        return [
+            SettingRow(key, text, source)
+            for (key, text), source in zip(self.argument_texts().items(), sources, strict=True)
+        ]
 
     def _name_of(self, key: str) -> str:
         if key == "train.epochs":
@@ -120,8 +147,9 @@ class RunSettings:
 
     def _is_notable(self, key: str) -> bool:
         source = self._sources.get(key)
-        is_tasks_own = source is Source.CODE and key not in self._profile.kind.ignored_settings
-        return source is Source.USER or is_tasks_own or self._values[key] != DEFAULTS[key]
+        if key in self._profile.kind.ignored_settings:
+            return False
+        return source in (Source.USER, Source.CODE) or self._values[key] != DEFAULTS[key]
 
     def _is_left_to_code(self, key: str) -> bool:
         return self._sources.get(key) in (Source.CODE, Source.CODE_IF_ANY) or self._awaits_count(key)
@@ -145,6 +173,13 @@ class RunSettings:
         if self._profile.kind is InputKind.SCRIPT:
             return _("the script's own")
         return _("the app's own") if self._profile.kind is InputKind.FLOWER else _("the task's own")
+
+
+def _used_arguments(run: RunView) -> dict[str, str]:
+    texts = {
+        name: _("not shown") if value is None else str(value) for name, value in run.arguments.items() if value != UNSET
+    }
+    return texts | dict.fromkeys(run.other_arguments, _("differs by site"))
 
 
 def _format(value: Any) -> str:

@@ -12,6 +12,7 @@ from murmur.protocol.views.runs import NameDifference
 from ..text.language import _
 from ..text.reasons import translate_reason
 from ..text.refusals import names
+from .argument_warnings import argument_warnings
 from .attention import majority_warning, overfitting_warning
 from .late_sites import slow_site_warnings
 from .settings import RunSettings
@@ -34,7 +35,7 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
     if run.code and run.model_code and not run.model_code.startswith(digest_of(run.code)):
         yield _(
             "The sites train with other code ({code}) than the first model came from ({model_code}). Install the "
-            "changed files at the sites, or start the run with --offer. A site reports new files within a minute.",
+            "changed files at the sites, or start the run with --offer.",
             code=code_hash,
             model_code=short_hash(run.model_code),
         )
@@ -65,6 +66,12 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
         if site not in waited_for and not may_still_take_part:
             yield _("{client} was left out: {why}.", client=site, why=translate_reason(reason))
 
+    yield from argument_warnings(run)
+    if run.shrunk:
+        yield _(
+            "The training data at {clients} has shrunk to less than half. Ask the staff there whether it is complete.",
+            clients=names(run.shrunk),
+        )
     yield from map(name_warning, run.other_names)
     yield from omitted_warnings(run)
     yield from slow_site_warnings(detail)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
@@ -136,14 +135,6 @@ def position(detail: RunDetail) -> tuple[str, str]:
     if current and current.kind == "evaluate" and not _measures_for_training(run):
         return _("Final evaluation"), _("after {rounds}", rounds=many(run.round, "round"))
     return _("Round {n}", n=min(run.round + 1, run.rounds)), _("of {n}", n=run.rounds)
-
-
-def rounds_of_script(run: RunView) -> int:
-    """Return the most rounds for which a script's loop was long enough at the start; 0 if that is unknown."""
-    loop = run.provenance.profile.loop if run.provenance else None
-    if loop is None or loop.length is None:
-        return 0
-    return math.ceil(loop.length / run.recipe.train.epochs) * run.recipe.rounds_per_epoch
 
 
 def describe_preparation(round: RoundView | None) -> str:
@@ -297,7 +288,8 @@ def charts(detail: RunDetail, *, log: bool = False, partial: Mapping[int, set[st
     """
     points_by_metric: dict[str, list[svg.Point]] = {}
     for measurement in detail.metrics:
-        points_by_metric.setdefault(measurement.name, []).append(_make_point(measurement))
+        point = _make_point(measurement, counts_examples=not detail.run.is_script)
+        points_by_metric.setdefault(measurement.name, []).append(point)
 
     recipe_metrics = detail.run.recipe.metrics
     names = [name for name in recipe_metrics if name in points_by_metric]
@@ -312,17 +304,17 @@ def charts(detail: RunDetail, *, log: bool = False, partial: Mapping[int, set[st
     return metric_charts
 
 
-def _make_point(measurement: MetricPoint) -> svg.Point:
+def _make_point(measurement: MetricPoint, *, counts_examples: bool) -> svg.Point:
     """Return a version's value as a point of a chart, with its tooltip."""
     value_text = labels.number(measurement.value)
-    if measurement.count:
+    if measurement.count and counts_examples:
         note = _(
             "Version {n}: {value} over {count:,.0f} examples",
             n=measurement.version,
             value=value_text,
             count=measurement.count,
         )
-    else:  # the number of examples is suppressed
+    else:  # the number of examples is suppressed, or a script has only a weight
         note = _("Version {n}", n=measurement.version) + ": " + value_text
     return svg.Point(x=measurement.version, y=measurement.value, note=note)
 

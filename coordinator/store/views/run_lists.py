@@ -170,7 +170,7 @@ def read_views(connection: Connection, ids: Sequence[str], *, deleted: bool = Fa
         latest.setdefault(row.run, {})[row.name] = row.value
         best.setdefault(row.run, {})[row.name] = Best(version=row.best_version, value=row.best, sites=row.sites or ())
 
-    causes = {id: _failure_cause(connection, _failed_run(row)) for id, row in rows.items() if row["state"] == "failed"}
+    causes = {id: _failure_cause(connection, _failed_run(row)) for id, row in rows.items() if _has_failure(row)}
     return [
         _run_view(rows[id], latest=latest.get(id, {}), best=best.get(id, {}), cause=causes.get(id))
         for id in ids
@@ -217,6 +217,11 @@ def _failed_run(row: RowMapping) -> str:
     """Return the id of a failed run, or that of its run of values if it has failed there."""
     why = read(row["reason"], row["reason_data"])
     return str(why.values["run"]) if why.code is Why.VALUES_FAILED else row["id"]
+
+
+def _has_failure(row: RowMapping) -> bool:
+    """Return whether a run has failed, or its further rounds have."""
+    return row["state"] == "failed" or read(row["reason"], row["reason_data"]).code is Why.MORE_ROUNDS_FAILED
 
 
 def _failure_cause(connection: Connection, run_id: str) -> Missing | None:

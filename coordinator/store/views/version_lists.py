@@ -18,6 +18,7 @@ from sqlalchemy import (
 )
 
 from murmur.protocol.errors import BadRequest
+from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.views import Missing, VersionView
 from murmur.protocol.views.run_lists import NO_CURSOR, decode_cursor
 
@@ -76,7 +77,7 @@ def select_keys(
 def read_views(connection: Connection, keys: Subquery, run_id: str | None) -> list[VersionView]:
     """Return the versions of `select_keys`. Only those of one run have the names of their clients."""
     versions_query = (
-        select(version, run.c.name.label("run_name"))
+        select(version, run.c.name.label("run_name"), run.c.provenance["profile", "kind"].as_string().label("kind"))
         .join(run, run.c.id == version.c.run)
         .join(keys, and_(keys.c.run == version.c.run, keys.c.n == version.c.n))
         .order_by(keys.c.since.desc(), version.c.run, version.c.n.desc())
@@ -144,5 +145,6 @@ def _version_view(
         metrics={point["name"]: point["value"] for point in metrics},
         # The number of sites that measured each metric; 0 if they are unknown, or too many to list.
         sites={point["name"]: len(point["sites"] or ()) for point in metrics},
-        examples={point["name"]: point["count"] for point in metrics},  # 0 if the count may not be published
+        # A count is 0 if it may not be published. A script's may only be a weight, such as its training examples.
+        examples={point["name"]: 0 if row["kind"] == InputKind.SCRIPT else point["count"] for point in metrics},
     )

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.reasons import Why
+from murmur.protocol.recipes.own_settings import extended_length
 from murmur.protocol.system.forks import run_exit_handlers
 
 from ...shared.name_table import Integers
@@ -36,6 +37,7 @@ from .loader_classes import with_other_workers
 from .long_epochs import LongEpochs
 from .long_loaders import LongLoaders, TrainingLoader
 from .own_model import OwnModel, synchronize_remedy
+from .parsed_arguments import ParsedArguments
 from .progress import Progress
 from .repeats import Repeats
 from .saved_files import SavedFiles
@@ -93,6 +95,7 @@ class Execution:
         )
         plan = None if command.plan is None else Plan.from_tuple(command.plan)
         self.at_loop = ExitStack()
+        self.arguments = ParsedArguments(until=self.at_loop)
         self.first_weights = FirstWeights()
         if command.compares_weights:
             self.first_weights.watch(until=self.at_loop)
@@ -188,6 +191,10 @@ class Execution:
     def report(self, metrics: dict[str, Any]) -> None:
         self.reported |= metrics
 
+    def needed_length(self, length: int) -> int:
+        extension = self.command.extension
+        return extended_length(length, *extension) if extension else length
+
     def require_processes(self, wanted: int) -> None:
         self.torchrun.require_processes(wanted)
 
@@ -249,6 +256,7 @@ class Execution:
         self.has_entered = True
         self.values.complete()
         self.at_loop.close()
+        self.arguments.require(self.command.expected)
         self.long_loaders.follow_new_classes()
         self.loop = loop
         self.model = as_module(loop.model)

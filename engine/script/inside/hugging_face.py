@@ -38,12 +38,23 @@ RESUMED = (
 
 
 def join_trainer(trainer: Trainer, host: Host) -> None:
+    if trainer.lr_scheduler is None:  # the script's own schedule would end too early
+        _extend(trainer.args, host)
     callback_class = import_module("transformers").TrainerCallback
     rounds = type("MurmurRounds", (_Rounds, callback_class), {})(trainer, host)
     trainer.add_callback(rounds)
     position = type("MurmurPosition", (_Position, callback_class), {})(rounds)
     trainer.callback_handler.callbacks.insert(0, position)
     rounds.patches.enter_context(Patch.TRAINER_LOADER.replaced_by(rounds.long_loader, trainer))
+
+
+def _extend(arguments: TrainingArguments, host: Host) -> None:
+    """Give the trainer the epochs or steps of a run that has got more rounds."""
+    epochs = math.ceil(arguments.num_train_epochs)
+    if arguments.max_steps > 0:
+        arguments.max_steps = host.needed_length(arguments.max_steps)
+    elif host.needed_length(epochs) > epochs:
+        arguments.num_train_epochs = host.needed_length(epochs)
 
 
 class _Position:

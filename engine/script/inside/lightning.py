@@ -45,6 +45,7 @@ def join_trainer(trainer: Trainer, host: Host) -> None:
     if member := missing_member(trainer, LIGHTNING_MEMBERS):
         raise OperatorError(has_changed("lightning", f"Trainer.{member}")).without_data()
     host.require_processes(trainer.num_devices * trainer.num_nodes)
+    _extend(trainer, host)
     rounds = type("MurmurRounds", (_Rounds, _package_of(trainer).Callback), {})(host)
     trainer.callbacks.insert(0, rounds)  # the others see the shared model when an epoch starts
 
@@ -59,6 +60,14 @@ def join_trainer(trainer: Trainer, host: Host) -> None:
     rounds.patches.enter_context(
         Patch.LIGHTNING_LOADER.replaced_by(partial(rounds.long_loader, trainer), trainer.strategy)
     )
+
+
+def _extend(trainer: Trainer, host: Host) -> None:
+    """Give the trainer the epochs or steps of a run that has got more rounds."""
+    if trainer.max_epochs is not None and trainer.max_epochs > 0:
+        trainer.fit_loop.max_epochs = host.needed_length(trainer.max_epochs)
+    elif trainer.max_steps > 0:
+        trainer.fit_loop.epoch_loop.max_steps = host.needed_length(trainer.max_steps)
 
 
 class _RunHasEnded(Exception):

@@ -16,6 +16,7 @@ from ...data.stream_reader import is_stateful
 from ...local.optimizer_kinds import distance_of_sgd
 from ...parallel.gather import gather
 from ..host import Loop
+from .changed_plan import FirstPlan
 from .variables import Variables, is_scheduler
 
 
@@ -32,12 +33,14 @@ class LoopState:
             raise OperatorError(
                 f"murmur.epochs can't keep a {type(stateless[0]).__name__}: give it state_dict() and "
                 "load_state_dict(state), or remove it from `keep`"
-            )
+            ).without_data()
         self._model = model
         self._variables = Variables(loop.frame)
         self._variables_by_rank: list[Any] = []
         self._rank = rank
         self.numbers = numbers
+        self._own_numbers = numbers
+        self._plan = FirstPlan(self._objects(), self.schedulers())
 
     def trains_other_parameters(self) -> bool:
         """Return whether an optimizer has parameters that are neither in the model nor kept."""
@@ -67,6 +70,7 @@ class LoopState:
         numbers = self.numbers
         return {
             "range": (numbers.start, numbers.stop, numbers.step) if isinstance(numbers, range) else None,
+            "settings": self._plan.settings,
             "objects": {name: kept.state_dict() for name, kept in objects.items()},
             "layouts": {name: self._layout(kept) for name, kept in objects.items()},
             "variables": self._variables_by_rank,
@@ -75,8 +79,17 @@ class LoopState:
         }
 
     def load_numbers(self, state: Mapping[str, Any]) -> None:
-        if state["range"] is not None:
+        """Take the earlier start's epochs, unless this one has more."""
+        if state["range"] is not None and not self._has_more_epochs(state):
             self.numbers = range(*state["range"])
+
+    def extend(self, length: int) -> bool:
+        """Continue the loop's numbers up to this length. Return False if a schedule may be planned for the old one."""
+        numbers = self.numbers
+        if not isinstance(numbers, range) or self.schedulers() or not self._plan.has_first_rates:
+            return False
+        self.numbers = range(numbers.start, numbers.start + length * numbers.step, numbers.step)
+        return True
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for name, kept in self._objects().items():
@@ -89,6 +102,19 @@ class LoopState:
         self._variables.load_results(state.get("results", {}), self._model)
         for parameter, is_trained in zip(self._model.parameters(), state["trained"], strict=True):
             parameter.requires_grad_(is_trained)
+
+        earlier_settings = state.get("settings", self._plan.settings)  # release 0.6.0 stored none
+        has_other_settings = earlier_settings != self._plan.settings and self._has_same_start(state)
+        if (has_other_settings or self._has_more_epochs(state)) and not self._plan.has_resumed:
+            self._plan.replace(earlier_settings)
+
+    def _has_same_start(self, state: Mapping[str, Any]) -> bool:
+        return state["range"] is None or self._own_numbers[0] == state["range"][0]
+
+    def _has_more_epochs(self, state: Mapping[str, Any]) -> bool:
+        if state["range"] is None or not self._has_same_start(state):
+            return False
+        return len(self._own_numbers) > len(range(*state["range"]))
 
     def _layout(self, kept: Any) -> dict[str, Any]:
         """Return an object's class, and for an optimizer, the places of each group's parameters in the model."""
@@ -105,7 +131,7 @@ class LoopState:
             raise OperatorError(
                 f"the script has replaced its {type(kept).__name__} in its loop, so it can't continue after a restart: "
                 "create all optimizers and schedulers before the loop, each in its own variable"
-            )
+            ).without_data()
         parameters = [*self._model.parameters()]
         kept.param_groups = [{"params": [parameters[place] for place in places]} for places in layout["places"]]
 

@@ -84,12 +84,18 @@ def _run(interpreter: Interpreter, execution: Execution) -> None:
     except SystemExit as exit_:
         if not execution.has_entered:
             why = interpreter.why_exited(exit_)
-            raise OperatorError(f"{name} has exited before its loop: {why}", before_loop=True) from None
+            raise OperatorError(
+                f"{name} has exited before its loop: {why}",
+                before_loop=True,
+                summary="the script has exited before its loop",
+            ) from None
         if exit_.code:
-            raise OperatorError(f"{name} has exited: {interpreter.why_exited(exit_)}") from None
+            raise OperatorError(
+                f"{name} has exited: {interpreter.why_exited(exit_)}", summary="the script has exited"
+            ) from None
 
     if not execution.has_entered:
-        raise OperatorError(f"{name} has ended without reaching murmur.epochs: check its arguments")
+        raise OperatorError(f"{name} has ended without reaching murmur.epochs: check its arguments").without_data()
     if not execution.is_ending:
         execution.leave_late()
     interpreter.finish()

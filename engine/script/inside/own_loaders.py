@@ -47,7 +47,7 @@ def count_rows(loader: Any) -> int:
     raise OperatorError(
         f"the batches of the script's {type(loader).__name__} don't show their size: give murmur.epochs the number of "
         "examples instead"
-    )
+    ).without_data()
 
 
 def divide_batches(loader: Any, share: Share) -> bool:

@@ -49,6 +49,9 @@ class Patch(Enum):
     LOAD = Target("torch.nn.Module", "load_state_dict", "always", "warns when such a checkpoint is loaded")
     SCHEDULER = Target("scheduler", "step", "with auto", "holds or stretches a schedule that is for one pass")
     OPEN = Target("builtins", "open", "in a trial", "keeps it from replacing a saved scaler", "python")
+    PARSE_ARGUMENTS = Target(
+        "argparse.ArgumentParser", "parse_known_args", "before the loop", "gives the arguments' values", "python"
+    )
     NEW_LOADER = Target("torch.utils.data.DataLoader", "__init__", "with divided data", "gives it the site's share")
     NEXT_BATCH = Target(
         "torch.utils.data.dataloader._BaseDataLoaderIter",

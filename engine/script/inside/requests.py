@@ -17,7 +17,7 @@ from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
-from murmur.protocol.recipes.own_settings import require_enough_epochs
+from murmur.protocol.recipes.own_settings import extended_length, require_enough_epochs
 from murmur.protocol.recipes.pace import Loader
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.tensors import read_layout
@@ -97,6 +97,7 @@ class Requests:
         self._batches = 0
         self._sketch: RowSketch | None = None
         self._has_trained = False
+        self._has_restored = False
         self._has_ended = False  # whether an earlier start has run the code after the loop
 
     def serve(self) -> Iterator[Any]:
@@ -161,7 +162,8 @@ class Requests:
             if job.kind != "train" and script.late_steps.trained > max(1, steps // 10):
                 raise OperatorError(
                     f"the model lacks {script.late_steps.trained} steps that {script.own_model.last_step} has taken "
-                    "after the last round: call murmur.synchronize() after the epoch's last step, and train again"
+                    "after the last round: call murmur.synchronize() after the epoch's last step, and train again",
+                    summary="the script trains after its last round: call murmur.synchronize() after the last step",
                 )
         # Within an epoch, the sites reach their reports in different rounds, so a sum could be one site's value.
         reported = script.reported if script.loop.evaluate is None and not script.repeats.is_open else {}
@@ -270,9 +272,26 @@ class Requests:
         ended_epochs = job.place.ended_epochs
         if not script.command.max_examples:
             rounds = max(job.timetable.epochs_in(job.rounds), ended_epochs + 1)
+            if self._has_restored:
+                self._extend_loop(rounds, per_round)
             require_enough_epochs(len(self._state.numbers), script.loop.unit, rounds, per_round)
         first = ended_epochs * per_round
         return first, self._state.numbers[first : first + per_round]
+
+    def _extend_loop(self, rounds: int, per_round: int) -> None:
+        """Give a script further epochs if its run has got more rounds, and none of its arguments has raised them."""
+        script = self._script
+        length = len(self._state.numbers)
+        needed = extended_length(length, rounds, per_round)
+        if needed == length:
+            return
+        if script.loop.frame is None or not self._state.extend(needed):
+            unit = script.loop.unit
+            raise OperatorError(
+                f"the further rounds need {needed} {unit}s, and the script plans its learning rate for fewer. Let it "
+                f"take its {unit}s from an argument that the sites open, or start a new run from this model"
+            ).without_data()
+        script.numbers = self._state.numbers
 
     def _is_past(self, deadline: float | None) -> bool:
         if deadline is None or self._script.loops.is_in_join:
@@ -342,6 +361,7 @@ class Requests:
             fits_plan=fits_plan,
             values=str(script.values),
             has_other_draws=script.first_weights.has_other_draws,
+            arguments=script.arguments.values,
         )
 
     def _traits(self) -> dict[str, Any]:
@@ -368,6 +388,7 @@ class Requests:
     def _restore(self, state: Mapping[str, Any]) -> Running[None]:
         """Continue another start. If that paused within an epoch, the only way there is to begin the epoch again."""
         script = self._script
+        self._has_restored = True
         self._has_ended = state.get("has_ended", False)
         script.course.trains_after_end = state.get("trains_after_end", False)
         if state.get("examples", self._examples) != self._examples:
@@ -413,7 +434,7 @@ class Requests:
             raise OperatorError(
                 f"the script's evaluate has returned a {type(result).__name__}, which has no name: write "
                 'evaluate=lambda: {"accuracy": test(model)}, or call murmur.report(accuracy=...) in it'
-            )
+            ).without_data()
         return script.reported
 
     @contextmanager

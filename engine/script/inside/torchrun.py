@@ -100,7 +100,7 @@ class Torchrun:
             raise OperatorError(
                 f"the script trains with {wanted} processes, and this site has {self._ranks.world}: set processes = "
                 f"{wanted} in client.toml, or use `murmur up --processes {wanted}`. A simulated site has one"
-            )
+            ).without_data()
 
     def _set_variables(self) -> None:
         os.environ["RANK"] = os.environ["ROLE_RANK"] = str(self._ranks.rank)
@@ -145,7 +145,9 @@ class Torchrun:
         self.require_processes(nprocs)
         world = self._ranks.world
         if nprocs != world:
-            raise OperatorError(f"the script starts one process, and this site has {world}: set processes = 1")
+            raise OperatorError(
+                f"the script starts one process, and this site has {world}: set processes = 1"
+            ).without_data()
         fn(self._ranks.local, *args)
 
     def _count_gpus(self, count: Callable[[], int]) -> int:

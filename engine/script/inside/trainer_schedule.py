@@ -71,7 +71,10 @@ class TrainerSchedule:
             elif is_sure and is_zero and own_steps < end < (1 - 5 * NEAR) * min(steps, MOST_TRIED_STEPS):
                 problem = f"the schedule of {name} ends after {end / steps:.0%} of the steps that auto trains"
                 if 2 * end < steps:
-                    raise OperatorError(f"{problem}: {remedy}")
+                    raise OperatorError(
+                        f"{problem}: {remedy}",
+                        summary="the script's schedule ends within the first half of the steps that auto trains",
+                    )
                 findings.add(yellow("training", problem, remedy))
 
         if not is_sure:

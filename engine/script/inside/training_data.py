@@ -65,7 +65,7 @@ def count_examples(data: Any) -> int:
         raise OperatorError(
             f"the script's training data is a {type(dataset_of(first)).__name__} without a length: give "
             "murmur.epochs the number of examples instead"
-        ) from None
+        ).without_data() from None
 
 
 def count_batches(data: Any) -> int:

@@ -1,4 +1,4 @@
-"""`murmur client code …`: read the code that was offered to this site, and accept or deny it."""
+"""`murmur client code …`: read the code that this site was offered or has kept, and accept or deny it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from murmur.clients.offers.decisions import SiteOffers
     from murmur.clients.settings import Settings
 
-code = typer.Typer(help="Review code that runs offer to an open task.", no_args_is_help=True, suggest_commands=False)
+code = typer.Typer(help="Review offered code, and withdraw old code.", no_args_is_help=True, suggest_commands=False)
 
 Hash = Annotated[str, typer.Argument(metavar="HASH", help="12 or more digits of the code's hash")]
 _SIGNS = {"same": (" ", "none"), "added": ("+", "green"), "removed": ("-", "red"), "gap": ("…", "dim")}
@@ -27,7 +27,7 @@ _SIGNS = {"same": (" ", "none"), "added": ("+", "green"), "removed": ("-", "red"
 
 @code.command("list")
 def list_code(directory: Site = HERE, json_: Json = False) -> None:
-    """List the code that was offered to this site, newest first."""
+    """List the code that was offered to this site, and the copies that it keeps of installed code, newest first."""
     from murmur.clients.offers.changes import visible
     from murmur.clients.site.code_page import status_of
 
@@ -38,7 +38,7 @@ def list_code(directory: Site = HERE, json_: Json = False) -> None:
     if not received:
         return out.print("No code has been offered yet.")
     rows = [(o.short_hash, o.task, status_of(o)[0], visible(o.author), visible(o.purpose)) for o in received]
-    print_table("Offered code", ("hash", "task", "state", "by", "purpose"), rows)
+    print_table("Code", ("hash", "task", "state", "by", "purpose"), rows)
 
 
 @code.command()
@@ -68,21 +68,40 @@ def show(
 
 
 @code.command()
-def accept(digits: Hash, directory: Site = HERE) -> None:
-    """Let this code run on the open task's data. The agent checks it first, also if it was accepted before."""
+def accept(
+    digits: Hash,
+    directory: Site = HERE,
+    close: Annotated[
+        list[str] | None, typer.Option(metavar="ARGUMENT", help="keep runs from setting this argument, repeatable")
+    ] = None,
+) -> None:
+    """Let this code run on the open task's data, after a check. Runs may set its numbers and choices."""
+    from murmur.clients.site.code_page import suggested_arguments
+    from murmur.protocol.arguments import name_of
+    from murmur.protocol.errors import OperatorError
+
     with _site_offers(directory) as (offers, _):
         offer = offers.named(digits)
-        offers.decide(offer.sha256, "accepted")
+        suggested = suggested_arguments(offers, offer)
+        closed = [*map(name_of, close or ())]
+        if unknown := [name for name in closed if name not in suggested]:
+            raise OperatorError(
+                f"the code has no number or choice {unknown[0]}; it has: {', '.join(suggested) or 'none'}"
+            )
+        open_args = [name for name, is_suggested in suggested.items() if is_suggested and name not in closed]
+        offers.decide(offer.sha256, "accepted", open_args=open_args)
     out.print(f"{offer.short_hash} is accepted at this site.")
+    if open_args:
+        out.print(f"Runs may set and see these arguments: {plain(', '.join(open_args))}.", soft_wrap=True)
 
 
 @code.command()
 def deny(digits: Hash, directory: Site = HERE) -> None:
-    """Refuse this code, even if it was accepted before. Jobs that run it are cancelled."""
+    """Refuse offered code, and cancel its jobs. Or withdraw a kept copy, which then evaluates no model."""
     with _site_offers(directory) as (offers, _):
         offer = offers.named(digits)
         offers.decide(offer.sha256, "denied")
-    out.print(f"{offer.short_hash} is denied at this site.")
+    out.print(f"{offer.short_hash} is {'withdrawn' if offer.is_copy else 'denied'} at this site.")
 
 
 @contextmanager

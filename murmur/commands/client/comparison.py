@@ -64,7 +64,7 @@ def compare_at_site(
     sha256 = file_sha256(model)
     first_training, model_assignment = _find_assignments(settings, sha256)
     if first_training and model_assignment:
-        values = first_training.model_dump(include={"task", "task_options", "seed", "train"})
+        values = first_training.model_dump(include={"task", "task_options", "args", "seed", "train"})
         trained_rounds = model_assignment.round - 1  # a round starts from the model of the previous one
         run_recipe = parse_recipe(values | {"name": first_training.task, "rounds": model_assignment.rounds})
         recipe = recipe or run_recipe.with_whole_epochs(trained_rounds)
@@ -83,7 +83,7 @@ def compare_at_site(
     entry = settings.tasks[recipe.task]
     site = settings.name
     task = load_task(
-        entry.reference, entry.options | cache_option_for_command(settings, recipe.task), recipe.task_options
+        entry.reference, entry.options | cache_option_for_command(settings, recipe.task), recipe.code_options
     )
     input_kind_of(task).require(Feature.BASELINES)
     recipe = recipe_at_site(recipe, task)

@@ -11,6 +11,7 @@ import typer
 from murmur.clients.agent.enrolment import enrol
 from murmur.clients.agent.first_start import enrol_once
 from murmur.clients.settings import TaskEntry, change_settings, load_settings, with_tasks
+from murmur.commands.client.arguments import with_open_arguments
 from murmur.commands.options import parse_values
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import STUDY
@@ -53,7 +54,7 @@ def enroll_here(
         join,
         directory,
         name=name,
-        tasks=tasks,
+        tasks={name: with_open_arguments(name, entry) for name, entry in tasks.items()},
         processes=processes or "auto",
         new_key=new_key,
         proxy=proxy,
@@ -129,7 +130,7 @@ def install_task(directory: Path, task: str, options: dict[str, Any]) -> str:
     prefix = f"{name}."
     prefixed_options = {prefix + key.removeprefix(prefix): value for key, value in options.items()}
     entries = task_entries([task], prefixed_options)
-    entry = with_tasks(settings, entries).tasks[name]
+    entry = with_open_arguments(name, with_tasks(settings, entries).tasks[name])
     change_settings(directory, ("tasks", name), entry.model_dump(exclude_defaults=True))
     return name
 

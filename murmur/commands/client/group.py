@@ -132,14 +132,28 @@ def add_task(
     task: Annotated[str, typer.Argument(help=TASK_HELP)], option: Option = None, directory: Site = HERE
 ) -> None:
     """Add a task to client.toml. Paths are relative to the current folder."""
-    from murmur.clients.agent.process import agent_pid
     from murmur.commands.client.enroll import install_task
 
     with exit_on_error():
         name = install_task(directory, task, parse_values(option))
     check_command = shell_command("murmur", "client", "check", "--task", name, "--dir", directory)
-    restart_hint = " Restart the agent, so that it offers the task." if agent_pid(directory) else ""
-    out.print(f"Added {name}.{restart_hint} Test it: {check_command}", soft_wrap=True)
+    out.print(f"Added {name}. Test it: {check_command}", soft_wrap=True)
+
+
+@task_commands.command("args")
+def task_arguments(
+    name: Annotated[str, typer.Argument(help="the task's name")],
+    open_: Annotated[
+        list[str] | None, typer.Option("--open", metavar="ARGUMENT", help="let runs set and see it, repeatable")
+    ] = None,
+    close: Annotated[list[str] | None, typer.Option(metavar="ARGUMENT", help="undo that, repeatable")] = None,
+    directory: Site = HERE,
+) -> None:
+    """Show or change which of a script's arguments runs may set, such as lr. That needs no restart."""
+    from murmur.commands.client.arguments import change_arguments
+
+    with exit_on_error():
+        change_arguments(directory, name, open_ or (), close or ())
 
 
 @task_commands.command("open")
@@ -150,16 +164,14 @@ def open_task(
     directory: Site = HERE,
 ) -> None:
     """Add a task whose code runs may offer. Such code runs in a sandbox, and only after you have accepted it."""
-    from murmur.clients.agent.process import agent_pid
     from murmur.commands.client.enroll import install_open_task
 
     if bool(data) == bool(study):
         fail("name the data that offered code may read: either --data PATH or --study NAME", USAGE)
     with exit_on_error():
         install_open_task(directory, name, data, study)
-    restart_hint = " Restart the agent once." if agent_pid(directory) else ""
     page_command = shell_command("murmur", "client", "site", "--dir", directory)
-    out.print(f"Opened {plain(name)}.{restart_hint} Review offers on this site's page: {page_command}", soft_wrap=True)
+    out.print(f"Opened {plain(name)}. Review offers on this site's page: {page_command}", soft_wrap=True)
 
 
 @client.command("map")

@@ -9,6 +9,7 @@ from murmur.clients.agent.enrolment import is_invited
 from murmur.clients.identity import load_identity
 from murmur.clients.settings import FILE, TaskEntry, change_settings, load_settings, with_tasks
 from murmur.clients.site.policy_text import describe_participation
+from murmur.commands.client.arguments import with_open_arguments
 from murmur.commands.output import FAILED, confirms, out, plain, shell_command
 from murmur.protocol.joining import parse_join
 
@@ -25,12 +26,13 @@ def correct_tasks(directory: Path, tasks: Mapping[str, TaskEntry]) -> None:
     settings = load_settings(directory)
     without_tasks = settings.model_copy(update={"tasks": {}})
     for name, new in with_tasks(without_tasks, tasks).tasks.items():
-        old = settings.tasks.get(name, new)
+        old = settings.tasks.get(name) or with_open_arguments(name, new)
         reference = _choose(name, old.reference, new.reference)
         options = dict(old.options)
         for key, value in new.options.items():
             options[key] = _choose(f"{name}.{key}", options.get(key, value), value)
-        change_settings(directory, ("tasks", name), {"reference": reference, "options": options})
+        opened = old.model_dump(mode="json", include={"open_args"})
+        change_settings(directory, ("tasks", name), {"reference": reference, "options": options, **opened})
 
 
 def _choose(key: str, old: object, new: object) -> object:

@@ -220,7 +220,7 @@ def _start_run(
     is_divided = SHARE_OPTION in options
     is_script = names_script(entry.reference)
     if is_divided:  # a script has its own process anyway
-        create = partial(load_task, entry.reference, entry.options, recipe.task_options)
+        create = partial(load_task, entry.reference, entry.options, recipe.code_options)
         check_shares(create, run=operator.call if is_script else federation.call)
 
     def share(own_values: str) -> str:
@@ -237,7 +237,7 @@ def _start_run(
         optimizer = ""
         examples = first.script_examples
         if not examples:
-            optimizer, examples = _review_task(load_task(entry.reference, options, recipe.task_options), resolved)
+            optimizer, examples = _review_task(load_task(entry.reference, options, recipe.code_options), resolved)
         print_notes(provenance)
         for warning in provenance.warnings:
             print_warning(warning)
@@ -258,7 +258,9 @@ def _start_run(
         federation.wait_for_sites()
         code = code_digest(entry.reference)
         values = first.values and first.values.model_copy(update={"renew": True})  # the sites may have other files now
-        return federation.client.start_run(recipe, first.file, code=code, profile=first.profile, values=values)
+        return federation.client.start_run(
+            recipe, first.file, code=code, profile=first.profile, values=values, is_from_code=not init
+        )
 
 
 def _next_step(federation: LocalFederation, run_id: str, folder: Path) -> str:
@@ -369,6 +371,7 @@ def _install(
 ) -> None:
     """Enroll a site unless it exists, and give it this task and this number of processes, if any."""
     from murmur.clients.settings import SitePolicy, absolute_paths, absolute_reference, change_settings, load_settings
+    from murmur.clients.site.arguments import SiteArguments
     from murmur.commands.local.federation import admit
 
     if not (folder / "client.toml").exists():
@@ -385,7 +388,9 @@ def _install(
     if entry is not None:
         reference = absolute_reference(entry.reference, Path.cwd())
         options = absolute_paths(entry.options, Path.cwd())
-        change_settings(folder, ("tasks", task_name), {"reference": reference, "options": options})
+        open_args = [*SiteArguments.of(task_name, entry).declarations.by_name]
+        values = {"reference": reference, "options": options, "open_args": open_args}
+        change_settings(folder, ("tasks", task_name), values)
 
 
 def _start_run_command(site_folder: Path, sites: int) -> Iterator[str]:

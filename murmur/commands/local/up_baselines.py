@@ -94,7 +94,7 @@ class SiteBaselines:
             OperatorError: The task's models can't be compared, for example because it has no test data.
         """
         self._seed = recipe.seed  # that of the first model; the coordinator may give the run another one
-        create = partial(load_task, shared=recipe.task_options)
+        create = partial(load_task, shared=recipe.code_options)
         federation = Federation({name: partial(create, task.reference, task.options) for name, task in shares.items()})
         federation.findings = Report()  # `up` and the sites report them
         if recipe.strategy.custom:

@@ -298,6 +298,9 @@ def _warn_if_outdated(client: Client, lineage: LineageView) -> None:
     run = lineage.run
     if run.state == "failed":
         err.print(plain(f"The run {run.id} has failed, so its model is unfinished."), style="yellow", soft_wrap=True)
+    if run.has_failed_extension:
+        warning = f"The further rounds of {run.id} have failed, so its model is unfinished."
+        err.print(plain(warning), style="yellow", soft_wrap=True)
     if run.recipe.run_kind is not RunKind.ANALYSIS or run.state != "finished":
         return
     with suppress(NotFound):  # without its study or its last version, there is nothing to compare

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable, Generator, Sized
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -140,16 +141,34 @@ def _without_sample(model: Path, init: Path | None) -> Path | None:
 
 
 @contextmanager
-def needing_no_sample(code: str, *, is_sample_named: bool, is_offer: bool) -> Generator[None]:
-    """Leave the first model to the sites if a script doesn't reach its loop here, and the user has named no data."""
-    try:
-        yield
-    except OperatorError as error:
-        lacks_module = is_offer and isinstance(error.__cause__, ImportError)  # the sites may lack it too
-        if is_sample_named or lacks_module or not error.facts.get("before_loop"):
-            raise
-        err.print(plain(f"The sites will prepare the run, because {Path(code).name} doesn't run here."), soft_wrap=True)
-        err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)
+def first_model_if_possible(
+    code: str,
+    options: dict[str, Any],
+    recipe: Recipe,
+    init: Path | None,
+    *,
+    share: Callable[[str], str],
+    names_sample: bool,
+    is_offer: bool = False,
+    with_profile: bool = True,
+) -> Generator[FirstModel]:
+    """Like `prepare_first_model`. If a script doesn't run here and the user names no data, leave it to the sites."""
+    prepare = partial(prepare_first_model, recipe=recipe, init=init, share=share, with_profile=with_profile)
+    with ExitStack() as stack:
+        first = None
+        try:
+            first = stack.enter_context(prepare(code, options)) if code else None
+        except OperatorError as error:
+            lacks_module = is_offer and isinstance(error.__cause__, ImportError)  # the sites may lack it too
+            if names_sample or lacks_module or not error.facts.get("before_loop"):
+                raise
+            note = f"The sites will prepare the run, because {Path(code).name} doesn't run here."
+            err.print(plain(note), soft_wrap=True)
+            err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)
+
+        if first is None and init:
+            first = stack.enter_context(prepare("", {}))
+        yield first or FirstModel(file=None)
 
 
 def with_unused_seed(recipe: Recipe, client: Client) -> Recipe:
@@ -188,7 +207,7 @@ def _without_sites(own_values: str) -> str:
 
 @contextmanager
 def _loaded(reference: str, options: dict[str, Any], recipe: Recipe) -> Generator[Task]:
-    task = load_task(reference, options, recipe.task_options)
+    task = load_task(reference, options, recipe.code_options)
     if is_script(task):
         task.rehearse()
     with closing(task) if is_script(task) else nullcontext():

@@ -87,16 +87,15 @@ def start_run(
 ) -> None:
     """Start a run. Its first model comes from --init, from your code if it runs on this machine, or from a site."""
     from murmur.commands.run.first_model import (
-        FirstModel,
+        first_model_if_possible,
         initial_weights,
-        needing_no_sample,
-        prepare_first_model,
         with_unused_seed,
     )
-    from murmur.commands.run.new_recipe import presets_for_code, warn_of_local_arguments
+    from murmur.commands.run.new_recipe import presets_for_code
     from murmur.commands.run.offer import offered_copy, report_offer
     from murmur.commands.run.other_start import suggesting_other_start
     from murmur.commands.run.report import warn_of_memory
+    from murmur.commands.run.script_arguments import divide_arguments
     from murmur.commands.run.shared_values import confirmed_values
     from murmur.engine.task.task_code import code_digest
     from murmur.protocol.preparation import ValuesRequest
@@ -137,23 +136,26 @@ def start_run(
             run_recipe = parse_choices(nested(chosen), presets)
         if code and not init:
             run_recipe = with_unused_seed(run_recipe, client)
-        warn_of_local_arguments(code, options)
+        option_paths = [Path(value) for value in options.values() if isinstance(value, str)]
+        run_recipe, options, names_sample = divide_arguments(
+            code, options, run_recipe, client.clients(), is_offer=bool(offer)
+        )
 
         weights_file = stack.enter_context(initial_weights(init, client))
         offered = None
         if offer:
-            option_paths = [Path(value) for value in options.values() if isinstance(value, str)]
             used_paths = [path for path in (recipe_file, init, data, *option_paths) if path]
             offering = offered_copy(run_recipe.task, offer, require or (), include or (), used_paths)
             offered = stack.enter_context(offering)
             code = offered.reference
             run_recipe = run_recipe.model_copy(update={"task_sha256": offered.offer.sha256})
 
-        first = FirstModel(file=None)  # the sites create the model
-        if code or weights_file:
-            share = partial(confirmed_values, run_recipe)
-            with needing_no_sample(code, is_sample_named=bool(options or weights_file), is_offer=bool(offer)):
-                first = stack.enter_context(prepare_first_model(code, options, run_recipe, weights_file, share=share))
+        share = partial(confirmed_values, run_recipe)
+        first = stack.enter_context(
+            first_model_if_possible(
+                code, options, run_recipe, weights_file, share=share, names_sample=names_sample, is_offer=bool(offer)
+            )
+        )
         values = first.values
         if renew_shared and (values or not first.file):
             values = (values or ValuesRequest()).model_copy(update={"renew": True})
@@ -163,7 +165,13 @@ def start_run(
         digest = client.offer(offered.offer) if offered else code_digest(code)
         with suggesting_other_start(context):
             run_id = client.start_run(
-                run_recipe, first.file, code=digest, is_random=first.is_random, profile=first.profile, values=values
+                run_recipe,
+                first.file,
+                code=digest,
+                is_random=first.is_random,
+                profile=first.profile,
+                values=values,
+                is_from_code=bool(code) and not init,
             )
         if offered and not json_:
             report_offer(offered.offer)
@@ -213,7 +221,7 @@ def clone_run(
     strategy: StrategyName = "",
     plain_: Plain = False,
 ) -> None:
-    """Start a run with the recipe and first model of another. Masked runs get a new seed, unless --set has one."""
+    """Start a run with the settings that you chose for another. Masked runs get a new seed, unless --set has one."""
     from murmur.commands.run.other_start import suggesting_other_start
 
     changes = parse_changes(set_, rounds=rounds, strategy=strategy, plain=plain_)
@@ -432,8 +440,14 @@ def prune_runs(
 
 
 @run.command("delete")
-def delete_run(run_id: RunId, data: Data = None) -> None:
+def delete_run(
+    run_id: RunId,
+    data: Data = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="also if an alias could roll back to one of its versions")
+    ] = False,
+) -> None:
     """Delete an ended run with its model files. Its privacy budget and its entries in the audit log stay."""
     with connect_for_runs(data, run_id) as client:
-        client.delete_run(run_id)
+        client.delete_run(run_id, force=force)
     out.print(f"run {plain(run_id)} deleted")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from murmur.commands.output import print_warning
 from murmur.engine.task.task_code import task_code
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.offers import OPEN
@@ -33,15 +32,6 @@ def presets_for_code(
     return presets
 
 
-def warn_of_local_arguments(reference: str, options: Mapping[str, Any]) -> None:
-    """Say that a script's arguments don't reach the sites. They may name files, so only a site's staff choose them."""
-    if options and InputKind.of(reference) is InputKind.SCRIPT:
-        print_warning(
-            "the script's arguments only decide the first model and the rounds. Each site trains with those in its "
-            "own client.toml: give settings such as a rate to every site, or make them the script's defaults"
-        )
-
-
 def _task_at_sites(reference: str, sites: Sequence[ClientView], *, is_offer: bool) -> str:
     installed = [(site, task) for site in sites for task in site.info.get("tasks", ())]
     code = OPEN if is_offer else task_code(reference)
@@ -58,7 +48,7 @@ def _task_at_sites(reference: str, sites: Sequence[ClientView], *, is_offer: boo
         raise OperatorError("no site has reported a task that accepts offers: see docs/offers.md, or --set task=NAME")
 
     tasks = ", ".join(sorted({task for _, task in installed})) or "none"
-    remedy = "install the same files and start the agents, or train with their own code by --set task=NAME"
+    remedy = "copy the same files to the sites, or train with their own code by --set task=NAME"
     if any(OPEN in site.info.get("code", {}).values() for site in sites):
         remedy = f"send it with --offer {reference}, or {remedy}"
     raise OperatorError(f"no site has reported the code of {reference} (their tasks: {tasks}): {remedy}")

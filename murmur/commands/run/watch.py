@@ -65,7 +65,7 @@ def watch(
         seen: The run when its notes were printed, if that was earlier.
 
     Returns:
-        The exit code: 0 if the run finished, and 1 if it ended in another way.
+        The exit code: 0 if the run finished, and 1 if it ended in another way, or its further rounds failed.
 
     Raises:
         TimeoutError: The run did not end within `timeout_s` seconds.
@@ -93,7 +93,9 @@ def watch(
         out.print(f"{plain(describe_state(detail.run))}  {latest_metrics}".rstrip(), soft_wrap=True)
         if suggestion := instead_of_waiting(detail, data):
             out.print(plain(suggestion), soft_wrap=True)
-    return 0 if state == "finished" else FAILED
+    if state != "finished":
+        return FAILED
+    return FAILED if _fetch_run_when_available(client, run_id).run.has_failed_extension else 0
 
 
 def _fetch_run_when_available(client: Client, run_id: str, before: int | None = None) -> RunDetail:

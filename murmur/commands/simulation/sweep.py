@@ -253,7 +253,7 @@ def _list_points(
 
 def _flag(key: str, text: str) -> str:
     """Return the option that gives `murmur simulate` a setting, or an argument for its script."""
-    from murmur.simulation.search.effects import ARGUMENTS
+    from murmur.protocol.arguments import ARGUMENTS
 
     return f"--option={key.removeprefix(ARGUMENTS)}={text}" if key.startswith(ARGUMENTS) else f"--set={key}={text}"
 

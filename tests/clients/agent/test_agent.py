@@ -81,7 +81,7 @@ def test_settings_of_apps_are_left_out_for_a_coordinator_that_rejects_them(runni
     monkeypatch.setattr(agent_module, "app_runs", lambda *_: {"digits": AppRun(train={"lr": 0.1})})
     running.start(coordinator)
     until(lambda: len(coordinator.said(AnswerKind.REVEAL)) == 4, "four reveals")
-    assert sorted(set(rejected)) == [*NAMES] and len(rejected) <= 3 * len(NAMES)  # newer fields go first
+    assert sorted(set(rejected)) == [*NAMES] and len(rejected) <= 4 * len(NAMES)  # newer fields go first
 
 
 @pytest.mark.release

@@ -537,7 +537,7 @@ def test_a_coordinator_that_goes_back_is_not_followed(double, party, monkeypatch
     monkeypatch.setattr(coordinator, "step", lambda name, after: real(name, "" if after == "roster" else after))
     party.talk(coordinator)
     assert {failure(coordinator, name).code for name in NAMES} == {"peer_error"}
-    assert failure(coordinator, "alpha").detail == "the coordinator said X after Y (the site's log has X, Y)"
+    assert failure(coordinator, "alpha").detail == "the coordinator said roster after roster"
 
 
 def test_files_of_a_killed_agent_are_deleted(party):

@@ -83,7 +83,7 @@ def test_the_agents_own_error_has_a_place_as_well():
         raise KeyError("patient 123")
     except KeyError as error:
         code, detail = describe(error, share="place")
-    place = r"KeyError \(test_failure_report.py, line \d+, in test_the_agents_own_error_has_a_place_as_well\)"
+    place = r"KeyError \(test_failure_report.py, line \d+, in test_the_agents_own_\w+\); .* can send the error .*"
     assert code == "client_error" and re.fullmatch(place, detail)
 
 

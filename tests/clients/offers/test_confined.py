@@ -146,7 +146,9 @@ def test_without_bubblewrap_a_site_must_waive_the_sandbox(tmp_path, monkeypatch)
 def read_failure(settings) -> tuple[str, str]:
     """Return what the site reads after a failed check, and what the researcher does."""
     trial = run_trial(settings, OFFER, {"name": "t", "task": "t"}, "run")
-    assert status_of(SimpleNamespace(state="accepted", trial=trial))[0].endswith("this machine could not check it")
+    assert status_of(SimpleNamespace(state="accepted", is_copy=False, trial=trial))[0].endswith(
+        "this machine could not check it"
+    )
     (fault,) = trial.findings
     return str(fault), OfferAnswer(state="unfit", checks=public_levels(trial)).why
 

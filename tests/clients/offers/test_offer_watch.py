@@ -99,7 +99,7 @@ def federation(tmp_path, monkeypatch):
     (tmp_path / "coordinator").mkdir()
     made = Federation(tmp_path)
 
-    def run_trial(settings, offer, recipe, run, given_up) -> Trial:
+    def run_trial(settings, offer, recipe, run, given_up, open_args) -> Trial:
         trial = made.trials[settings.name]
         return Trial(run=run, findings=trial.findings, missing=trial.missing)
 

@@ -95,7 +95,7 @@ def test_a_finished_run_names_its_best_version_and_continues_by_whole_epochs(wor
         recipe = service(world).preview(cloned_recipe(continued, changes), None).recipe
         return recipe.rounds, recipe.rounds_per_epoch
 
-    assert rounds_of_clone() == (9, 3)
+    assert rounds_of_clone() == (15, 5)  # three epochs, whose rounds follow from a new count
     assert rounds_of_clone(rounds=9) == (9, 1)
     assert rounds_of_clone(train__total_epochs=8) == (16, 2)
     assert rounds_of_clone(strategy__name="fedavg") == (3, 1)

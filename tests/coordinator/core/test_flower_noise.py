@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from murmur.protocol.errors import OperatorError
 from murmur.protocol.flower_apps import AppRun, Noise, Rule, Sampling
 from murmur.protocol.messages import CREATE
 from murmur.protocol.reasons import Why
@@ -75,10 +74,9 @@ def test_a_new_run_takes_the_noise(world: World, agents: list[Agent]):
 
 
 @pytest.mark.parametrize("choice", [{"dp__mode": "off"}, {"dp__replaces_app": True}])
-def test_a_clone_needs_the_choice_too(world: World, agents: list[Agent], choice: dict[str, Any]):
+def test_a_clone_takes_the_noise_as_a_new_run_does(world: World, agents: list[Agent], choice: dict[str, Any]):
     original = world.store.runs.view(start(world, parse_recipe(RECIPE)))
     assert not any_gets_work(world, agents)
-    with pytest.raises(OperatorError, match=r"set dp\.replaces_app = true"):
-        start(world, cloned_recipe(original, {}))
+    assert service(world).preview(cloned_recipe(original, {}), None).recipe.dp.mode == "central"
     start(world, cloned_recipe(original, choice))
     assert any_gets_work(world, agents)

@@ -19,7 +19,6 @@ from murmur.protocol.preparation import PreparationAnswer
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipes.profile import OwnLoop, TaskReport
-from murmur.web.run.summary import rounds_of_script
 
 from ..harness import MODEL, SQLITE_IN_CI, World, plain_file, service
 
@@ -103,7 +102,6 @@ def test_equal_models_give_the_run_its_model_and_the_scripts_settings_across_res
     assert view.has_model and (view.rounds, view.recipe.metrics) == (16, ("loss", "f1"))
     assert "Traffic for 16 rounds" in view.provenance.preparation[1]
     assert service(world).lineage(run, 0).creator == "a"
-    assert rounds_of_script(view) == 16
 
 
 def test_a_setting_that_differs_stays_at_its_site(world, sites, run):

@@ -78,8 +78,8 @@ def test_more_rounds_leave_the_lineage_of_the_finished_versions_alone(
     after = service(world).lineage(run, 1)
     assert (after.recipe, after.run.recipe) == (before.recipe, before.run.recipe)
     assert model_card(after) == model_card(before)
-    assert "round 2 of 3" in model_card(service(world).lineage(run, 2))
-    assert "it failed" in model_card(service(world).lineage(run, 2))
+    assert "round 2 of 2" in model_card(service(world).lineage(run, 2))
+    assert "got more rounds, and failed" in model_card(service(world).lineage(run, 2))
 
     client = Mock()
     _warn_if_outdated(client, service(world).lineage(run, 1))

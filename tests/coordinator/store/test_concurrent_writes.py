@@ -40,6 +40,7 @@ from murmur.protocol.offers import Offer, OfferAnswer
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipes.provenance import Provenance
+from murmur.protocol.site_code import RanWith
 from murmur.protocol.system.delivery import Webhook
 from murmur.protocol.totals_answers import SignedAnswer
 from murmur.protocol.views import PrivacyView
@@ -217,6 +218,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "offers.add": lambda s: s.offers.add(OFFER, by="ada"),
     "offers.answer": lambda s: s.offers.answer(OFFER.sha256, "a", OfferAnswer(state="ready")),
     "run_sites.add_code": lambda s: s.run_sites.add_code("open", "a", 1, "a" * 64 + ":Task"),
+    "run_sites.add_job": lambda s: s.run_sites.add_job("open", "a", RanWith(arguments={"lr": 0.1})),
     "run_sites.add_omitted": lambda s: s.run_sites.add_omitted("open", "a", Omitted(cut=10)),
     "run_sites.add_names a": lambda s: s.run_sites.add_names("open", "a", NAMES),
     "run_sites.add_names b": lambda s: s.run_sites.add_names("open", "b", NAMES),

@@ -293,7 +293,7 @@ def test_a_closed_script_deletes_its_temporary_folders_and_saves_nothing(tmp_pat
 def test_an_ignored_setting_and_a_late_start_are_named(tmp_path: Path, caplog):
     alone(tmp_path, LINE.replace("range(4)", "range(2, 4)"), train={"lr": 0.5})
     assert "starts at epoch 2: if it has resumed" in caplog.text
-    assert "ignores train.lr: change the script" in caplog.text
+    assert "ignores train.lr: set its arguments" in caplog.text
 
 
 @pytest.mark.parametrize(

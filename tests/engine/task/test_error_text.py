@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,10 +12,13 @@ import torch
 from murmur.engine.data.sources import read
 from murmur.engine.model.files import refuse_diverged
 from murmur.engine.processes.rank_process import describe_failure
-from murmur.engine.task.error_text import headline, public_text, traceback_text, without_values
+from murmur.engine.task.error_text import headline, public_text, traceback_text
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal, without_markers
 from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.recipes.own_settings import require_enough_epochs
+from murmur.protocol.site_errors import SEE_SITE
+from murmur.simulation.federation import as_federation
 from murmur.tables.columns import Column
 from murmur.tables.values import convert
 
@@ -51,14 +55,17 @@ def test_a_cell_in_an_exception_is_read_at_the_site_and_nowhere_else(task: Path)
     assert headline(error) == (
         f"ValueError: could not convert string to float: '{CELL}' at xray.py, line 6, in __init__: `float(CELL)`"
     )
-    assert public_text(error) == "making the task failed: ValueError (xray.py, line 6, in __init__)"
+    assert public_text(error) == f"making the task failed: ValueError (xray.py, line 6, in __init__); {SEE_SITE}"
 
 
 def test_a_murmur_error_raised_by_a_task_is_reported_by_its_type(task: Path) -> None:
     error = error_of(lambda: load_task(f"{task}:Forges", {}))
     assert headline(error) == CELL
     told = describe_failure(error, 1)["problem"]
-    assert (told["detail"], told["public"]) == (CELL, f"{OperatorError.title} (xray.py, line 9, in __init__)")
+    assert (told["detail"], told["public"]) == (
+        CELL,
+        f"{OperatorError.title} (xray.py, line 9, in __init__); {SEE_SITE}",
+    )
 
 
 def test_murmurs_own_message_is_reported_without_its_values() -> None:
@@ -68,18 +75,20 @@ def test_murmurs_own_message_is_reported_without_its_values() -> None:
     assert CELL in headline(error) and CELL not in public_text(error)
 
 
-@pytest.mark.parametrize(
-    ("template", "sentence"),
-    [
-        ("a chain of {} layers needs {} stages", "a chain of X layers needs Y stages (the site's log has X, Y)"),
-        ("{} has no sheet {}; it has: {}", "X has no sheet Y (the site's log has X, Y)"),
-        ("the outputs differ in shape ({}): pad them", "the outputs differ in shape: pad them"),
-        ("the file cannot be read: {}: {}", "the file cannot be read"),
-        ("{}: {}{}", ""),
-    ],
-)
-def test_a_message_without_its_values_is_a_whole_sentence(template: str, sentence: str) -> None:
-    assert without_values(template) == sentence
+def test_a_message_without_any_value_is_sent_whole() -> None:
+    error = error_of(lambda: as_federation([], None, {"a": 1}))
+    assert public_text(error) == str(error) and "already a federation" in str(error)
+
+
+def test_any_other_message_stays_at_the_site_which_can_send_it() -> None:
+    said = public_text(error_of(lambda: parse_recipe({"name": "a", "task": "a", CELL: 1})))
+    assert re.fullmatch(rf"Invalid settings \(test_error_text.py, line \d+, in <lambda>\); {SEE_SITE}", said)
+
+
+def test_the_admin_reads_the_epochs_that_a_run_needs_but_not_those_of_a_site() -> None:
+    error = error_of(lambda: require_enough_epochs(277, "step", rounds=8, per_round=50))
+    assert "need 400 steps, and the script has 277" in str(error)
+    assert "need 400 steps, and the script has fewer here" in public_text(error) and "277" not in public_text(error)
 
 
 def test_a_refusal_raised_by_a_task_is_reported_without_its_message() -> None:
@@ -93,7 +102,7 @@ def _raise(error: Exception) -> None:
 
 @pytest.mark.parametrize("error", [BadUpdate(CELL), KeyError(CELL)])
 def test_an_error_that_was_never_raised_has_a_kind_only(error: Exception) -> None:
-    assert public_text(error) == (error.title if isinstance(error, BadUpdate) else "KeyError")
+    assert public_text(error) == f"{error.title if isinstance(error, BadUpdate) else 'KeyError'}; {SEE_SITE}"
 
 
 def test_tracebacks_have_no_lines_of_markers() -> None:
@@ -119,10 +128,10 @@ def test_tracebacks_have_no_lines_of_markers() -> None:
         (Column(type="date"), "1699-03-04", "is not a plausible date"),
     ],
 )
-def test_the_coordinator_learns_what_is_wrong_with_a_cell_but_not_its_value(column: Column, cell: str, words: str):
+def test_the_coordinator_does_not_learn_the_value_of_a_wrong_cell(column: Column, cell: str, words: str):
     with pytest.raises(OperatorError, match=words) as caught:
         convert("dose", column, [cell], [2])
-    assert words in public_text(caught.value) and cell not in public_text(caught.value)
+    assert SEE_SITE in public_text(caught.value) and cell not in public_text(caught.value)
 
 
 def test_the_traceback_of_a_tasks_error_has_none_of_murmurs_frames(tmp_path):

@@ -49,7 +49,7 @@ def said_at(page: str, key: str) -> str:
 
 def test_the_form_has_every_setting_of_a_recipe_once() -> None:
     shown = [f.key for s in recipe_form.sections() for f in s.fields]
-    assert sorted(shown) == sorted(keys())
+    assert sorted([*shown, "args"]) == sorted(keys())  # a script has a field for each argument
     assert len(shown) == len(set(shown))
 
 
@@ -203,7 +203,7 @@ def test_a_preset_is_a_valid_recipe(name: str) -> None:
 def test_the_form_begins_with_basic_settings_and_tasks_that_sites_offer(admin: TestClient) -> None:
     first, *others = recipe_form.form_sections()
     assert len(first.fields) == 13
-    assert sorted(f.key for s in (first, *others) for f in s.fields) == sorted(keys())
+    assert sorted(f.key for s in (first, *others) for f in s.fields) == sorted({*keys()} - {"args"})
     page = admin.get("/runs/new?rounds=3&secure.on=false").text
     assert "heart-disease (3 sites online)" in page and page.count("<details") > 5
     assert page.count('<details class="card" open>') == 1 and 'value="3"' in page

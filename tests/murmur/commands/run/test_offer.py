@@ -25,7 +25,9 @@ def offers(tmp_path, monkeypatch) -> list[Offer]:
 
     @contextmanager
     def connected(data):
-        yield SimpleNamespace(runs=lambda task: [], offer=received.append, start_run=lambda *_, **options: "run")
+        yield SimpleNamespace(
+            clients=list, runs=lambda task: [], offer=received.append, start_run=lambda *_, **options: "run"
+        )
 
     monkeypatch.setattr(group, "connected", connected)
     monkeypatch.setattr(group, "_report_new_run", lambda *_, **options: None)

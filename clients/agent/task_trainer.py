@@ -1,0 +1,125 @@
+"""Gives each job of a task a trainer with the right code: the installed one, or that which has trained a model."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Protocol
+
+from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
+from murmur.protocol.errors import NotAllowed
+from murmur.protocol.evaluation.question import Question, evaluation_question
+from murmur.protocol.reasons import Why
+from murmur.protocol.run_kinds import RunKind
+
+from ..offers.kept_code import Trained
+from ..settings import TaskEntry
+from .agent_state import AgentState, JobRunner
+from .model_code import Setup, folder_of_kept_code, setups_for, with_files
+
+OnProgress = Callable[[JobProgress], None]
+
+
+class ManagedTrainer(JobRunner, Protocol):
+    """A trainer that the agent also starts and closes."""
+
+    @property
+    def paused_run(self) -> str | None: ...
+
+    def warm(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
+MakeTrainer = Callable[[str, TaskEntry], ManagedTrainer]
+
+
+class TaskTrainer:
+    """Has the interface of `Trainer`. It keeps the trainer of its last job, until a job needs other code or options."""
+
+    def __init__(self, task: str, site: AgentState, make_trainer: MakeTrainer) -> None:
+        self._task = task
+        self._site = site
+        self._make_trainer = make_trainer
+        self._lock = threading.Lock()  # for replacing the trainer
+        self._closed = False
+
+        entry = site.settings.tasks[task]
+        site.kept_code.keep_files(task, entry)  # it may have trained models under an earlier release
+        self._trainer = make_trainer(task, entry)
+        self._made_for = self._key_of(Setup(entry))
+
+    def run(self, job: Job, on_progress: OnProgress) -> Result:
+        """Run a job. Raises NotAllowed if the site lacks its code, and otherwise as `Trainer.run` does."""
+        tasks = self._site.settings.tasks
+        if self._task not in tasks:  # it was removed while the job waited
+            raise NotAllowed(Why.TASK_MISSING(task=self._task)).without_data()
+        entry = tasks[self._task]
+        installed = Setup(entry, job.task_options, job.task_sha256)
+
+        question = evaluation_question(job.custom)
+        if question and question.trainings:
+            return self._evaluate(question, installed, job, on_progress)
+
+        self._site.kept_code.keep_files(self._task, entry)
+        result = self._run_with(installed, job, on_progress)
+        if job.kind == "train" and job.run_kind is RunKind.TRAINING:
+            trained = Trained(result.code, entry.options, job.task_options, result.examples)
+            self._site.kept_code.note(self._task, job.run, job.round, trained)
+        return result
+
+    def _evaluate(self, question: Question, installed: Setup, job: Job, on_progress: OnProgress) -> Result:
+        """Run a round of an evaluation with the first model's code. A second model may need a job of its own."""
+        first, *others = setups_for(question, self._task, installed, self._site)
+        if job.round > 1 or all(other == first for other in others):
+            return self._run_with(first, job, on_progress)
+
+        file = job.update.with_name("predictions")
+        try:
+            self._run_with(others[0], replace(job, only_predicts=True, update=file, own=None), on_progress)
+            return self._run_with(first, replace(job, predictions=file), on_progress)
+        finally:
+            file.unlink(missing_ok=True)
+
+    def _run_with(self, setup: Setup, job: Job, on_progress: OnProgress) -> Result:
+        with self._lock:
+            if self._closed:
+                raise Cancelled("the trainer is closed")
+            if (key := self._key_of(setup)) != self._made_for:
+                self._close_trainer()
+                self._trainer = self._make_trainer(self._task, with_files(setup, self._task, self._site))
+                self._made_for = key
+            trainer = self._trainer
+
+        result = trainer.run(replace(job, task_options=setup.run_options, task_sha256=setup.offer), on_progress)
+        return replace(result, code=setup.kept_code) if setup.kept_code else result
+
+    def _key_of(self, setup: Setup) -> tuple[object, ...]:
+        """Return all that a trainer is made from."""
+        settings = self._site.settings
+        return setup.entry.reference, setup.entry.options, setup.kept_code, settings.ranks, settings.trainer
+
+    def warm(self) -> None:
+        self._trainer.warm()
+
+    def cancel(self) -> None:
+        self._trainer.cancel()
+
+    @property
+    def paused_run(self) -> str | None:
+        return self._trainer.paused_run
+
+    def free_gpu(self, *, ends_script: bool = False) -> None:
+        self._trainer.free_gpu(ends_script=ends_script)
+
+    def close(self) -> None:
+        with self._lock:
+            self._closed = True
+            self._close_trainer()
+
+    def _close_trainer(self) -> None:
+        self._made_for = ()
+        self._trainer.close()
+        shutil.rmtree(folder_of_kept_code(self._site.settings, self._task), ignore_errors=True)

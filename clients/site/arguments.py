@@ -1,0 +1,94 @@
+"""Which of a script's arguments a run may set at this site, and what the coordinator learns of their values."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from murmur.engine.task.script_arguments import declarations_of, own_words
+from murmur.protocol.arguments import MAX_ARGUMENTS, UNSET, Argument, Value, is_name, is_same_value, is_value
+from murmur.protocol.errors import NotAllowed
+from murmur.protocol.recipes.site_arguments import why_not_open
+from murmur.protocol.system.declared_arguments import NO_DECLARATIONS, Declarations, declarations_in_offer
+from murmur.protocol.task_references import OFFERS, names_script
+
+from ..offers.decisions import SiteOffers
+from ..settings import TaskEntry
+
+
+@dataclass(frozen=True, slots=True)
+class SiteArguments:
+    """The arguments of one script at this site.
+
+    Attributes:
+        own: The values in the site's settings, by name.
+        open_names: Those that a run may set.
+    """
+
+    task: str
+    declarations: Declarations
+    own: Mapping[str, Value]
+    open_names: Collection[str]
+
+    @staticmethod
+    def of(task: str, entry: TaskEntry, offers: SiteOffers | None = None, sha256: str = "") -> SiteArguments:
+        """Return those of an installed script, or of an open task with the offer that has this hash."""
+        declarations = declarations_of(entry.reference) if names_script(entry.reference) else NO_DECLARATIONS
+        open_names = entry.open_args
+        if offers and entry.reference.startswith(OFFERS) and (received := offers.find(sha256)):
+            declarations = declarations_in_offer(offers.files(sha256))
+            open_names += received.open_args
+
+        try:
+            own = declarations.written_in(own_words(entry.options))
+        except ValueError:  # a quote is not closed, which the script's start reports
+            own = {}
+        return SiteArguments(task, declarations, own, dict.fromkeys(map(declarations.name_for, open_names)))
+
+    def opened(self) -> tuple[Argument, ...]:
+        """Return the open arguments, each with the value that it has here if a run sets none."""
+        return tuple(map(self._with_own_value, self.open_names))[:MAX_ARGUMENTS]
+
+    def require_allowed(self, of_run: Mapping[str, Value]) -> None:
+        """Raise NotAllowed unless a run may set these values."""
+        if closed := [name for name in of_run if name not in self.open_names]:
+            raise NotAllowed(why_not_open(self.task, closed)).without_data()
+        for name, value in of_run.items():
+            if wanted := self._argument(name).why_not(value):
+                raise NotAllowed(f"args.{name} must be {wanted}, not {value}").without_data()
+
+    def used(self, of_run: Mapping[str, Value], parsed: Mapping[str, Value]) -> dict[str, Value | None]:
+        """Return what the coordinator may learn of the numbers and choices with which the script has run.
+
+        A value is shown if the run has set it, if the script's source has it as the default, or if the site has given
+        it to an open argument. Any other is None: it may be computed from data, or be a level of noise.
+
+        Args:
+            parsed: What argparse has given the script; empty if that doesn't use it.
+        """
+        declared = (name for name in self.declarations.by_name if name in parsed)
+        own_numbers = (name for name, value in self.own.items() if not isinstance(value, str) and is_name(name))
+        names = [*dict.fromkeys((*of_run, *declared, *own_numbers))][:MAX_ARGUMENTS]
+        return {name: self._shown_value(name, of_run, parsed) for name in names}
+
+    def _shown_value(self, name: str, of_run: Mapping[str, Value], parsed: Mapping[str, Value]) -> Value | None:
+        default = self._argument(name).default
+        candidates = [of_run.get(name), UNSET if default is None else default]
+        if name in self.open_names:
+            candidates.append(self._with_own_value(name).default)
+
+        actual = parsed.get(name, of_run.get(name, self.own.get(name)))
+        return next((value for value in candidates if value is not None and is_same_value(value, actual)), None)
+
+    def _argument(self, name: str) -> Argument:
+        declared = self.declarations.by_name.get(name)
+        return declared.argument if declared else Argument(name=name)
+
+    def _with_own_value(self, name: str) -> Argument:
+        """Return an argument with the site's number or choice as its default. Other text may be a path."""
+        argument = self._argument(name)
+        if name not in self.own:
+            return argument
+        value = self.own[name]
+        is_public = is_value(value) and (not isinstance(value, str) or value in argument.choices)
+        return argument.model_copy(update={"default": value if is_public else None})

@@ -1,0 +1,75 @@
+"""Opens a script's arguments to runs: when a site installs it, and later with `murmur client task args`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+import typer
+
+from murmur.clients.settings import TaskEntry, change_settings, load_settings
+from murmur.clients.site.arguments import SiteArguments
+from murmur.commands.output import err, out, plain
+from murmur.protocol.arguments import Argument, is_name
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.commands import command_line
+from murmur.protocol.task_references import OFFERS, names_script
+
+NONE = "none"
+
+
+def with_open_arguments(task: str, entry: TaskEntry) -> TaskEntry:
+    """Return a new task with its script's numbers and choices opened. In a terminal, the user may edit that list."""
+    arguments = SiteArguments.of(task, entry)
+    names = [*arguments.declarations.by_name]
+    if not names:
+        return entry
+
+    if sys.stdin.isatty():
+        err.print("Close any argument that protects or selects your data, such as a level of noise.")
+        question = f"Arguments of {task} that runs may set and see, or {NONE}"
+        answer: str = typer.prompt(question, default=" ".join(names), err=True)
+        names = [] if answer.strip() == NONE else _checked_names(answer.replace(",", " ").split(), arguments)
+    else:
+        close_command = command_line("murmur", "client", "task", "args", task, "--close", "NAME")
+        note = f"Runs may set and see these arguments of {task}: {', '.join(names)}. To close one: {close_command}"
+        err.print(plain(note), soft_wrap=True)
+    return entry.model_copy(update={"open_args": tuple(names)})
+
+
+def change_arguments(directory: Path, task: str, to_open: Sequence[str], to_close: Sequence[str]) -> None:
+    """Open and close arguments of a task in client.toml, and print all of them."""
+    tasks = load_settings(directory).tasks
+    if task not in tasks:
+        raise OperatorError(f"this site has no task {task!r}; it has: {', '.join(tasks) or NONE}")
+    entry = tasks[task]
+    if not names_script(entry.reference) and not entry.reference.startswith(OFFERS):
+        raise OperatorError(f"{task} is not a script: its class names the options that runs may set in shared_options")
+
+    arguments = SiteArguments.of(task, entry)
+    closed = _checked_names(to_close, arguments)
+    if unknown := [name for name in closed if name not in (*arguments.open_names, *arguments.declarations.by_name)]:
+        raise OperatorError(
+            f"{unknown[0]} is not open in client.toml. Open there: {', '.join(arguments.open_names) or NONE}"
+        )
+    wanted = dict.fromkeys((*arguments.open_names, *_checked_names(to_open, arguments)))
+    open_names = tuple(name for name in wanted if name not in closed)
+    if to_open or to_close:
+        change_settings(directory, ("tasks", task), {"open_args": [*open_names]})
+
+    arguments = SiteArguments.of(task, entry.model_copy(update={"open_args": open_names}))
+    opened = ", ".join(map(_describe, arguments.opened())) or NONE
+    out.print(f"Runs may set and see: {plain(opened)}", soft_wrap=True)
+    if others := [name for name in arguments.declarations.by_name if name not in open_names]:
+        out.print(f"Closed numbers and choices: {plain(', '.join(others))}", soft_wrap=True)
+
+
+def _checked_names(texts: Collection[str], arguments: SiteArguments) -> list[str]:
+    if invalid := [text for text in texts if not is_name(text.lstrip("-"))]:
+        raise OperatorError(f"{invalid[0]!r} is not the name of an argument, such as lr or batch-size")
+    return [arguments.declarations.name_for(text) for text in texts]
+
+
+def _describe(argument: Argument) -> str:
+    return argument.name if argument.default is None else f"{argument.name} (now {argument.default})"

@@ -1,0 +1,55 @@
+"""The first models of the trials that `murmur tune` runs on a coordinator."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from murmur.commands.run.first_model import first_model_if_possible, load_profile
+from murmur.commands.run.shared_values import confirmed_values
+from murmur.coordinator_trials import WithoutValues
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.preparation import ValuesRequest
+from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.profile import TaskProfile
+
+
+class TrialModels:
+    """Makes each trial's model on this machine. If a script doesn't run here, the sites do."""
+
+    def __init__(self, code: str, options: dict[str, Any], init: Path | None, *, names_sample: bool) -> None:
+        self._code = code
+        self._options = options
+        self._init = init
+        self._names_sample = names_sample
+        self._confirmed_values: dict[str, str] = {}
+
+    def profile(self, recipe: Recipe) -> TaskProfile | None:
+        try:
+            return load_profile(self._code, self._options, recipe) if self._code else None
+        except OperatorError as error:
+            if self._names_sample or not error.facts.get("before_loop"):
+                raise
+            self._code = ""
+            return None
+
+    @contextmanager
+    def first_model(self, recipe: Recipe) -> Generator[Path | WithoutValues]:
+        share = partial(self._share, recipe)
+        with first_model_if_possible(
+            self._code, self._options, recipe, self._init, share=share, names_sample=True, with_profile=False
+        ) as first:
+            if first.file and not first.values:
+                yield first.file
+            else:
+                yield WithoutValues(first.file, first.values or ValuesRequest())
+
+    def _share(self, recipe: Recipe, own_values: str) -> str:
+        """Let the user confirm the sample's values once."""
+        key = repr([own_values, recipe.dp.mode])
+        if key not in self._confirmed_values:
+            self._confirmed_values[key] = confirmed_values(recipe, own_values)
+        return self._confirmed_values[key]

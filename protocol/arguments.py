@@ -1,0 +1,131 @@
+"""A script's arguments as settings of a run: `args.batch_size` is its `--batch-size`.
+
+A site *opens* some of them. A run may set these, and learns their values. All others are *closed*, such as paths.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import Annotated, Any, Literal, NamedTuple
+
+from pydantic import AfterValidator, BeforeValidator, Field
+
+from .recipes.base import Section
+
+ARGUMENTS = "args."  # starts the key of such a setting
+MAX_ARGUMENTS = 200  # of one script
+
+_NAME = re.compile(r"[A-Za-z][A-Za-z0-9]*([_-][A-Za-z0-9]+)*")
+_WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,63}")  # it can't be a further option, nor lead to another folder
+_PATH = re.compile(r"[/\\]|\.[A-Za-z]\w*$")
+_NUMBER = re.compile(r"[-+]?(\d{1,20}\.?\d{0,20}|\.\d{1,20})([eE][-+]?\d{1,2})?", re.ASCII)
+
+Value = int | float | str
+UNSET = ""  # the value of an argument without a default that nobody has given
+
+
+def name_of(flag: str) -> str:
+    """Return "batch_size" for "--batch-size"."""
+    return flag.lstrip("-").replace("-", "_")
+
+
+def is_name(text: str) -> bool:
+    return len(text) <= 64 and _NAME.fullmatch(text) is not None
+
+
+def is_value(value: object) -> bool:
+    """Return whether a run could give this to an argument: a number, or one plain word."""
+    if isinstance(value, str):
+        return _WORD.fullmatch(value) is not None
+    return type(value) is int or (type(value) is float and math.isfinite(value))
+
+
+def is_same_value(value: object, other: object) -> bool:
+    """Return whether two values have the same effect, as 3 and 3.0 or 18 and "18" do."""
+    return value == other or str(value) == str(other)
+
+
+def looks_like_path(word: str) -> bool:
+    return _PATH.search(word) is not None
+
+
+def value_of(word: str) -> Value:
+    """Return the number that a word of a command line stands for, or else the word."""
+    if not _NUMBER.fullmatch(word):
+        return word
+    return int(word) if word.lstrip("+-").isdecimal() else float(word)
+
+
+def _checked_name(text: str) -> str:
+    if not is_name(text.lstrip("-")):
+        raise ValueError("the name of a script's argument is needed, such as lr or batch-size")
+    return name_of(text)
+
+
+def _checked_value(value: object) -> object:
+    if not is_value(value):
+        raise ValueError("a number or one word is needed: each site sets paths, switches and lists itself")
+    return value
+
+
+ArgumentName = Annotated[str, AfterValidator(_checked_name)]
+ArgumentValue = Annotated[Value, BeforeValidator(_checked_value)]
+Arguments = dict[ArgumentName, ArgumentValue]
+# What a site has trained with. None stands for a value of its own that it doesn't show.
+UsedArguments = dict[ArgumentName, ArgumentValue | Literal[""] | None]
+
+
+class Argument(Section):
+    """An argument that a run could set.
+
+    Attributes:
+        kind: "word" if only the site has named it, so that its type is unknown.
+        default: Its value if the run sets none; None if it has none, or if that is unknown.
+    """
+
+    name: ArgumentName
+    kind: Literal["int", "float", "choice", "word"] = "word"
+    choices: tuple[ArgumentValue, ...] = Field(default=(), max_length=MAX_ARGUMENTS)
+    default: ArgumentValue | None = None
+
+    def why_not(self, value: Value) -> str:
+        """Return what the argument takes instead of this value; "" if it takes it."""
+        if self.choices and not any(is_same_value(value, choice) for choice in self.choices):
+            return f"one of {', '.join(map(str, self.choices))}"
+        if self.kind == "int" and not isinstance(value, int):
+            return "a whole number"
+        return "a number" if self.kind == "float" and isinstance(value, str) else ""
+
+
+class Option(NamedTuple):
+    """An option with one value on a command line. `words` are the places of its one or two words."""
+
+    flag: str
+    value: str
+    words: range
+
+
+def options_in(words: Sequence[str]) -> Iterator[Option]:
+    """Yield each `--name value` and `--name=value`, in their order."""
+    for place, (word, following) in enumerate(pairwise([*words, "--"])):
+        flag, equals, attached = word.partition("=")
+        if not flag.startswith("-") or not is_name(flag.lstrip("-")):
+            continue
+        if equals:
+            yield Option(flag, attached, range(place, place + 1))
+        elif not following.startswith("-") or _NUMBER.fullmatch(following):
+            yield Option(flag, following, range(place, place + 2))
+
+
+def words_for(flag: str, value: Value) -> list[str]:
+    """Return the words that give an option a value. Alone, a negative number could pass for another option."""
+    text = str(value)
+    return [f"{flag}={text}"] if text.startswith("-") else [flag, text]
+
+
+def as_settings(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Turn {"lr": 0.1} into {"args.lr": 0.1}."""
+    return {ARGUMENTS + name: value for name, value in arguments.items()}

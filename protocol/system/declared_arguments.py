@@ -1,0 +1,221 @@
+"""The arguments that a script declares as numbers or choices. Its source is only parsed, so it may be anybody's."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from ..arguments import (
+    MAX_ARGUMENTS,
+    Argument,
+    Value,
+    is_name,
+    is_value,
+    looks_like_path,
+    name_of,
+    options_in,
+    value_of,
+)
+from ..offers import Offer
+from ..task_references import names_script
+from .syntax import parse_source
+
+# The numbers of Hugging Face's TrainingArguments that decide a training, with their defaults.
+TRAINER_DEFAULTS: dict[str, int | float] = {
+    "learning_rate": 5e-5,
+    "num_train_epochs": 3.0,
+    "max_steps": -1,
+    "per_device_train_batch_size": 8,
+    "gradient_accumulation_steps": 1,
+    "weight_decay": 0.0,
+    "warmup_steps": 0,
+    "max_grad_norm": 1.0,
+    "label_smoothing_factor": 0.0,
+    "seed": 42,
+}
+_SCHEDULES = ("linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup")
+_TRAINER_CLASSES = ("TrainingArguments", "Seq2SeqTrainingArguments")
+_DERIVED_CLASSES = ("SFTConfig", "DPOConfig", "RewardConfig", "SentenceTransformerTrainingArguments")  # other defaults
+_DATACLASS_PARSERS = ("HfArgumentParser", "TrlParser")
+
+
+class Declared(NamedTuple):
+    """An argument, and all its spellings. The first gives it its name."""
+
+    argument: Argument
+    flags: tuple[str, ...]
+
+
+class Declarations(NamedTuple):
+    """What a script's files say about its command line.
+
+    Attributes:
+        by_name: Its numbers and choices. Paths, other text, lists and switches are not among them.
+        flags: All texts in the files that look like options, as those of other parsers do.
+    """
+
+    by_name: dict[str, Declared]
+    flags: tuple[str, ...]
+
+    def name_for(self, flag: str) -> str:
+        """Return the name of the argument that has this spelling, as "batch_size" for "-b"."""
+        names = (name for name, declared in self.by_name.items() if name_of(flag) in map(name_of, declared.flags))
+        return name_of(flag) if name_of(flag) in self.by_name else next(names, name_of(flag))
+
+    def flag_for(self, name: str, words: Sequence[str] = ()) -> str:
+        """Return how the script spells an argument, or else how the `words` of its command line do."""
+        if declared := self.by_name.get(name):
+            return declared.flags[0]
+        known_flags = (*(option.flag for option in options_in(words)), *self.flags)
+        return next((flag for flag in known_flags if name_of(flag) == name), f"--{name}")
+
+    def written_in(self, words: Sequence[str]) -> dict[str, Value]:
+        """Return the values that a command line gives, by name."""
+        return {self.name_for(option.flag): value_of(option.value) for option in options_in(words)}
+
+
+NO_DECLARATIONS = Declarations({}, ())
+
+
+def declarations_in_offer(offer: Offer) -> Declarations:
+    """Return what an offered script declares. A task's class has no command line."""
+    main_file = offer.reference.partition(":")[0]
+    names = sorted((name for name in offer.files if name.endswith(".py")), key=lambda name: name != main_file)
+    sources = (offer.files[name].encode() for name in names)
+    return declarations_in(*sources) if names_script(offer.reference) else NO_DECLARATIONS
+
+
+@lru_cache(maxsize=64)
+def declarations_in(*sources: bytes) -> Declarations:
+    """Return what these Python files declare with argparse or HfArgumentParser. Invalid ones declare nothing."""
+    trees: list[ast.Module] = []
+    for source in sources:
+        with suppress(SyntaxError, ValueError, RecursionError, MemoryError):
+            trees.append(parse_source(source))
+
+    by_name: dict[str, Declared] = {}
+    for declared in _Reader(trees).declared():
+        if len(by_name) < MAX_ARGUMENTS:
+            by_name.setdefault(declared.argument.name, declared)
+
+    texts = (node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant))
+    flags = tuple(text for text in texts if isinstance(text, str) and text.startswith("--") and is_name(text[2:]))
+    return Declarations(by_name, flags)
+
+
+class _Reader:
+    """The syntax of a script's files."""
+
+    def __init__(self, trees: Sequence[ast.Module]) -> None:
+        nodes = [node for tree in trees for node in ast.walk(tree)]
+        calls = (node for node in nodes if isinstance(node, ast.Call))
+        self._calls = sorted(calls, key=lambda call: call.lineno)
+        self._classes = {node.name: node for node in nodes if isinstance(node, ast.ClassDef)}
+        self._constants = {
+            _last_name(target): statement.value
+            for tree in trees
+            for statement in tree.body
+            if isinstance(statement, ast.Assign)
+            for target in statement.targets
+        }
+
+    def declared(self) -> Iterator[Declared]:
+        for call in self._calls:
+            function = _last_name(call.func)
+            if function == "add_argument":
+                yield from self._of_argparse(call)
+            elif function in _DATACLASS_PARSERS:
+                for name in map(_last_name, ast.walk(call)):
+                    yield from self._of_dataclass(name)
+
+    def _of_argparse(self, call: ast.Call) -> Iterator[Declared]:
+        keywords = {keyword.arg: keyword.value for keyword in call.keywords}
+        texts = [self._literal(argument) for argument in call.args]
+        flags = [text for text in texts if isinstance(text, str) and text.startswith("-")]
+        flags.sort(key=lambda flag: not flag.startswith("--"))
+        takes_one_value = self._literal(keywords.get("action")) in (None, "store") and "nargs" not in keywords
+        if flags and takes_one_value:
+            choices = self._literal(keywords.get("choices"))
+            default = self._literal(keywords.get("default"))
+            yield from _declared(flags, [_last_name(keywords.get("type"))], choices, default)
+
+    def _of_dataclass(self, name: str, subclasses: Sequence[str] = ()) -> Iterator[Declared]:
+        """Yield the fields of a class, and then those of its bases."""
+        definition = self._classes.get(name)
+        if definition is not None and name not in subclasses:
+            for statement in definition.body:
+                if isinstance(statement, ast.AnnAssign):
+                    yield from self._of_field(statement)
+            for base in definition.bases:
+                yield from self._of_dataclass(_last_name(base), (*subclasses, name))
+        elif name in (*_TRAINER_CLASSES, *_DERIVED_CLASSES):
+            yield from _of_trainer(has_usual_defaults=name in _TRAINER_CLASSES)
+
+    def _of_field(self, field: ast.AnnAssign) -> Iterator[Declared]:
+        default = field.value
+        choices = None
+        if isinstance(default, ast.Call):
+            keywords = {keyword.arg: keyword.value for keyword in default.keywords}
+            default = keywords.get("default")
+            metadata = self._literal(keywords.get("metadata"))
+            choices = metadata.get("choices") if isinstance(metadata, dict) else None
+
+        match field.annotation:
+            case ast.Subscript(value=generic, slice=members) if _last_name(generic) == "Literal":
+                choices = self._literal(members)
+            case _:
+                pass
+        types = {*map(_last_name, ast.walk(field.annotation))} - {"", "typing", "Optional", "Union"}
+        yield from _declared([f"--{_last_name(field.target)}"], types, choices, self._literal(default))
+
+    def _literal(self, node: ast.expr | None) -> Any:
+        """Return the value of a constant, or of a variable of the file that has one; otherwise None."""
+        if isinstance(node, ast.Name):
+            node = self._constants.get(node.id)
+        with suppress(ValueError, TypeError, RecursionError, MemoryError):
+            return ast.literal_eval(node) if node else None
+        return None
+
+
+def _of_trainer(*, has_usual_defaults: bool) -> Iterator[Declared]:
+    for name, default in TRAINER_DEFAULTS.items():
+        kind = "float" if name == "warmup_steps" else type(default).__name__  # it may be a share of all steps
+        yield from _declared([f"--{name}"], [kind], None, default if has_usual_defaults else None)
+    yield from _declared(["--lr_scheduler_type"], [], _SCHEDULES, _SCHEDULES[0] if has_usual_defaults else None)
+
+
+def _declared(flags: Sequence[str], types: Iterable[str], choices: Any, default: object) -> Iterator[Declared]:
+    """Yield an argument if it is a number, or one of some plain words."""
+    words = _plain_words(choices)
+    types = {*types}
+    if words:
+        kind = "choice"
+    elif types and types <= {"int", "float"}:
+        kind = "float" if "float" in types else "int"
+        default = value_of(default) if isinstance(default, str) else default  # argparse converts a text
+    else:
+        return
+
+    if is_name(flags[0].lstrip("-")):
+        fields = {"name": flags[0], "kind": kind, "choices": words, "default": default if is_value(default) else None}
+        yield Declared(Argument.model_validate(fields), tuple(flags))
+
+
+def _plain_words(choices: Any) -> list[Value]:
+    """Return an argument's choices, or none if any of them is a path or other text."""
+    if isinstance(choices, set):
+        choices = sorted(choices, key=str)
+    if not isinstance(choices, list | tuple) or len(choices) > MAX_ARGUMENTS:
+        return []
+    words = [word for word in choices if word is not None]
+    return words if all(is_value(word) and not looks_like_path(str(word)) for word in words) else []
+
+
+def _last_name(node: ast.AST | None) -> str:
+    """Return "b" for `b` and for `a.b`, and "" for any other node."""
+    if isinstance(node, ast.Attribute):
+        return node.attr
+    return node.id if isinstance(node, ast.Name) else ""

@@ -1,0 +1,37 @@
+"""What differs between runs: only settings that took effect, a script's arguments, and the code."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from murmur.protocol.site_code import short_hash
+from murmur.protocol.views import RunView
+
+from ..run.settings import RunSettings
+from . import recipe_form
+
+CODE = "code"
+
+
+def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> dict[str, list[str]]:
+    """Return what differs by dotted key, each with its text for every run; "" where a run doesn't have it.
+
+    Args:
+        codes: The code to compare for each run; by default that with which its sites began.
+    """
+    all_settings = [*map(RunSettings.of, runs)]
+    texts: dict[str, list[str]] = {}
+
+    arguments = [settings.argument_texts() for settings in all_settings]
+    for key in dict.fromkeys(key for of_run in arguments for key in of_run):
+        texts[key] = [of_run.get(key, "") for of_run in arguments]
+
+    for key, values in recipe_form.differing_texts([run.recipe for run in runs]).items():
+        pairs = zip(all_settings, values, strict=True)
+        texts[key] = [settings.text(key) if settings.is_ignored(key) else value for settings, value in pairs]
+
+    hashes = [*map(short_hash, codes or (run.code for run in runs))]
+    if len({*hashes} - {""}) > 1:
+        texts.pop("task_sha256", None)
+        texts[CODE] = hashes
+    return {key: values for key, values in texts.items() if len({*values}) > 1}

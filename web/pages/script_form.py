@@ -1,0 +1,60 @@
+"""The form's sections for a script: its own arguments, instead of the settings that it ignores."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+
+from murmur.protocol.arguments import ARGUMENTS, Argument, is_name
+from murmur.protocol.offers import Offer
+from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.recipes.site_arguments import open_at_any
+from murmur.protocol.recipes.sites import kind_at_sites
+from murmur.protocol.system.declared_arguments import declarations_in_offer
+from murmur.protocol.task_references import names_script
+from murmur.protocol.views import ClientView
+
+from ..text.language import _
+from .recipe_form import ARGUMENTS_SECTION, Field, FormSection, form_sections
+
+# A script's epochs are one of its arguments.
+HIDDEN_SETTINGS = (*InputKind.SCRIPT.ignored_settings, "train.total_epochs")
+
+
+def sections_for(
+    task: str, offer: Offer | None, clients: Sequence[ClientView], texts: Mapping[str, str], wrong: Collection[str]
+) -> tuple[FormSection, ...]:
+    """Return the form's sections for a task.
+
+    Args:
+        texts: What has been entered so far. An argument with a text keeps its field.
+        wrong: The keys of the fields with errors, which are never hidden.
+    """
+    sites = [client for client in clients if client.state == "active" and task in client.info.get("tasks", ())]
+    is_script = names_script(offer.reference) if offer else kind_at_sites(task, sites) is InputKind.SCRIPT
+    entered = [key.removeprefix(ARGUMENTS) for key, text in texts.items() if key.startswith(ARGUMENTS) and text]
+    if not is_script and not entered:
+        return form_sections()
+
+    arguments = open_at_any(sites, task)
+    if offer:
+        arguments |= {name: declared.argument for name, declared in declarations_in_offer(offer).by_name.items()}
+    arguments |= {name: Argument(name=name) for name in entered if name not in arguments and is_name(name)}
+    fields = tuple(_field_of(argument, texts.get(ARGUMENTS + name, "")) for name, argument in arguments.items())
+    of_script = FormSection(key=ARGUMENTS_SECTION, title=_("Arguments of the script"), help="", fields=fields)
+
+    hidden = {*HIDDEN_SETTINGS} - {*wrong} if is_script else set[str]()
+    basic, *others = (
+        replace(section, fields=tuple(field for field in section.fields if field.key not in hidden))
+        for section in form_sections()
+    )
+    return (basic, of_script, *(section for section in others if section.fields))
+
+
+def _field_of(argument: Argument, text: str) -> Field:
+    choices = tuple(map(str, argument.choices))
+    kind = "number" if argument.kind in ("int", "float") else "text"
+    if choices and text in ("", *choices):
+        kind = "choice"
+    default = "" if argument.default is None else str(argument.default)
+    return Field(path=("args", argument.name), help="", kind=kind, default=default, choices=choices)
