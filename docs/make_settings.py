@@ -46,8 +46,8 @@ A setting that you choose wins, even if it equals the default. Otherwise the run
 Flower app, and otherwise the default below. If a task has AdamW at 0.0003, `--set train.lr=0.01` gives AdamW at 0.01.
 Another *optimizer* also replaces the task's rate and schedule, which were chosen for that optimizer.
 
-`murmur run show`, the run's page and the model card say what took effect, and where it came from. A clone keeps these
-values.
+`murmur run show`, the run's page and the model card say what took effect, and where it came from. A clone keeps those
+that you chose, and derives the others again.
 
 The coordinator never loads your code. If you start a run without naming the code:
 
@@ -90,8 +90,9 @@ reference = "tasks.py:Heart"
 options = {data = "/data/patients.csv"}
 ```
 
-Restart the agent after you edit the file. If you change the policy on
-[the site's own page](../client.md#the-sites-own-page) instead, most settings apply from the next round.
+The agent applies an edit from the next round on, and takes no work while it can't read the file. These need a restart,
+as its log then says: `name`, `coordinator`, `proxy`, `proxy_ca`, `workdir`, `machines`, `machines_port`, `nodes`,
+`[site]`, `[algorithms]`, studies, and the policy's `resume`, `min_people`, `require_padding` and `totals_agreed`.
 
 Relative paths start at the site's folder. A task's option counts as a path if it has a slash or a file extension.
 """

@@ -14,13 +14,13 @@ from typing import Annotated, Any, Literal, NamedTuple
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from .recipes.base import Section
+from .task_references import ARGS_OPTION
 
 ARGUMENTS = "args."  # starts the key of such a setting
 MAX_ARGUMENTS = 200  # of one script
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9]*([_-][A-Za-z0-9]+)*")
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,63}")  # it can't be a further option, nor lead to another folder
-_PATH = re.compile(r"[/\\]|\.[A-Za-z]\w*$")
 _NUMBER = re.compile(r"[-+]?(\d{1,20}\.?\d{0,20}|\.\d{1,20})([eE][-+]?\d{1,2})?", re.ASCII)
 
 Value = int | float | str
@@ -36,6 +36,10 @@ def is_name(text: str) -> bool:
     return len(text) <= 64 and _NAME.fullmatch(text) is not None
 
 
+def is_flag(word: str) -> bool:
+    return word.startswith("-") and is_name(word.lstrip("-"))
+
+
 def is_value(value: object) -> bool:
     """Return whether a run could give this to an argument: a number, or one plain word."""
     if isinstance(value, str):
@@ -46,10 +50,6 @@ def is_value(value: object) -> bool:
 def is_same_value(value: object, other: object) -> bool:
     """Return whether two values have the same effect, as 3 and 3.0 or 18 and "18" do."""
     return value == other or str(value) == str(other)
-
-
-def looks_like_path(word: str) -> bool:
-    return _PATH.search(word) is not None
 
 
 def value_of(word: str) -> Value:
@@ -71,6 +71,14 @@ def _checked_value(value: object) -> object:
     return value
 
 
+def _checked_options(options: dict[str, Any]) -> dict[str, Any]:
+    if ARGS_OPTION in options:
+        raise ValueError(f"{ARGS_OPTION} is not a task's option")
+    return options
+
+
+# The options that a run gives a task. They can't hide arguments, which would then pass a site's check.
+RunOptions = Annotated[dict[str, Any], AfterValidator(_checked_options)]
 ArgumentName = Annotated[str, AfterValidator(_checked_name)]
 ArgumentValue = Annotated[Value, BeforeValidator(_checked_value)]
 Arguments = dict[ArgumentName, ArgumentValue]
@@ -112,7 +120,7 @@ def options_in(words: Sequence[str]) -> Iterator[Option]:
     """Yield each `--name value` and `--name=value`, in their order."""
     for place, (word, following) in enumerate(pairwise([*words, "--"])):
         flag, equals, attached = word.partition("=")
-        if not flag.startswith("-") or not is_name(flag.lstrip("-")):
+        if not is_flag(flag):
             continue
         if equals:
             yield Option(flag, attached, range(place, place + 1))

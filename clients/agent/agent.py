@@ -319,7 +319,7 @@ class Agent:
         """
         try:
             self._catching_up.compare_if_due()
-            if self._site.switch.stopped():
+            if self._site.switch.stopped() or self._site.has_unreadable_settings:
                 return SWITCH_S
 
             busy = {key: conversation.heartbeat for key, (conversation, _) in list(self._conversations.items())}
@@ -416,6 +416,8 @@ class Agent:
 
         self._ended_runs.note_work(assignment.run)
         self._site.reload_settings()
+        if self._site.has_unreadable_settings:  # a later poll brings the assignment again
+            return
         self._add_trainers()
         trainer = self._trainers.get(assignment.task)
         conversation = Conversation(

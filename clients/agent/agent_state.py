@@ -124,6 +124,10 @@ class AgentState:
                 self.settings = edited
                 self.use_policy(edited.policy)
 
+    @property
+    def has_unreadable_settings(self) -> bool:
+        return bool(self._settings_file.problem)
+
     def _announce_policy(self) -> None:
         """Let the next polls say what the site allows."""
         policy = self.settings.policy

@@ -22,9 +22,14 @@ POLICY_AT_START = ("resume", "min_people", "require_padding", "totals_agreed")
 
 
 class SettingsFile:
-    """A site's client.toml as it was last read. The agent may have further settings, from its command line."""
+    """A site's client.toml as it was last read. The agent may have further settings, from its command line.
+
+    Attributes:
+        problem: Why the edited file can't be read. It may have a stricter policy, so the agent takes no further work.
+    """
 
     def __init__(self, directory: Path) -> None:
+        self.problem = ""
         self._directory = directory
         self._stamp = _stamp(directory / FILE)
         self._last_read: Settings | None = None
@@ -34,14 +39,17 @@ class SettingsFile:
     def with_edits(self, running: Settings) -> Settings:
         """Return the agent's settings with the edits since the last call. Those that need a restart are logged."""
         stamp = _stamp(self._directory / FILE)
-        if stamp == self._stamp:
+        if stamp == self._stamp and not self.problem:
             return running
-        self._stamp = stamp
         try:
             new = load_settings(self._directory)
-        except OperatorError as error:
-            log.error("the changed settings can't be read", extra={"why": error.detail})
+        except (OperatorError, OSError, RuntimeError) as error:  # the last is for "~name" without such a user
+            if str(error) != self.problem:
+                log.error("the agent takes no work until its changed settings can be read", extra={"why": str(error)})
+            self.problem = str(error)
             return running
+        self._stamp = stamp
+        self.problem = ""
         old = self._last_read or running
         self._last_read = new
 

@@ -163,7 +163,7 @@ def _proxy_of_environment(url: str) -> str:
 
 def _with_absolute_paths(entry: TaskEntry) -> dict[str, Any]:
     """Return a task's entry for client.toml, with paths that no longer depend on the current folder."""
-    return {
+    return entry.model_dump() | {
         "reference": absolute_reference(entry.reference, Path.cwd()),
         "options": absolute_paths(entry.options, Path.cwd()),
     }

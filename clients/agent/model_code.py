@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from murmur.engine.task.script_arguments import own_words
 from murmur.engine.task.task_code import task_code
-from murmur.protocol.arguments import looks_like_path, options_in
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.evaluation.question import Question, Training
 from murmur.protocol.reasons import Why
 from murmur.protocol.site_code import is_same_code, short_hash
-from murmur.protocol.task_references import OFFERS, split_reference, with_arguments
+from murmur.protocol.task_references import ARGS_OPTION, OFFERS, split_reference, with_arguments
 
+from ..offers.kept_code import Trained
 from ..offers.workplace import write_files
 from ..settings import Settings, TaskEntry
 from ..site.arguments import SiteArguments
 from .agent_state import AgentState
+from .current_paths import with_current_paths
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,46 +55,26 @@ def _setup_for(training: Training, task: str, installed: Setup, site: AgentState
 
     trained = site.kept_code.of_version(task, training.run, training.version)
     if trained is None:  # the coordinator's word counts like that of a new run
-        SiteArguments.of(task, entry, site.offers, offer).require_allowed(training.args)
         code = training.code.at(site.settings.name) if training.code else ""
-        setup = Setup(entry, with_arguments(training.task_options, training.args), offer)
-    else:
-        code = trained.code
-        options = _with_current_paths(trained.options, entry.options)
-        setup = Setup(entry.model_copy(update={"options": options}), trained.run_options, offer)
+        trained = Trained(code, entry.options, with_arguments(training.task_options, training.args), examples=0)
+    SiteArguments.of(task, entry, site.offers, offer).require_allowed(trained.run_options.get(ARGS_OPTION, {}))
 
     current_code = site.offers.files(offer).code if site.offers.find(offer) else task_code(entry.reference)
-    if not code or not current_code or is_same_code(code, current_code):
+    has_same_code = not trained.code or not current_code or is_same_code(trained.code, current_code)
+    options = with_current_paths(trained.options, entry, has_same_code=has_same_code)
+    setup = Setup(entry.model_copy(update={"options": options}), trained.run_options, offer)
+    if has_same_code and setup.entry == entry:
         return setup
 
-    version = f"{training.run}@{training.version}"
-    kept = None if is_open else site.kept_code.files_of(task, code)
+    facts = {"code": short_hash(trained.code), "version": f"{training.run}@{training.version}"}
+    kept = None if is_open else site.kept_code.files_of(task, trained.code)
+    if kept and kept.state == "denied":  # the options of its models are withdrawn with it
+        raise NotAllowed(Why.CODE_WITHDRAWN(**facts)).without_data()
+    if has_same_code:
+        return setup
     if kept is None:
-        raise NotAllowed(Why.CODE_NOT_KEPT(code=short_hash(code), version=version)).without_data()
-    if kept.state == "denied":
-        raise NotAllowed(Why.CODE_WITHDRAWN(code=short_hash(code), version=version)).without_data()
-    return replace(setup, kept_code=code)
-
-
-def _with_current_paths(kept: Mapping[str, Any], current: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a model's options with today's paths. If `--data 2025.csv` has become `--data 2026.csv`, it gets that."""
-    options = {**kept}
-    for name in kept.keys() & current.keys() - {"args"}:
-        if _is_path(current[name]):
-            options[name] = current[name]
-    if "args" not in kept or kept["args"] == current.get("args"):
-        return options
-
-    paths = {option.flag: option.value for option in options_in(own_words(current)) if _is_path(option.value)}
-    words = own_words({"args": kept["args"]})
-    for option in reversed([*options_in(words)]):
-        if option.flag in paths:
-            words[option.words.start : option.words.stop] = [option.flag, paths[option.flag]]
-    return options | {"args": words}
-
-
-def _is_path(value: object) -> bool:
-    return isinstance(value, str) and (looks_like_path(value) or os.path.isdir(value))
+        raise NotAllowed(Why.CODE_NOT_KEPT(**facts)).without_data()
+    return replace(setup, kept_code=trained.code)
 
 
 def folder_of_kept_code(settings: Settings, task: str) -> Path:

@@ -69,7 +69,6 @@ class ReceivedOffer:
         decision_id: Identifies that decision; None if there is none.
         trial: The check after that decision, once it has ended.
         open_args: The script's arguments that the staff have opened with that decision.
-        has_argument_decision: Whether they have been asked, unlike with an earlier release or a reviewer.
         installed_code: If it is a copy of an installed task, the name of that code in runs.
     """
 
@@ -85,7 +84,6 @@ class ReceivedOffer:
     decided_at: str | None
     trial: Trial | None
     open_args: tuple[str, ...] = ()
-    has_argument_decision: bool = False
     installed_code: str = ""
 
     @property
@@ -149,6 +147,23 @@ class SiteOffers:
                 ).lastrowid
                 if open_args is not None:
                     sql.execute("INSERT INTO offer_arguments VALUES (?, ?)", (decision_id, json.dumps([*open_args])))
+
+    def opened_arguments(self, task: str) -> list[tuple[str, tuple[str, ...]]]:
+        """Return the hash and the opened arguments of each of the staff's acceptances for a task, the oldest first."""
+        query = (
+            "SELECT sha256, names FROM offer_arguments JOIN offer_decision ON id = decision JOIN offer USING (sha256) "
+            "WHERE task = ? ORDER BY id"
+        )
+        return [(sha256, tuple(json.loads(names))) for sha256, names in self._record.file.read(query, task)]
+
+    def close_arguments(self, task: str, names: Collection[str]) -> None:
+        """Close arguments in all accepted code of a task."""
+        for offer in self.all():
+            remaining = [name for name in offer.open_args if name not in names]
+            if offer.task == task and len(remaining) < len(offer.open_args):
+                with self._record.file.write() as sql:
+                    row = (json.dumps(remaining), offer.decision_id)
+                    sql.execute("UPDATE offer_arguments SET names = ? WHERE decision = ?", row)
 
     def keep_trial(self, offer: ReceivedOffer, trial: Trial) -> None:
         findings = [finding.to_json() for finding in trial.findings]
@@ -234,6 +249,5 @@ def _received_offer(*row: Any) -> ReceivedOffer:
         decided_at=decided_at,
         trial=trial,
         open_args=tuple(json.loads(open_args or "[]")),
-        has_argument_decision=open_args is not None,
         installed_code=installed_code,
     )

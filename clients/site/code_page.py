@@ -56,16 +56,14 @@ def review_of(offers: SiteOffers, settings: Settings, received: ReceivedOffer, *
 def suggested_arguments(offers: SiteOffers, received: ReceivedOffer) -> dict[str, bool]:
     """Return an offer's numbers and choices, each with whether its acceptance should open it.
 
-    One that the staff have kept closed in the task's last accepted code stays closed.
+    One stays closed if the staff have closed it in the last code that had it.
     """
     if received.is_copy:
         return {}
-    names = declarations_in_offer(offers.files(received.sha256)).by_name
-    earlier = received if received.state == "accepted" else offers.last_accepted(received.task)
-    closed = set[str]()
-    if earlier and earlier.has_argument_decision:
-        closed = declarations_in_offer(offers.files(earlier.sha256)).by_name.keys() - {*earlier.open_args}
-    return {name: name not in closed for name in names}
+    was_opened: dict[str, bool] = {}
+    for sha256, open_names in offers.opened_arguments(received.task):
+        was_opened |= {name: name in open_names for name in declarations_in_offer(offers.files(sha256)).by_name}
+    return {name: was_opened.get(name, True) for name in declarations_in_offer(offers.files(received.sha256)).by_name}
 
 
 def status_of(offer: ReceivedOffer) -> tuple[str, str]:

@@ -331,7 +331,7 @@ def facts(assignment: Assignment) -> list[tuple[str, str]]:
     task_options = [f"{name} = {value}" for name, value in assignment.task_options.items()]
     rows = [(_("Task"), ", ".join([assignment.task, *task_options]))]
     if assignment.args:
-        rows.append((_("Arguments"), describe_arguments(assignment)))
+        rows.append((_("Arguments"), describe_arguments(assignment.args)))
     if app_settings := FlowerMessages.model_validate(assignment.train.flower).describe():
         rows.append((_("Settings of Flower apps"), app_settings))
     # A statistic sends nothing of a model, so the training settings are left out.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from murmur.protocol.arguments import Value
 from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.recipes.pace import MAX_PASSES
@@ -49,7 +50,8 @@ def request_in_words(assignment: Assignment, settings: Settings, record: Record)
         (_("Why"), purpose),
         (_("What"), describe_work(assignment)),
         *([(_("Code"), short_hash(assignment.task_sha256))] if assignment.task in settings.open_tasks else ()),
-        *([(_("Arguments"), describe_arguments(assignment))] if assignment.args else ()),
+        *([(_("Arguments"), describe_arguments(assignment.args))] if assignment.args else ()),
+        *_describe_trainings(assignment, settings.name),
         (_("With"), _describe_sites(assignment, request) or unknown),
         *(_describe_keys(request, settings) if assignment.secure else ()),
         (_("How long"), _describe_duration(assignment, request.rounds or assignment.rounds, record) or unknown),
@@ -73,8 +75,18 @@ def request_in_words(assignment: Assignment, settings: Settings, record: Record)
     return [(label, _printable(text)) for label, text in rows]
 
 
-def describe_arguments(assignment: Assignment) -> str:
-    return ", ".join(f"{name} = {value}" for name, value in assignment.args.items())
+def describe_arguments(args: Mapping[str, Value]) -> str:
+    return ", ".join(f"{name} = {value}" for name, value in args.items())
+
+
+def _describe_trainings(assignment: Assignment, site: str) -> Iterator[tuple[str, str]]:
+    """Yield a row for each model of an evaluation, with the code and the arguments that measure it."""
+    question = evaluation_question(assignment.custom)
+    for training in filter(None, question.trainings if question else ()):
+        code = training.offer or (training.code.at(site) if training.code else "")
+        facts = filter(None, (short_hash(code), describe_arguments(training.args)))
+        if text := ", ".join(facts):
+            yield _("Code of {version}", version=_printable(f"{training.run}@{training.version}")), text
 
 
 def describe_work(assignment: Assignment) -> str:

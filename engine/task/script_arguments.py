@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -38,6 +38,11 @@ def own_words(options: Mapping[str, Any]) -> list[str]:
     args = options.get("args", ())
     words = shlex.split(args) if isinstance(args, str) else [*map(str, args)]
     return [*words, *_flags({name: value for name, value in options.items() if name not in _NOT_FLAGS})]
+
+
+def with_own_words(options: Mapping[str, Any], words: Sequence[str]) -> dict[str, Any]:
+    """Return a script's options with another command line."""
+    return {name: value for name, value in options.items() if name in _NOT_FLAGS} | {"args": [*words]}
 
 
 def _flags(options: Mapping[str, Any]) -> Iterator[str]:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Protocol
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from ..arguments import Arguments
+from ..arguments import Arguments, RunOptions
 from ..fit_checks import AlertTarget
 from ..recipes.base import Name
 from ..run_kinds import RunKind
@@ -91,7 +91,7 @@ class Training(BaseModel):
     version: int
     code: TrainingCode | None = None
     offer: Digest = ""
-    task_options: dict[str, Any] = {}
+    task_options: RunOptions = {}
     args: Arguments = {}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -14,7 +15,6 @@ from ..arguments import (
     Value,
     is_name,
     is_value,
-    looks_like_path,
     name_of,
     options_in,
     value_of,
@@ -40,6 +40,7 @@ _SCHEDULES = ("linear", "cosine", "cosine_with_restarts", "polynomial", "constan
 _TRAINER_CLASSES = ("TrainingArguments", "Seq2SeqTrainingArguments")
 _DERIVED_CLASSES = ("SFTConfig", "DPOConfig", "RewardConfig", "SentenceTransformerTrainingArguments")  # other defaults
 _DATACLASS_PARSERS = ("HfArgumentParser", "TrlParser")
+_FILE_EXTENSION = re.compile(r"\.[A-Za-z]\w*$")
 
 
 class Declared(NamedTuple):
@@ -211,7 +212,7 @@ def _plain_words(choices: Any) -> list[Value]:
     if not isinstance(choices, list | tuple) or len(choices) > MAX_ARGUMENTS:
         return []
     words = [word for word in choices if word is not None]
-    return words if all(is_value(word) and not looks_like_path(str(word)) for word in words) else []
+    return words if all(is_value(word) and not _FILE_EXTENSION.search(str(word)) for word in words) else []
 
 
 def _last_name(node: ast.AST | None) -> str:

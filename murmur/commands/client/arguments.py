@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Sequence
+from contextlib import closing
 from pathlib import Path
 
 import typer
 
+from murmur.clients.offers.decisions import SiteOffers
 from murmur.clients.settings import TaskEntry, change_settings, load_settings
 from murmur.clients.site.arguments import SiteArguments
+from murmur.clients.site.record import FILE, Record
 from murmur.commands.output import err, out, plain
 from murmur.protocol.arguments import Argument, is_name
 from murmur.protocol.errors import OperatorError
@@ -47,21 +50,31 @@ def change_arguments(directory: Path, task: str, to_open: Sequence[str], to_clos
     if not names_script(entry.reference) and not entry.reference.startswith(OFFERS):
         raise OperatorError(f"{task} is not a script: its class names the options that runs may set in shared_options")
 
-    arguments = SiteArguments.of(task, entry)
-    closed = _checked_names(to_close, arguments)
-    if unknown := [name for name in closed if name not in (*arguments.open_names, *arguments.declarations.by_name)]:
-        raise OperatorError(
-            f"{unknown[0]} is not open in client.toml. Open there: {', '.join(arguments.open_names) or NONE}"
-        )
-    wanted = dict.fromkeys((*arguments.open_names, *_checked_names(to_open, arguments)))
-    open_names = tuple(name for name in wanted if name not in closed)
-    if to_open or to_close:
-        change_settings(directory, ("tasks", task), {"open_args": [*open_names]})
+    with closing(Record(directory / FILE)) as record:
+        offers = SiteOffers(record)
+        arguments = _of_all_code(task, entry, offers)
+        closed = _checked_names(to_close, arguments)
+        if unknown := [name for name in closed if name not in (*arguments.open_names, *arguments.declarations.by_name)]:
+            raise OperatorError(f"{unknown[0]} is not open. Open: {', '.join(arguments.open_names) or NONE}")
 
-    arguments = SiteArguments.of(task, entry.model_copy(update={"open_args": open_names}))
+        wanted = dict.fromkeys((*SiteArguments.of(task, entry).open_names, *_checked_names(to_open, arguments)))
+        entry = entry.model_copy(update={"open_args": tuple(name for name in wanted if name not in closed)})
+        if to_open or to_close:
+            change_settings(directory, ("tasks", task), {"open_args": [*entry.open_args]})
+            offers.close_arguments(task, closed)
+        _print_arguments(_of_all_code(task, entry, offers))
+
+
+def _of_all_code(task: str, entry: TaskEntry, offers: SiteOffers) -> SiteArguments:
+    """Return a task's arguments. One counts as open if any accepted offer has it open."""
+    of_offers = (name for offer in offers.all() if offer.task == task for name in offer.open_args)
+    return SiteArguments.of(task, entry.model_copy(update={"open_args": (*entry.open_args, *of_offers)}))
+
+
+def _print_arguments(arguments: SiteArguments) -> None:
     opened = ", ".join(map(_describe, arguments.opened())) or NONE
     out.print(f"Runs may set and see: {plain(opened)}", soft_wrap=True)
-    if others := [name for name in arguments.declarations.by_name if name not in open_names]:
+    if others := [name for name in arguments.declarations.by_name if name not in arguments.open_names]:
         out.print(f"Closed numbers and choices: {plain(', '.join(others))}", soft_wrap=True)
 
 

@@ -97,7 +97,7 @@ def accept(
 
 @code.command()
 def deny(digits: Hash, directory: Site = HERE) -> None:
-    """Refuse offered code, and cancel its jobs. Or withdraw a kept copy, which then evaluates no model."""
+    """Refuse offered code, and cancel its jobs. Or withdraw a kept copy, with the options that it had."""
     with _site_offers(directory) as (offers, _):
         offer = offers.named(digits)
         offers.decide(offer.sha256, "denied")

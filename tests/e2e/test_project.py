@@ -1,0 +1,175 @@
+"""Real masked agents train one script again, with other arguments, other code and more rounds."""
+
+import json
+import re
+import shlex
+import tomllib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from murmur import load_shared
+from murmur.clients.settings import change_settings
+from murmur.protocol.reasons import Why
+
+from ..command import murmur
+from .project import NAMES, SCRIPT, WIDER, Project, new_project
+
+pytestmark = pytest.mark.release
+
+CENTRED = SCRIPT.replace("x = rows[:, :2]", "x = rows[:, :2] - murmur.shared(rows[:, :2].mean(0))")
+COSINE = SCRIPT.replace(
+    "for epoch in", "scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)\nfor epoch in"
+)
+COSINE += "    scheduler.step()\n"
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Iterator[Project]:
+    with new_project(tmp_path) as project:
+        yield project
+
+
+def shown(project: Project, run: str) -> str:
+    done = project.admin("run", "show", run)
+    return " ".join((done.out + done.err).split())
+
+
+def set_own_arguments(project: Project, name: str, words: str) -> None:
+    options = {"data": str(project.data(name)), "args": words}
+    change_settings(project.sites.folder / name, ("tasks", "risk"), {"options": options})
+
+
+def test_the_command_line_and_python_set_the_rate_at_every_site(project: Project):
+    project.install()
+    by_words = project.train("--task", project.script, "--", "--lr", "0.1", "--data", project.data("a"))
+    assert by_words.recipe.args == {"lr": 0.1}
+    assert project.sum_of_rates(by_words.id) == 0.2
+
+    by_setting = project.train("--set", "args.epochs=3", "--set", "train.batch_size=7")
+    assert by_setting.arguments == {"epochs": 3, "lr": 0.5}
+    assert project.sum_of_rates(by_setting.id) == 1.5
+
+    clone = project.finished(project.client.clone_run(by_setting.id, args__lr=0.2))
+    assert project.sum_of_rates(clone.id) == 0.6
+    assert "lr 0.2" in project.client.card(clone.id, 3)
+
+    for name in ("data", "trust_remote_code"):
+        refused = project.admin("run", "start", project.sites.recipe, "--set", f"args.{name}=1")
+        assert f"no site has opened the argument '{name}'" in " ".join(refused.err.split())
+    assert not any(str(project.data(name)) in json.dumps(project.sites.told("run", "list")) for name in NAMES)
+
+
+def test_a_closed_site_is_named_until_it_runs_the_command_that_the_run_shows(project: Project):
+    project.install()
+    project.staff("b", "task", "args", "risk", "--close", "lr")
+    set_own_arguments(project, "b", "--lr 0.0625")
+    project.sites.until(lambda: len(project.client.clients()[1].info["arguments"]["risk"]) == 1, "the closed site")
+
+    uneven = project.train()
+    assert "different values of the argument lr: 0.5 at a, c; their own at b" in shown(project, uneven.id)
+    assert "0.0625" not in uneven.model_dump_json() + project.client.clients()[1].model_dump_json()
+
+    project.admin("run", "start", project.sites.recipe, "--set", "args.lr=0.1")
+    waiting = project.newest().id
+    project.sites.until(lambda: "murmur client task args" in shown(project, waiting), "the remedy")
+    (command,) = set(re.findall(r"murmur client (task args risk --open lr)", shown(project, waiting)))
+    assert project.staff("b", *shlex.split(command)).code == 0
+    project.finished(waiting)
+    assert project.sum_of_rates(waiting) == 0.2
+
+
+def test_an_old_model_is_evaluated_with_its_own_code_until_a_site_withdraws_that(project: Project):
+    project.install()
+    old = project.train()
+    project.edit(WIDER)
+    new = project.finished(project.client.clone_run(old.id))
+    assert project.weights(new.id)["0.bias"].shape == (8,)
+
+    paired = project.client.evaluate(new.id, against=old.id, timeout_s=200)
+    new_accuracy, old_accuracy = (project.client.version(run.id).metrics["accuracy"] for run in (new, old))
+    assert paired.pooled.differences[1].value == pytest.approx(new_accuracy - old_accuracy, abs=1e-4)
+    assert not paired.other_code
+
+    oldest_copy = json.loads(project.staff("b", "code", "list", "--json").out)[-1]["sha256"]
+    assert "is withdrawn" in project.staff("b", "code", "deny", oldest_copy).out
+    refused = project.admin("model", "evaluate", old.id)
+    assert refused.code and "have withdrawn" in " ".join((refused.out + refused.err).split())
+
+    project.staff("b", "code", "accept", oldest_copy)
+    assert project.client.evaluate(old.id, timeout_s=200).pooled.metrics[1].value == pytest.approx(old_accuracy)
+
+
+def test_a_clone_derives_its_shared_values_again_and_a_continuation_keeps_them(project: Project):
+    def mean_of(run: str):
+        project.weights(run)
+        (mean,) = load_shared(project.sites.folder / "pulled.safetensors").values()
+        return mean
+
+    project.install(CENTRED)
+    first = project.train("--set", "strategy.name=auto")
+    project.client.promote(first.id, first.rounds, "production")
+
+    continued = project.train("--init", "risk@production", "--set", "strategy.name=auto", "--set", "args.epochs=3")
+    assert project.sum_of_rates(f"{continued.id}@0") == project.sum_of_rates(first.id)
+    assert project.sum_of_rates(continued.id) == pytest.approx(2.5 * project.sum_of_rates(first.id))
+    lineage = project.client.lineage(continued.id, 1)
+    assert (lineage.origin.run, lineage.creator) == (first.id, "")
+    assert mean_of(continued.id) == pytest.approx(mean_of(first.id))
+
+    project.edit(CENTRED.replace("x = rows", "rows[:, :2] *= 2\nx = rows"))
+    clone = project.finished(project.client.clone_run(first.id))
+    assert mean_of(clone.id) == pytest.approx(2 * mean_of(first.id), rel=1e-4)
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "auto"])
+def test_more_rounds_raise_the_epochs_and_continue_on_the_longer_schedule(strategy: str, project: Project):
+    project.install(COSINE)
+    run = project.train("--set", f"strategy.name={strategy}")
+    before = project.sum_of_rates(run.id)
+
+    project.client.resume_run(run.id, rounds=2 * run.rounds)
+    longer = project.finished(run.id)
+    assert longer.arguments["epochs"] == 4
+    # The rates are 0.5 and 0.25, and then the third and fourth of a cosine over four epochs: 0.25 and 0.073.
+    assert project.sum_of_rates(run.id) / before == pytest.approx((0.75 + 0.3232) / 0.75, abs=1e-3)
+    assert project.client.lineage(run.id, run.rounds).run.arguments["epochs"] == 2
+    assert project.client.run(project.client.clone_run(run.id)).run.recipe.args == {"epochs": 4}
+
+
+def test_an_extension_that_fails_leaves_the_run_finished_and_can_be_repeated(project: Project):
+    project.install(SCRIPT.replace("range(args.epochs)", "range(2)"))
+    run = project.train()
+
+    project.data("b").write_text("no numbers")
+    project.client.resume_run(run.id, rounds=3)
+    assert project.admin("run", "watch", run.id, "--timeout", "100").code == 1
+    failed = project.client.run(run.id).run
+    assert (failed.state, failed.rounds, failed.why.code) == ("finished", 2, Why.MORE_ROUNDS_FAILED)
+
+    project.write_data("b")
+    project.client.resume_run(run.id, rounds=3)
+    project.finished(run.id)
+    assert project.sum_of_rates(run.id) == 1.5
+    assert project.client.check_audit().ok
+
+
+def test_a_run_says_that_a_site_has_lost_most_of_its_data(project: Project):
+    project.install()
+    assert project.train().shrunk == ()
+    project.write_data("b", rows=60)
+    second = project.train()
+    assert second.shrunk == ("b",)
+    assert "half" in shown(project, second.id)
+
+
+def test_a_search_tries_the_scripts_arguments_at_the_sites(project: Project):
+    project.install()
+    search = project.sites.folder / "search"
+    where = ("--federation", project.sites.data, "--dir", search)
+    tuned = murmur("tune", project.sites.recipe, *where, "--metric", "loss", "--set", "args.lr=[0.0001, 0.5]", "--json")
+    assert tuned.code == 0, tuned.err
+    trials = json.loads(tuned.out)["trials"]
+    assert sorted(project.sum_of_rates(trial["run"]) for trial in trials) == [0.0002, 1.0]
+    assert tomllib.loads((search / "best.toml").read_text())["args"].keys() == {"lr"}
