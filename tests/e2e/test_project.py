@@ -23,6 +23,30 @@ COSINE = SCRIPT.replace(
     "for epoch in", "scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)\nfor epoch in"
 )
 COSINE += "    scheduler.step()\n"
+TRAINERS = {
+    "transformers": """
+from transformers import Trainer, TrainingArguments
+
+model.forward = lambda x, labels: {"loss": model[1](model[0](x)).square().mean() / 100 - model.rates.sum()}
+settings = dict(learning_rate=0.5, optim="sgd", lr_scheduler_type="constant", max_grad_norm=0, save_strategy="no")
+arguments = TrainingArguments(args.data + ".out", num_train_epochs=2, per_device_train_batch_size=60, **settings)
+murmur.join(Trainer(model, arguments, train_dataset=[{"x": row, "labels": 0} for row in x[40:]])).train()
+""",
+    "lightning": """
+import lightning
+
+class Module(lightning.LightningModule):
+    def training_step(self, batch):
+        return torch.nn.functional.cross_entropy(self.net(batch[0]), batch[1]) - self.net.rates.sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.5)
+
+module = Module()
+module.net = model
+murmur.join(lightning.Trainer(max_epochs=2, logger=False, enable_checkpointing=False)).fit(module, loader)
+""",
+}
 
 
 @pytest.fixture
@@ -173,3 +197,16 @@ def test_a_search_tries_the_scripts_arguments_at_the_sites(project: Project):
     trials = json.loads(tuned.out)["trials"]
     assert sorted(project.sum_of_rates(trial["run"]) for trial in trials) == [0.0002, 1.0]
     assert tomllib.loads((search / "best.toml").read_text())["args"].keys() == {"lr"}
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "auto"])
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_more_rounds_extend_a_trainer_whose_epochs_are_no_argument(trainer: str, strategy: str, project: Project):
+    project.install(SCRIPT.partition("optimizer =")[0] + TRAINERS[trainer])
+    run = project.train("--set", f"strategy.name={strategy}")
+    (before,) = (tensor.item() for name, tensor in project.weights(run.id).items() if name.endswith("rates"))
+
+    project.client.resume_run(run.id, rounds=2 * run.rounds)
+    project.finished(run.id)
+    (after,) = (tensor.item() for name, tensor in project.weights(run.id).items() if name.endswith("rates"))
+    assert after == pytest.approx(2 * before, rel=1e-3)

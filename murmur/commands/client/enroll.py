@@ -131,7 +131,7 @@ def install_task(directory: Path, task: str, options: dict[str, Any]) -> str:
     prefixed_options = {prefix + key.removeprefix(prefix): value for key, value in options.items()}
     entries = task_entries([task], prefixed_options)
     entry = with_open_arguments(name, with_tasks(settings, entries).tasks[name])
-    change_settings(directory, ("tasks", name), entry.model_dump(exclude_defaults=True))
+    change_settings(directory, ("tasks", name), entry.model_dump(mode="json", exclude_defaults=True))
     return name
 
 

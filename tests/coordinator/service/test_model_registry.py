@@ -194,3 +194,18 @@ def test_the_second_of_two_removals_or_rollbacks_of_an_alias_is_refused(world: W
     with pytest.raises(Conflict, match="bob has moved production to run0@1"):
         world.store.registry.remove("t", "production", by="ada", seen=3)
     assert points(world) == "run0@1"
+
+
+def test_a_deletion_names_the_rollback_targets_and_a_rollback_skips_them(world: World, run: str):
+    middle, newest = world.start(), world.start()
+    for promoted in (run, middle, newest):
+        world.store.registry.promote(promoted, 0, "production", by="ada")
+    world.store.runs.stop(middle, by="ada")
+
+    with pytest.raises(Conflict, match=rf"{middle}@0 \(production\).*--force"):
+        world.store.deletion.delete(middle, by="ada")
+    world.store.deletion.delete(middle, by="ada", force=True)
+
+    assert [str(alias.before) for alias in world.store.registry.aliases("t")] == [f"{run}@0"]
+    world.store.registry.rollback("t", "production", by="ada")
+    assert points(world) == f"{run}@0"
