@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -107,6 +107,12 @@ class Script:
         return (*measured, *dict.fromkeys(local))
 
     # For the code that runs scripts
+
+    def with_options(self, options: Mapping[str, Any]) -> Script:
+        """Return the same site's script with further options, such as a run's arguments."""
+        command = self._rounds.command
+        folder = {FOLDER_OPTION: command.folder} if command.folder else {}
+        return Script(command.file, command.arguments, **folder, **options)
 
     def fit_run(self, rounds: int | None, epochs: int | None) -> tuple[int | None, int]:
         """Return a run's rounds, and the epochs of each, as `fit_loop` does."""
