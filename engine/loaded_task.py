@@ -13,6 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
+from murmur.protocol.row_hashes import Rows
+
 from .compute.randomness import RandomState, data_seed, seed_all
 from .compute.snapshot import Snapshot
 from .compute.undo import State, States, untraced
@@ -21,6 +23,7 @@ from .data.collating import collate_for, collates_by_split
 from .data.contract_check import check_contract
 from .data.loaders import LoaderRows, LoaderSettings, loader_settings
 from .data.review import DataReview, review_data
+from .data.row_hashes import hash_dataset
 from .data.sampling import Sampler, sampler_for
 from .data.sampling_weights import read_sampling_weights
 from .data.sources import Sets, Stream, as_tensors, classes, example_count, read, target_of
@@ -31,7 +34,7 @@ from .loss.objective import Objective
 from .model.dict_inputs import SelectKeys, select_keys
 from .model.side_effects import ModelState
 from .task.job import Job
-from .task.kind import TaskKind, kind_of
+from .task.kind import TaskKind, is_script, kind_of
 from .task.script_members import collate_of
 from .task.task import Task
 
@@ -54,6 +57,7 @@ class LoadedTask:
         self._has_criterion = criterion_of(task) is not None
         self._splits: dict[str, Dataset[Any] | None] = {}
         self._data_parts: list[Any] = []
+        self._rows: dict[str, Rows] = {}
         self._tried_splits: set[str] = set()  # those in which `data` has looked for further keys
         self._selected_keys: SelectKeys | None = None
         self._classes: Tensor | None = None  # of the training data, if a recipe balances them
@@ -103,6 +107,15 @@ class LoadedTask:
             self._tried_splits.add(split)
             self._splits[split] = self._without_further_keys(dataset)
         return self._splits[split]
+
+    def rows(self, split: str, key: str) -> Rows:
+        """Return the hashes of a split's rows. A script has its own, because each start of it reads the data again."""
+        if is_script(self.task):
+            return self.task.hash_rows(split, key)
+        if split not in self._rows:
+            dataset = self.data(split)
+            self._rows[split] = hash_dataset(dataset, example_count(dataset), key)
+        return self._rows[split]
 
     def data_if_read(self, split: str) -> Dataset[Any] | None:
         """Return the data set of a split, or None if there is none or it has not been read."""

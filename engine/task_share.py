@@ -6,8 +6,9 @@ import logging
 import operator
 import re
 import zlib
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from copy import copy
 from functools import partial
 from types import SimpleNamespace
@@ -140,8 +141,9 @@ def _create_whole(create: Callable[[], Task]) -> Task:
 class _WholeData:
     """All of a task's data. Each split is read once, in the same order and with the same seeds at all sites."""
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: Task, *, has_own_seeds: bool = True) -> None:
         self._task = task
+        self._has_own_seeds = has_own_seeds
         self._read_split = task.data
         self._sources: dict[str, Any] = {}
         self._is_reading = False
@@ -183,19 +185,18 @@ class _WholeData:
         """Read a split with its own seed. With one seed for all, generated test data would copy the training data."""
         self._is_reading = True
         try:
-            with seeded(zlib.crc32(split.encode()), default_device()):
+            with seeded(zlib.crc32(split.encode()), default_device()) if self._has_own_seeds else nullcontext():
                 self._sources[split] = self._read_split(split)
         finally:
             self._is_reading = False
 
 
-class _SharedMethods:
+class SelectingMethods(ABC):
     """The replacements for a task's methods that return examples, or something for each example."""
 
-    def __init__(self, task: Task, share: Share) -> None:
+    def __init__(self, task: Task, *, has_own_seeds: bool) -> None:
         self._task = task
-        self._share = share
-        self._whole = _WholeData(task)
+        self._whole = _WholeData(task, has_own_seeds=has_own_seeds)
         replaced = ("model", "labels", "groups", "omitted")
         self._originals = {name: method for name in replaced if (method := optional(task, name))}
         if task_weights := sampling_weights_of(task):
@@ -229,10 +230,7 @@ class _SharedMethods:
         return self._per_example("groups", split)
 
     def omitted(self, *arguments: Any, **options: Any) -> Any:
-        """Let only the first site report the omitted examples of the whole data, so that they count once."""
         with self._whole_task():
-            if self._share.place and not (arguments or options) and read_omitted(self._task) != Omitted():
-                return Omitted().model_dump()
             return self._originals["omitted"](*arguments, **options)
 
     def sampling_weights(self, split: str) -> Any:
@@ -256,18 +254,40 @@ class _SharedMethods:
         joined_rows = [first + set_rows for first, set_rows in zip(first_rows, rows.values(), strict=True)]
         return _take(values, np.concatenate(joined_rows))
 
+    @abstractmethod
     def _rows(self, split: str, dataset: Any) -> dict[str, Rows]:
-        """Return this site's rows of each data set, by its name. A single data set has the name ""."""
+        """Return the rows that stay, as `rows_by_set` does."""
+
+    @contextmanager
+    def _whole_task(self) -> Generator[None]:
+        """Let the task's methods see all the data inside the block, because one of them may call another."""
+        fields = vars(self._task)
+        replaced = {name: fields[name] for name in self.methods()}
+        fields.update(self._originals, data=self._whole.source)
+        try:
+            yield
+        finally:
+            fields.update(replaced)
+
+
+class _SharedMethods(SelectingMethods):
+    def __init__(self, task: Task, share: Share) -> None:
+        super().__init__(task, has_own_seeds=True)
+        self._share = share
+
+    def omitted(self, *arguments: Any, **options: Any) -> Any:
+        """Let only the first site report the omitted examples of the whole data, so that they count once."""
+        with self._whole_task():
+            if self._share.place and not (arguments or options) and read_omitted(self._task) != Omitted():
+                return Omitted().model_dump()
+            return self._originals["omitted"](*arguments, **options)
+
+    def _rows(self, split: str, dataset: Any) -> dict[str, Rows]:
         person_of_row = self._people(split, len(dataset))
         people = int(person_of_row.max(initial=-1)) + 1
         if split == "train":
             self._share.require_enough(people)
-        is_here = self._share.has(people)[person_of_row]
-
-        if not isinstance(dataset, Sets):
-            return {"": np.flatnonzero(is_here)}
-        by_set = np.split(is_here, dataset.firsts[1:])
-        return {name: np.flatnonzero(is_in_set) for name, is_in_set in zip(dataset.names, by_set, strict=True)}
+        return rows_by_set(dataset, self._share.has(people)[person_of_row])
 
     def _people(self, split: str, examples: int) -> Rows:
         """Return the number of each example's person. Without `groups`, each example is a person."""
@@ -280,16 +300,13 @@ class _SharedMethods:
         names = groups.tolist() if isinstance(groups, Tensor) else groups
         return np.unique([str(name) for name in names], return_inverse=True)[1]
 
-    @contextmanager
-    def _whole_task(self) -> Generator[None]:
-        """Let the task's methods see all the data inside the block, because one of them may call another."""
-        fields = vars(self._task)
-        replaced = {name: fields[name] for name in self.methods()}
-        fields.update(self._originals, data=self._whole.source)
-        try:
-            yield
-        finally:
-            fields.update(replaced)
+
+def rows_by_set(dataset: Any, stays: NDArray[np.bool_]) -> dict[str, Rows]:
+    """Return the rows that stay in each data set, by its name. A single data set has the name ""."""
+    if not isinstance(dataset, Sets):
+        return {"": np.flatnonzero(stays)}
+    by_set = np.split(stays, dataset.firsts[1:])
+    return {name: np.flatnonzero(is_in_set) for name, is_in_set in zip(dataset.names, by_set, strict=True)}
 
 
 def _subset(dataset: Dataset[Any], rows: Rows) -> Dataset[Any]:

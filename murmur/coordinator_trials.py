@@ -13,7 +13,6 @@ from murmur.privacy.dp.plan import event_of
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.preparation import ValuesRequest
-from murmur.protocol.reasons import Reason, Why, read
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.choices import request_values
 from murmur.protocol.recipes.profile import TaskProfile
@@ -26,9 +25,6 @@ from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent
 from murmur.simulation.search.search import Pruned, RunningTrial
 
 log = logging.getLogger(__name__)
-
-MAX_NEW_MODELS = 5  # for one trial; a resumed search may have to pass those of its earlier trials
-_NEEDS_OTHER_MODEL = (Why.EARLIER_CLIENTS_NEEDED, Why.NO_SUM_ACCEPTED, Why.OTHER_WEIGHTS, Why.ROWS_CHANGED)
 
 
 class WithoutValues(NamedTuple):
@@ -50,10 +46,6 @@ class CoordinatorTrials:
     """A search's backend that runs trials one after the other on a coordinator, and stops pruned ones.
 
     If a search is interrupted, its run continues, and is found again when the search resumes.
-
-    All trials start from the same model. If a site goes away, the others can't train from that model any more, because
-    the difference between the sums would reveal its update. Further trials then get a model from another seed. So do
-    trials that weigh the sites differently, or that follow a small change of a site's data.
     """
 
     def __init__(
@@ -70,7 +62,6 @@ class CoordinatorTrials:
         self._first_model = first_model
         self._search_name = search_name
         self._profile = profile
-        self._seed_offset = 0  # of the first model's seed from the recipe's
         self._last_sites: tuple[str, ...] = ()  # those that measured the previous trial
 
     def resolve(self, recipe: Recipe) -> Resolved:
@@ -96,8 +87,7 @@ class CoordinatorTrials:
         """
         run = attempt.get_attribute("run") or self._start(attempt)
         try:
-            while new_run := self._follow(attempt, run):
-                run = new_run
+            self._follow(attempt, run)
         except Pruned:
             stop_unless_over(self._client, run)
             self._record_cost(attempt, self._client.run(run))
@@ -111,54 +101,13 @@ class CoordinatorTrials:
         attempt.final_version = detail.run.rounds
         return _metrics_of_version(detail, detail.run.version)
 
-    def _follow(self, attempt: RunningTrial, run: str) -> str:
-        """Follow a trial's run to its end and return "", or replace it by one from a new model and return its id."""
+    def _follow(self, attempt: RunningTrial, run: str) -> None:
         attempt.set_attribute("run", run)  # stored with the trial, so that a resumed search finds the run
         for event in watch_aloud(self._client, run):
             is_commit = event.kind == "phase" and event.data.get("state") == "committed"
             # A "model" event announces a new version.
             if event.kind == "model" or is_commit:
                 self._report_progress(attempt, self._client.run(run))
-            elif event.why.code in _NEEDS_OTHER_MODEL and self._replaces_model_of(attempt, run):
-                stop_unless_over(self._client, run)
-                return self._start(attempt)
-        return ""
-
-    def _replaces_model_of(self, attempt: RunningTrial, run: str) -> bool:
-        """Choose a new first model and return True, if a run still waits for its first round and has spent nothing."""
-        detail = self._client.run(run, rounds=1)
-        has_spent = detail.run.privacy and detail.run.privacy.spent
-        if detail.run.round or has_spent:
-            return False
-        why = detail.current.why if detail.current and not detail.run.over else detail.run.why
-        return self._choose_new_model(attempt, why)
-
-    def _choose_new_model(self, attempt: RunningTrial, why: Reason) -> bool:
-        """Move on to the next seed and return True, if that is a remedy for this reason."""
-        if why.code not in _NEEDS_OTHER_MODEL or not self._has_random_model(attempt):
-            return False
-
-        self._seed_offset += 1
-        if why.code is Why.OTHER_WEIGHTS:
-            danger = f"with another {why.values['setting']} could reveal a site's update"
-        elif why.code is Why.ROWS_CHANGED:
-            danger = f"could reveal the few rows that have changed at {why.values['clients']}"
-        else:
-            danger = f"with other sites could reveal the update of {why.values['clients']}"
-        log.warning(
-            "trial %d and later ones start from new random weights, because a sum from the earlier ones %s",
-            attempt.n,
-            danger,
-        )
-        return True
-
-    def _has_random_model(self, attempt: RunningTrial) -> bool:
-        """Return whether the next seed changes all weights. From pretrained ones, the updates would still be alike."""
-        from murmur.engine.model.first_model import are_independent
-
-        current, following = (self._recipe_of(attempt, self._seed_offset + step) for step in (0, 1))
-        with self._first_model(current) as path, self._first_model(following) as other_path:
-            return isinstance(path, Path) and isinstance(other_path, Path) and are_independent(path, other_path)
 
     def _record_sites(self, attempt: RunningTrial, detail: RunDetail) -> None:
         """Store with a trial whose test data its value is from, and log a warning if the one before it had other."""
@@ -178,16 +127,7 @@ class CoordinatorTrials:
 
     def _start(self, attempt: RunningTrial) -> str:
         """Start the trial's run, or find the one that was started just before this search was killed; return its id."""
-        for _ in range(MAX_NEW_MODELS):
-            try:
-                return self._start_from_current_model(attempt)
-            except OperatorError as error:
-                if not self._choose_new_model(attempt, read(error.detail, error.facts.get("reason_data"))):
-                    raise
-        return self._start_from_current_model(attempt)
-
-    def _start_from_current_model(self, attempt: RunningTrial) -> str:
-        recipe = self._recipe_of(attempt, self._seed_offset)
+        recipe = self._recipe_of(attempt)
         # With a profile, the coordinator takes none from an earlier run, so the trial has the expected cost.
         clients = self._client.clients()
         profile = self._profile_of(recipe) or profile_at_sites(recipe, sites_with_task(recipe, clients))
@@ -204,12 +144,12 @@ class CoordinatorTrials:
             model, values = first if isinstance(first, WithoutValues) else (first, None)
             return self._client.start_run(recipe, model, profile=profile, values=values)
 
-    def _recipe_of(self, attempt: RunningTrial, seed_offset: int) -> Recipe:
+    def _recipe_of(self, attempt: RunningTrial) -> Recipe:
         """Return the recipe of a trial's run."""
         name = f"{attempt.recipe.name[:30]}.{_slugify(self._search_name)[:24]}.{attempt.n}"
         # Setting the seed explicitly keeps it the same in all trials; otherwise the coordinator may choose one.
         recipe = _with_arguments(attempt.recipe, self._arguments | attempt.script_arguments)
-        return recipe.model_copy(update={"name": name, "seed": recipe.seed + seed_offset})
+        return recipe.model_copy(update={"name": name, "seed": recipe.seed})
 
     def _report_progress(self, attempt: RunningTrial, detail: RunDetail) -> None:
         """Give the trial its privacy cost and the metrics of all trained versions, which may raise `Pruned`."""

@@ -25,6 +25,7 @@ class SumFacts(NamedTuple):
     Attributes:
         round: 0 for a statistic, whose rounds are alike.
         rows: The key of the site's rows in `OwnParts.sketches`; empty if they are unknown.
+        seed: None for a statistic, and in the entries of earlier releases.
     """
 
     task: str
@@ -32,11 +33,12 @@ class SumFacts(NamedTuple):
     round: int
     weights: SiteWeights
     rows: str
+    seed: int | None = None
 
     @staticmethod
     def from_json(fields: Iterable[Any]) -> SumFacts:
-        task, run, round_n, weights, rows = fields
-        return SumFacts(task, run, round_n, SiteWeights(*weights), rows)
+        task, run, round_n, weights, *rows_and_seed = fields
+        return SumFacts(task, run, round_n, SiteWeights(*weights), *rows_and_seed)
 
 
 def compares_weights_and_rows(assignment: Assignment) -> bool:
@@ -58,6 +60,7 @@ def entries_of_part(assignment: Assignment, rows: RowSketch | None) -> dict[str,
         round=assignment.round if is_training else 0,
         weights=SiteWeights.of(assignment),
         rows=sha256_hex(rows.model_dump_json().encode())[:32] if rows else "",
+        seed=assignment.seed if is_training else None,
     )
     entries: dict[str, Any] = {"from_model" if is_training else "of_statistic": {subject: [facts]}}
     if rows:
@@ -98,29 +101,33 @@ class OwnParts:
             "sketches": {key: rows.model_dump() for key, rows in self.sketches.items()},
         }
 
-    def check_weights(self, assignment: Assignment, rows: RowSketch | None) -> None:
+    def check_weights(self, assignment: Assignment, rows: RowSketch | None, *, is_strict: bool) -> None:
         """Raise PrivacyRefusal if a sum of the same task, or of another with these rows, had other weights."""
         weights = SiteWeights.of(assignment)
         for earlier in self._comparable_sums(assignment):
-            setting = weights.changed_setting(earlier.weights, rows.rows if rows else None)
-            if not setting:
+            has_other_seed = assignment.trains_model and earlier.seed != assignment.seed
+            if has_other_seed and earlier.run != assignment.run and not is_strict:
                 continue
             earlier_rows = self.sketches.get(earlier.rows)
-            if earlier.task == assignment.task or (rows and earlier_rows and rows.recognizes(earlier_rows)):
+            has_same_data = earlier.task == assignment.task or (rows and earlier_rows and rows.recognizes(earlier_rows))
+            setting = weights.changed_setting(earlier.weights, rows.rows if rows else None)
+            if setting and has_same_data:
                 raise PrivacyRefusal(OTHER_WEIGHTS, Why.WEIGHTS_DIFFER(run=earlier.run, setting=setting))
 
     def check_rows(self, assignment: Assignment, rows: RowSketch, min_people: int) -> None:
-        """Raise PrivacyRefusal if these rows differ from those of an earlier sum by fewer than `min_people`."""
-        earlier_sums = [facts for facts in self._comparable_sums(assignment) if facts.rows in self.sketches]
-        if any(self.sketches[facts.rows] == rows for facts in earlier_sums):
+        """Raise PrivacyRefusal if a statistic's rows differ from those of an earlier sum by fewer than `min_people`."""
+        sums = [facts for facts in self._comparable_sums(assignment) if facts.rows in self.sketches]
+        earlier = {facts: self.sketches[facts.rows] for facts in reversed(sums)}
+        if any(map(rows.has_rows_of, earlier.values())):
             return  # these very rows were in a sum before
 
-        for facts in reversed(earlier_sums):
-            earlier = self.sketches[facts.rows]
-            changes = [rows.changed_rows(earlier) or 0]
-            is_same_source = (facts.task, earlier.name) == (assignment.task, rows.name)
-            if is_same_source and not rows.recognizes(earlier):
-                changes.append(rows.changed_at_least(earlier))
+        # An edit of the code may have renamed the value, and changed all its rows' hashes.
+        of_task = [facts for facts in earlier if facts.task == assignment.task]
+        namesakes = [facts for facts in of_task if rows.may_be_named_like(earlier[facts])]
+        for facts, sketch in earlier.items():
+            changes = [rows.changed_rows(sketch) or 0]
+            if facts in (namesakes or of_task) and not rows.recognizes(sketch):
+                changes.append(rows.changed_at_least(sketch) if namesakes else abs(rows.rows - sketch.rows))
             if any(0 < changed < min_people for changed in changes):
                 raise PrivacyRefusal(CHANGED_ROWS, Why.FEW_ROWS_DIFFER(run=facts.run, n=min_people))
 

@@ -2,25 +2,28 @@
 
 Masks hide a site's part of a sum. But two sums that are nearly the same can be subtracted, which reveals what is in
 only one of them (a differencing attack). So a site remembers each sum, and applies one rule: between two sums of the
-same statistic, or from the same model, each of these is unchanged or differs by a whole group.
+same statistic, or of the same updates, each of these is unchanged or differs by a whole group.
 
     Sites     by at least `min_clients`, as `subtraction` decides
     Weights   not at all, because a setting may change the weight of just one site: see `site_weights`
-    Rows      by at least `min_people` of this site's rows: see `own_parts`
+    Rows      of a statistic, by at least `min_people`: see `own_parts`. For trainings, see `row_changes`.
+
+Updates are the same if they belong to one round, or come from the same model and seed. A *strict* site, which has
+`policy.require_waiting`, compares all sums from the same model, because their updates are similar.
 
 The coordinator applies the same checks to its records, to foresee refusals. It knows nothing about the rows.
 
     Kind of run   The earlier sums that count              Rule in `subtraction`
-    training      first rounds from the same model         exact
+    training      first rounds with the same updates       exact
     statistic     those of the same task and algorithm     exact
     evaluation    those of the same task                   strict
     analysis      those of the same study                  strict
 
 The sites of a later round are compared by the coordinator. Only it knows whether a restore has lost that round, after
-which the others must be able to continue from its model. Weights and rows are compared in all rounds.
+which the others must be able to continue from its model. Weights are compared in all rounds.
 
 Evaluations and analyses have fixed weights, and compare their rows in their own algorithms. A site's signed answer
-about its totals makes an exception only for evaluations, whose sums contain no update.
+about its totals makes an exception for evaluations and shared values, whose sums contain no update.
 """
 
 from __future__ import annotations
@@ -55,12 +58,12 @@ def entries_of_sum(assignment: Assignment, clients: Iterable[str], rows: RowSket
     }
 
     # Statistics and first rounds are also remembered by name, to count the clients by which sums differ.
-    key = _statistic_key(assignment)
-    if not key and len(names) <= MAX_NAMED_CLIENTS:
-        key = _first_model_key(assignment)
+    keys = [_statistic_key(assignment)]
+    if len(names) <= MAX_NAMED_CLIENTS:
+        keys += [_first_round_key(assignment, is_strict=is_strict) for is_strict in (False, True)]
     names = contributors(assignment, names)
-    if key and names:
-        entries["statistics"] = {key: [names]}
+    if any(keys) and names:
+        entries["statistics"] = {key: [names] for key in keys if key}
     return entries | entries_of_part(assignment, rows)
 
 
@@ -76,21 +79,29 @@ class SumHistory:
     Attributes:
         summed: The digest of each sum's clients, by `_round_key`.
         computed: The same by `Assignment.computation_sha256`.
-        statistics: The names of the clients in each sum, by `_statistic_key` or `_first_model_key`.
+        statistics: The names of the clients in each sum, by `_statistic_key` or `_first_round_key`.
         own_parts: The site's weights and rows.
     """
 
     def __init__(
-        self, min_clients: int = MIN_SITES, totals_agreed: Iterable[str] = (), min_people: int = MIN_PEOPLE
+        self,
+        min_clients: int = MIN_SITES,
+        totals_agreed: Iterable[str] = (),
+        min_people: int = MIN_PEOPLE,
+        *,
+        is_strict: bool = False,
     ) -> None:
-        self.require(min_clients, totals_agreed, min_people)
+        self.require(min_clients, totals_agreed, min_people, is_strict=is_strict)
         self.summed: dict[str, str] = {}
         self.computed: dict[str, str] = {}
         self.statistics: dict[str, list[list[str]]] = {}
         self.own_parts = OwnParts()
 
-    def require(self, min_clients: int, totals_agreed: Iterable[str], min_people: int = MIN_PEOPLE) -> None:
+    def require(
+        self, min_clients: int, totals_agreed: Iterable[str], min_people: int = MIN_PEOPLE, *, is_strict: bool = False
+    ) -> None:
         """Apply these settings of the site's policy."""
+        self._is_strict = is_strict
         self._min_clients = max(min_clients, MIN_SITES)
         self._totals_agreed = {*totals_agreed}
         self._min_people = min_people
@@ -126,13 +137,13 @@ class SumHistory:
         names = [*clients]
         self._check_same_update(assignment, _cohort_digest(update_names(names, assignment.late)))
         self._check_statistic(assignment, names, answers or {})
-        self._check_same_first_model(assignment, names)
-        self.own_parts.check_weights(assignment, rows=None)
+        self._check_first_round(assignment, names)
+        self.own_parts.check_weights(assignment, rows=None, is_strict=self._is_strict)
 
     def check_rows(self, assignment: Assignment, rows: RowSketch) -> None:
-        """Raise PrivacyRefusal for what only this site's data shows: a few changed rows, or another weight."""
-        self.own_parts.check_weights(assignment, rows)
-        if assignment.dp.mode != "local":  # otherwise the noise hides each row
+        """Raise PrivacyRefusal for what only this site's data shows: another weight, or a statistic's rows."""
+        self.own_parts.check_weights(assignment, rows, is_strict=self._is_strict)
+        if not assignment.trains_model:
             self.own_parts.check_rows(assignment, rows, self._min_people)
 
     def has_summed(self, assignment: Assignment) -> bool:
@@ -182,18 +193,18 @@ class SumHistory:
         if sites := revealed(earlier_cohorts, [[*clients]], min_sites=min_clients):
             raise PrivacyRefusal(SUMMED_BEFORE, why_statistic_reveals(sites, min_clients))
 
-    def _check_same_first_model(self, assignment: Assignment, clients: Iterable[str]) -> None:
-        """Raise PrivacyRefusal if earlier masked runs from the same first model differ by too few clients.
+    def _check_first_round(self, assignment: Assignment, clients: Iterable[str]) -> None:
+        """Raise PrivacyRefusal if earlier first rounds with the same updates differ by too few clients.
 
-        From one model, a site trains nearly the same update with any seed and settings, so the first rounds of such
-        runs can be subtracted. Only the policy's `totals_agreed` makes an exception, and no site's own answer.
+        Only the policy's `totals_agreed` makes an exception, and no site's own answer.
         """
-        earlier_cohorts = self.statistics.get(_first_model_key(assignment), ())
+        earlier_cohorts = self.statistics.get(_first_round_key(assignment, is_strict=self._is_strict), ())
         if sites := revealed(earlier_cohorts, [[*clients]], min_sites=self._min_clients, agreed=self._totals_agreed):
+            remedy = "a new first model" if self._is_strict else "another seed"
             raise PrivacyRefusal(
                 SUMMED_BEFORE,
                 f"an earlier run from this first model differs only by {', '.join(sorted(sites))}, so subtraction "
-                "would reveal their updates: use the same sites or a new first model",
+                f"would reveal their updates: use the same sites or {remedy}",
             )
 
     def _check_evaluation(self, key: str, pooled: list[str], answers: Answers) -> None:
@@ -279,10 +290,12 @@ def _statistic_key(assignment: Assignment) -> str:
     return f"{assignment.task}/{custom.sha256}" if custom is not None and custom.is_statistic else ""
 
 
-def _first_model_key(assignment: Assignment) -> str:
-    """Return the key that the first rounds of a task's masked runs from one model share; "" for other rounds."""
-    is_first = assignment.secure and assignment.round == 1 and not _statistic_key(assignment)
-    return f"first model/{assignment.task}/{assignment.model}" if is_first else ""
+def _first_round_key(assignment: Assignment, *, is_strict: bool) -> str:
+    """Return the key of a task's masked first rounds with one model and seed, or any seed; "" for other rounds."""
+    if not assignment.secure or assignment.round != 1 or _statistic_key(assignment):
+        return ""
+    of_model = f"first model/{assignment.task}/{assignment.model}"
+    return of_model if is_strict else f"{of_model}/{assignment.seed}"
 
 
 def _old_computation_key(assignment: Assignment) -> str:

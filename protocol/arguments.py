@@ -9,7 +9,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, cast
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
@@ -19,7 +19,7 @@ from .task_references import ARGS_OPTION
 ARGUMENTS = "args."  # starts the key of such a setting
 MAX_ARGUMENTS = 200  # of one script
 
-_NAME = re.compile(r"[A-Za-z][A-Za-z0-9]*([_-][A-Za-z0-9]+)*")
+_NAME = re.compile(r"[A-Za-z][A-Za-z0-9]*([_.-][A-Za-z0-9]+)*")
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,63}")  # it can't be a further option, nor lead to another folder
 _NUMBER = re.compile(r"[-+]?(\d{1,20}\.?\d{0,20}|\.\d{1,20})([eE][-+]?\d{1,2})?", re.ASCII)
 
@@ -71,6 +71,17 @@ def _checked_value(value: object) -> object:
     return value
 
 
+def _with_dotted_names(arguments: object) -> object:
+    """Turn {"model": {"lr": 1}}, which is what `args.model.lr = 1` gives, into {"model.lr": 1}."""
+    if not isinstance(arguments, Mapping):
+        return arguments
+    flat: dict[Any, Any] = {}
+    for name, value in cast(Mapping[Any, Any], arguments).items():
+        inner: Any = _with_dotted_names(value) if isinstance(value, Mapping) else {}
+        flat |= {f"{name}.{key}": each for key, each in inner.items()} or {name: value}
+    return flat
+
+
 def _checked_options(options: dict[str, Any]) -> dict[str, Any]:
     if ARGS_OPTION in options:
         raise ValueError(f"{ARGS_OPTION} is not a task's option")
@@ -81,7 +92,7 @@ def _checked_options(options: dict[str, Any]) -> dict[str, Any]:
 RunOptions = Annotated[dict[str, Any], AfterValidator(_checked_options)]
 ArgumentName = Annotated[str, AfterValidator(_checked_name)]
 ArgumentValue = Annotated[Value, BeforeValidator(_checked_value)]
-Arguments = dict[ArgumentName, ArgumentValue]
+Arguments = Annotated[dict[ArgumentName, ArgumentValue], BeforeValidator(_with_dotted_names)]
 # What a site has trained with. None stands for a value of its own that it doesn't show.
 UsedArguments = dict[ArgumentName, ArgumentValue | Literal[""] | None]
 

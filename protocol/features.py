@@ -26,6 +26,9 @@ COUNT = "count"  # counts its examples before round 1, follows a timetable, and 
 # An agent lists this one in `AgentInfo.features`, because the header is full. Without it, a site has no open arguments,
 # evaluates each model with its current code, and can't describe a script without sending a model.
 RUN_CODE = "run_code"
+# Also listed there. Without it, a site compares all sums from one model, and sums no shared values by column.
+SAME_UPDATES = "same_updates"
+LATER_FEATURES = (RUN_CODE, SAME_UPDATES)
 
 
 class Introduction(NamedTuple):

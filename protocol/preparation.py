@@ -2,7 +2,7 @@
 
     1. The sites start the code. If one lacks a value of `murmur.shared`, a *run of values* computes them all.
     2. For `auto`, they add up their examples (`privacy.counting`). A script may need the total to build its schedule.
-    3. They build the model. If it may describe its site, as a script's may, they compare theirs (`privacy.equality`).
+    3. They build the model. It may describe its site, so they compare theirs (`privacy.equality`).
     4. One site, the *judge*, learns the result. It sends its model if all are the same, with its epochs and metrics. A
        run that continues from a stored model only asks for these.
 

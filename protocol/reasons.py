@@ -67,6 +67,10 @@ class Why(Enum):
         "this run starts from new random weights, with the seed {seed}, because a sum from the first model of run "
         "{run} with another {setting} could reveal a site's update"
     )
+    OTHER_SEED = (
+        "this run has the seed {seed}, because with that of run {run} and other sites or weights, the difference "
+        "between their sums would be a site's update"
+    )
     NEW_SEED = (
         "this run has the seed {seed}, because with late updates it can't repeat the sums of an earlier run that had "
         "the same seed and settings"
@@ -87,6 +91,10 @@ class Why(Enum):
     STOP_OTHER_RUN = "stop the run {run}, which will also train from this model"
     USE_NEW_SEED = "start the run with another seed"
     CONTINUE_FROM = "start a run from its version {version} with another seed"
+    END_STRICTNESS = (
+        "start from new random weights, or ask {clients} to turn off require_waiting, or to upgrade an agent that is "
+        "older than 0.7.0"
+    )
     USE_EARLIER_RESULT = "use the result of that run"
     END_WAITING = "ask {clients} to resume with require_waiting turned off, or start from new random weights"
     SKIP_MEASURING = "do without these metrics; a run that is stopped keeps its versions"
@@ -281,6 +289,10 @@ class Why(Enum):
     SUMMED_BEFORE = "{what} was already summed with {n} sites; a sum with others could reveal it"
     WEIGHTS_DIFFER = "run {run} had another {setting}, so the difference between the sums could reveal one site"
     FEW_ROWS_DIFFER = "fewer than {n} rows have changed since run {run}, so the difference between the sums shows them"
+    ROUND_TOO_SMALL = (
+        "its part of the round has fewer than {n} rows, which the sum would show: raise train.steps or the batch size, "
+        "or train.epochs for a script that counts steps. A site with fewer rows can't take part"
+    )
     UPDATE_OF_ROUND = "this site's update of round {n}"
     UPDATE_TO_MODEL = "this site's update to this model"
     SAME_COMPUTATION = "what this site computes on this model with these settings"

@@ -7,18 +7,15 @@ order of rows doesn't matter. A sketch never leaves its site.
 from __future__ import annotations
 
 import struct
-import time
 from collections.abc import Iterable
-from hashlib import blake2b
 from typing import Annotated, NamedTuple
 
 from pydantic import BaseModel, Field
 
 from .encoding import b64, unb64
+from .row_hashes import Rows
 
 BUCKETS = 256
-MAX_SECONDS = 5.0  # for reading and hashing; rows that would take longer are only counted
-TRIAL_SHARE = 0.1  # of that time, after which the pace so far decides
 
 _WORD = 1 << 32
 _PACKED = struct.Struct(f"<{2 * BUCKETS}I")  # the buckets' counts, then their sums
@@ -50,16 +47,19 @@ class RowSketch(BaseModel, frozen=True):
     @staticmethod
     def of(contents: Iterable[bytes], rows: int) -> RowSketch:
         """Return the sketch of this many rows, from the bytes of each."""
-        counts = [0] * BUCKETS
-        sums = [0] * BUCKETS
-        began = time.monotonic()
-        for done, content in enumerate(contents, 1):
-            row_hash, bucket = divmod(int.from_bytes(blake2b(content, digest_size=8).digest()), BUCKETS)
-            counts[bucket] += 1
-            sums[bucket] = (sums[bucket] + row_hash) % _WORD
-            if time.monotonic() - began > MAX_SECONDS * max(done / rows, TRIAL_SHARE):
-                return RowSketch(rows=rows)
-        return RowSketch(rows=rows, buckets=b64(_PACKED.pack(*counts, *sums)))
+        return RowSketch.of_hashes(Rows.of(contents, rows))
+
+    @staticmethod
+    def of_hashes(rows: Rows) -> RowSketch:
+        import numpy as np
+
+        if rows.examples and not rows.content:
+            return RowSketch(rows=rows.examples)
+        row_hashes, buckets = np.divmod(rows.hashes, BUCKETS)
+        sums = np.zeros(BUCKETS, np.uint64)
+        np.add.at(sums, buckets, row_hashes)
+        counts = np.bincount(buckets.astype(np.int64), minlength=BUCKETS)
+        return RowSketch(rows=rows.examples, buckets=b64(_PACKED.pack(*counts.tolist(), *(sums % _WORD).tolist())))
 
     def changed_rows(self, other: RowSketch) -> int | None:
         """Return a lower bound on the rows that were added, removed or edited; None if they can't be compared.
@@ -83,6 +83,15 @@ class RowSketch(BaseModel, frozen=True):
     def changed_at_least(self, other: RowSketch) -> int:
         """Return the same bound without the hashes, for a later state of the same table."""
         return max(abs(self.rows - other.rows), self.digest != other.digest)
+
+    def has_rows_of(self, other: RowSketch) -> bool:
+        """Return whether both have the same rows, under any name. A mere number of rows needs the same name."""
+        has_contents = bool(self.buckets or self.digest)
+        return self == (other.model_copy(update={"name": self.name}) if has_contents else other)
+
+    def may_be_named_like(self, other: RowSketch) -> bool:
+        """Return whether both may be of one value. An unnamed one is called after its line, which any edit moves."""
+        return self.name == other.name or all(sketch.name.startswith("line_") for sketch in (self, other))
 
     def recognizes(self, other: RowSketch) -> bool:
         """Return whether some rows are certainly in both. None is if a site's own scaler has changed all values."""

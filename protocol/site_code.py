@@ -5,6 +5,8 @@ Code is named as "SHA256:Class". A recipe's `task_sha256` is the start of such a
 
 from __future__ import annotations
 
+from typing import Literal
+
 from pydantic import Field
 
 from .arguments import MAX_ARGUMENTS, UsedArguments
@@ -25,10 +27,12 @@ class RanWith(Message):
     Attributes:
         arguments: The numbers and choices of its script.
         has_shrunk: Whether its training data has less than half the examples that it had recently.
+        test_rows: Whether an evaluation has left out training patients, or can't tell if it has any.
     """
 
     arguments: UsedArguments = Field(default={}, max_length=MAX_ARGUMENTS)
     has_shrunk: bool = False
+    test_rows: Literal["", "left_out", "unknown"] = Field(default="", exclude_if=lambda state: not state)
 
 
 def digest_of(code: str) -> str:

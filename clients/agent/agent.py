@@ -38,7 +38,7 @@ from murmur.protocol.errors import (
     TooLate,
     Unavailable,
 )
-from murmur.protocol.features import RUN_CODE
+from murmur.protocol.features import LATER_FEATURES
 from murmur.protocol.messages import Assignment, Poll, Progress, TrainDefaults, Work
 from murmur.protocol.system import logs
 from murmur.protocol.system.commands import command_line
@@ -401,7 +401,7 @@ class Agent:
         if self._polls_carry_code_hashes:
             fields["code"] = installed_codes(self.settings)
         if self._polls_carry_arguments:
-            fields |= open_arguments(self.settings, self._site.offers) | {"features": (RUN_CODE,)}
+            fields |= open_arguments(self.settings, self._site.offers) | {"features": LATER_FEATURES}
         return fields
 
     def _start_conversation(self, assignment: Assignment) -> None:

@@ -31,6 +31,7 @@ from ..site.record import FILE as RECORD
 from ..site.record import Record
 from ..site.steward import Steward
 from ..site.stop_switch import Switch, refusal
+from ..site.trained_rows import TrainedRows
 from .availability import Reporter
 from .changed_settings import POLICY_AT_START, SettingsFile
 from .coordinator_api import Link
@@ -64,6 +65,7 @@ class AgentState:
         memory: The part of the record that the site compares with the coordinator's.
         offers: The part of the record with offered code and the decisions about it.
         kept_code: The part of the record with the code and the options of the site's models.
+        trained_rows: The part of the record with the rows that have trained them.
         current_progress: The progress of the job that is training. Waiting conversations repeat it for coordinators of
             earlier releases.
         last_trainer: The trainer of the last job, which may still hold GPU memory.
@@ -77,7 +79,8 @@ class AgentState:
         self.settings = settings
         self.identity = identity
         policy = settings.policy
-        self.journal = PeerJournal(settings.workdir, policy.min_clients, policy.totals_agreed, policy.min_people)
+        self.journal = PeerJournal(settings.workdir)
+        self._require_of_sums(policy)
         self.models = ModelCache(settings.workdir / "models")
         self.local_state = LocalState(settings.workdir / "own", spare_bytes=SPARE_BYTES)
         self.local_state.delete_expired()
@@ -88,6 +91,7 @@ class AgentState:
             recover_workdir(settings.workdir, self.memory, self.journal, self.local_state)
         self.offers = SiteOffers(self.record)
         self.kept_code = KeptCode(self.record, self.offers)
+        self.trained_rows = TrainedRows(self.record)
         self.switch = Switch(settings.directory)
         self.studies = SiteStudies(settings)
         self.turns = Turns(settings.studies)
@@ -113,8 +117,12 @@ class AgentState:
             unchanged = {name: getattr(self.settings.policy, name) for name in POLICY_AT_START}
             policy = policy.model_copy(update=unchanged)
             self.settings = self.settings.model_copy(update={"policy": policy})
-            self.journal.require(policy.min_clients, policy.totals_agreed, policy.min_people)
+            self._require_of_sums(policy)
             self._announce_policy()
+
+    def _require_of_sums(self, policy: SitePolicy) -> None:
+        is_strict = policy.require_waiting
+        self.journal.require(policy.min_clients, policy.totals_agreed, policy.min_people, is_strict=is_strict)
 
     def reload_settings(self) -> None:
         """Apply the edits of client.toml to further assignments, as far as that needs no restart."""

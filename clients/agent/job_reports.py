@@ -47,6 +47,8 @@ class JobReports:
         """Tell the coordinator a training's arguments, and whether the data has shrunk sharply, if that is news."""
         assignment = self._assignment
         run = assignment.run
+        if assignment.run_kind is RunKind.EVALUATION:
+            return self._report_test_rows(result)
         if assignment.run_kind is not RunKind.TRAINING or assignment.task not in self._site.settings.tasks:
             return
 
@@ -62,6 +64,15 @@ class JobReports:
         except NotFound:
             log.info("the coordinator is too old to record the script's arguments", extra={"run": run})
         self._site.reported_with[run] = ran_with
+
+    def _report_test_rows(self, result: Result) -> None:
+        """Tell the coordinator if the test data has, or may have, training patients. The log has their number."""
+        if result.known_test_rows:
+            facts = {"run": self._assignment.run, "examples": result.known_test_rows}
+            log.warning("the evaluation leaves out test examples that have trained its models", extra=facts)
+        if result.known_test_rows or result.may_know_test_rows:
+            state = "unknown" if result.may_know_test_rows else "left_out"
+            self._link.report_job(self._assignment, RanWith(test_rows=state))
 
     def _has_shrunk(self, result: Result) -> bool:
         """Return whether the coordinator may learn that the training data has shrunk sharply. The log has the sizes."""

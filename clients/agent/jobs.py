@@ -10,6 +10,7 @@ from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment
 from murmur.protocol.run_kinds import RunKind
 
+from ..site.policy import hides_rows_in_sum
 from .agent_state import AgentState
 from .work_folders import ResumableWork, training_digest
 
@@ -62,8 +63,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         rounds=assignment.rounds,
         timetable=assignment.run_timetable,
         pooled_examples=assignment.count.examples if assignment.count else 0,
-        # With create_models = "random", a job of the kind CREATE refuses a model with loaded or computed weights.
-        random_only=settings.policy.create_models is not True and not has_weights,
+        must_compare=settings.policy.create_models is not True and not has_weights,
         may_compare=preparation is not None and preparation.may_compare,
         shared=preparation.values if preparation else None,
         may_lack_values=preparation is not None and not preparation.has_model,
@@ -72,6 +72,8 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         checkpoint_s=settings.checkpoint_s,
         digest=work.digest,
         secret=site.identity.secret_for(training_digest(assignment, settings)),
+        min_rows=policy.min_people if hides_rows_in_sum(assignment) else 0,
+        row_key=site.identity.secret_for("rows"),
         dp=assignment.dp,
         parallel=settings.parallel or assignment.parallel,
         own=local_state,

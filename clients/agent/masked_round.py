@@ -19,6 +19,7 @@ from murmur.protocol.totals_answers import Answers
 
 from ..identity import Identity
 from ..settings import SitePolicy
+from ..site.policy import require_enough_rows
 from .peer_journal import PeerJournal
 
 
@@ -128,6 +129,7 @@ class MaskedPart:
         Raises:
             BadUpdate: The update is not finite, or has another layout than the model.
         """
+        require_enough_rows(self._assignment, result, self._policy)
         if compares_weights_and_rows(self._assignment):
             self._rows = _rows_of(result)
         if self._rows:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from murmur.engine.task.job import Job
 from murmur.engine.task.task_code import task_code
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.evaluation.question import Question, Training
@@ -75,6 +76,23 @@ def _setup_for(training: Training, task: str, installed: Setup, site: AgentState
     if kept is None:
         raise NotAllowed(Why.CODE_NOT_KEPT(**facts)).without_data()
     return replace(setup, kept_code=trained.code)
+
+
+def setup_of_training(job: Job, task: str, installed: Setup, site: AgentState) -> Setup:
+    """Return the `installed` setup, but with the earlier code of a finished run that has got more rounds.
+
+    An unfinished run gets an edit, which may mend the error that has stopped it. So does one whose code is withdrawn.
+    """
+    trained = site.kept_code.of_version(task, job.run, job.round)
+    if trained is None or is_same_code(trained.code, task_code(installed.entry.reference)):
+        return installed
+    kept = site.kept_code.files_of(task, trained.code)
+    if kept is None or kept.state == "denied":
+        return installed
+
+    earlier = site.record.assignments(job.run)
+    had_finished = any(entry.about.kind == "evaluate" and entry.state == "delivered" for entry in earlier)
+    return replace(installed, kept_code=trained.code) if had_finished else installed
 
 
 def folder_of_kept_code(settings: Settings, task: str) -> Path:

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import shutil
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import replace
-from typing import Protocol
+from functools import partial
+from typing import Any, Protocol
 
 from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.reasons import Why
+from murmur.protocol.row_hashes import write_rows
 from murmur.protocol.run_kinds import RunKind
 
 from ..offers.kept_code import Trained
 from ..settings import TaskEntry
 from .agent_state import AgentState, JobRunner
-from .model_code import Setup, folder_of_kept_code, setups_for, with_files
+from .model_code import Setup, folder_of_kept_code, setup_of_training, setups_for, with_files
+from .row_selection import train_on_recorded_rows
 
 OnProgress = Callable[[JobProgress], None]
 
@@ -59,20 +63,41 @@ class TaskTrainer:
         entry = tasks[self._task]
         installed = Setup(entry, job.task_options, job.task_sha256)
 
-        question = evaluation_question(job.custom)
-        if question and question.trainings:
-            return self._evaluate(question, installed, job, on_progress)
+        if question := evaluation_question(job.custom):
+            with self._with_trained_rows(job, question) as evaluation:
+                return self._evaluate(question, installed, evaluation, on_progress)
 
         self._site.kept_code.keep_files(self._task, entry)
-        result = self._run_with(installed, job, on_progress)
-        if job.kind == "train" and job.run_kind is RunKind.TRAINING:
-            trained = Trained(result.code, entry.options, job.task_options, result.examples)
-            self._site.kept_code.note(self._task, job.run, job.round, trained)
+        if job.run_kind is not RunKind.TRAINING or job.prepares:
+            return self._run_with(installed, job, on_progress)
+
+        setup = setup_of_training(job, self._task, installed, self._site)
+        run_job = partial(self._run_with, setup, on_progress=on_progress)
+        if job.kind != "train":  # a script goes on with the start that has trained
+            return run_job(replace(job, left_out=self._site.trained_rows.selection_of(job.run).left_out))
+
+        result = train_on_recorded_rows(job, run_job, self._site.trained_rows)
+        trained = Trained(result.code, entry.options, job.task_options, result.examples)
+        self._site.kept_code.note(self._task, job.run, job.round, trained)
         return result
+
+    @contextmanager
+    def _with_trained_rows(self, job: Job, question: Question) -> Generator[Job]:
+        """Give the first round of an evaluation the rows that have trained each of its models here."""
+        files: dict[str, Any] = {}
+        try:
+            for name, runs in zip(("trained_rows", "trained_rows_against"), question.runs, strict=False):
+                if job.round == 1 and (row_sets := [*self._site.trained_rows.of_runs(runs)]):
+                    files[name] = job.update.with_name(name)
+                    write_rows(files[name], row_sets)
+            yield replace(job, **files)
+        finally:
+            for file in files.values():
+                file.unlink(missing_ok=True)
 
     def _evaluate(self, question: Question, installed: Setup, job: Job, on_progress: OnProgress) -> Result:
         """Run a round of an evaluation with the first model's code. A second model may need a job of its own."""
-        first, *others = setups_for(question, self._task, installed, self._site)
+        first, *others = setups_for(question, self._task, installed, self._site) or [installed]
         if job.round > 1 or all(other == first for other in others):
             return self._run_with(first, job, on_progress)
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import mkdtemp
 
-from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
+from murmur.engine.task.job import INPUT_FILES, Cancelled, Job, JobProgress, Result
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.offers import Offer
 from murmur.protocol.preparation import first_run_of
@@ -56,11 +56,9 @@ class OfferTrainer:
         """Run a job. Raises NotAllowed unless its code is accepted, and otherwise as `Trainer.run` does."""
         settings = self._settings()
         require_accepted(self._offers, settings, self._task, job.task_sha256)
-        needs_comparison = job.kind == "create" and job.random_only  # what offered code says of that doesn't count
-        if needs_comparison and not job.may_compare:
-            raise NotAllowed(
-                "this site can't tell whether offered code puts data into a first model: start the run with --offer"
-            ).without_data()
+        needs_comparison = job.kind == "create" and job.must_compare  # what offered code says of that doesn't count
+        if needs_comparison:
+            job.require_comparison()
 
         with self._lock:
             if self._closed:
@@ -136,7 +134,7 @@ class _ConfinedTrainer:
             result = self._run_confined(job, self._job_inside(job, inputs), on_progress)
         finally:
             shutil.rmtree(inputs, ignore_errors=True)
-        if job.kind != "inspect":  # the training of the same work follows
+        if job.kind != "inspect" and not result.has_other_rows:  # the training of the same work follows
             workplace.clear_outputs()
         return result
 
@@ -144,14 +142,13 @@ class _ConfinedTrainer:
         """Return the job with paths in the workplace, after putting its files into the folder `inputs`."""
         workplace = self._workplace
         update = workplace.outputs / "update"
+        files = {name: getattr(job, name) for name in INPUT_FILES}
         return replace(
             job,
             model=update if job.prepares else workplace.bring_in(job.model, inputs),
-            own=workplace.bring_in(job.own, inputs) if job.own else None,
-            controls=workplace.bring_in(job.controls, inputs) if job.controls else None,
-            predictions=workplace.bring_in(job.predictions, inputs) if job.predictions else None,
             update=update,
             checkpoint=workplace.outputs / "checkpoint" if job.checkpoint else None,
+            **{name: workplace.bring_in(file, inputs) for name, file in files.items() if file},
         )
 
     def _run_confined(self, job: Job, inside: Job, on_progress: Callable[[JobProgress], None]) -> Result:

@@ -52,6 +52,10 @@ class _Figures(BaseModel):
     effective_steps: _Amount
     only_measured: StrictBool
     lacks_values: StrictBool
+    has_other_rows: StrictBool
+    round_rows: _Count
+    known_test_rows: _Count
+    may_know_test_rows: StrictBool
     arguments: dict[Annotated[str, Field(max_length=200)], int | float | str] | None = Field(max_length=10_000)
 
 

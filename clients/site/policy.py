@@ -6,10 +6,12 @@ from collections.abc import Collection, Mapping
 from fnmatch import fnmatchcase
 
 from murmur.aggregation.algorithm.installed import digest, installed, mismatch
+from murmur.engine.task.job import Result
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.reasons import Why
+from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.thresholds import holders
 
 from ..settings import SitePolicy
@@ -63,6 +65,19 @@ def require_pinned_code(assignment: Assignment, code_sha256: str) -> None:
 def withholds_unprotected(assignment: Assignment, policy: SitePolicy) -> bool:
     """Return whether metrics, names and counts stay at the site, because the run's local noise doesn't cover them."""
     return assignment.dp.mode == "local" and not policy.share_metrics
+
+
+def hides_rows_in_sum(assignment: Assignment) -> bool:
+    """Return whether it is a training in which only the other rows of a masked sum hide a row, and no noise does."""
+    is_training = assignment.trains_model and assignment.run_kind is RunKind.TRAINING
+    return is_training and assignment.secure is not None and assignment.dp.mode != "local"
+
+
+def require_enough_rows(assignment: Assignment, result: Result, policy: SitePolicy) -> None:
+    """Raise PrivacyRefusal if a round's update is from fewer rows than the policy's smallest group."""
+    rows = min(result.examples, result.round_rows or result.examples)
+    if hides_rows_in_sum(assignment) and 0 < rows < policy.min_people:
+        raise PrivacyRefusal("policy_min_people", Why.ROUND_TOO_SMALL(n=policy.min_people))
 
 
 def _check_noise(assignment: Assignment, policy: SitePolicy, evaluation: Question | None) -> None:

@@ -112,6 +112,17 @@ CREATE TABLE IF NOT EXISTS trained (    -- how this site has trained a run, from
     examples INTEGER NOT NULL,
     PRIMARY KEY (run, round)
 ) STRICT;
+CREATE TABLE IF NOT EXISTS row_set (    -- rows on which this site has trained: see `clients.site.trained_rows`
+    digest TEXT PRIMARY KEY,
+    examples INTEGER NOT NULL,
+    hashes BLOB NOT NULL                -- empty if the rows were only counted
+) STRICT;
+CREATE TABLE IF NOT EXISTS run_rows (
+    run TEXT NOT NULL,
+    digest TEXT NOT NULL,               -- of its row in row_set
+    left_out TEXT NOT NULL,             -- JSON: the places of the site's other rows
+    PRIMARY KEY (run, digest)
+) STRICT;
 """
 
 

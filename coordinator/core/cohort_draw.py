@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 from murmur.protocol.features import KEPT_WORK
@@ -16,11 +15,10 @@ from murmur.rounds.steps import select
 from ..store import Store
 from ..store.attempts import Attempt, Key
 from ..store.unmasked_sums import UnmaskedSum
-from .earlier_sums import EarlierSums, Refusal, remedy, remedy_for_same_sites, trains_model
+from .earlier_sums import EarlierSums, Refusal, trains_model
 
 REDRAWS = 20  # further samples that are tried if clients would refuse the first
 MAX_NAMED_CLIENTS = 5  # in a reason
-MAX_CONTINUATIONS = 10  # runs that continue each other, among which a remedy looks for a version to start from
 NEW_RUN = Key(run="new", round=1, attempt=1)  # of a run that has not started
 
 
@@ -81,18 +79,23 @@ class CohortDraw:
             return usual
         refusal = self._refusal(unbound)
         if refusal and not self._adapt(possible):
-            return self._why_never(_with_revealed(refusal, unbound), possible)
+            return self._why_never(_with_revealed(refusal, unbound))
 
         members = set[str]().union(*(earlier.members for earlier in self._earlier.of_this_round))
         offline = members.intersection(possible).difference(available)
         return Why.REPEATERS_OFFLINE(clients=listed(offline)) if offline else usual
 
+    def usual_sites(self, available: Sequence[str]) -> list[str]:
+        """Return the sites that the recipe would draw without regard to earlier sums; none if they are too few."""
+        usual = self._draw(available, ())
+        return sorted(usual.asked) if isinstance(usual, Cohort) else []
+
     def why_never(self, possible: Sequence[str]) -> Reason | None:
         """Return why the sites would refuse every cohort, even if all possible ones were ready; otherwise None."""
-        conflict = self.conflict(possible)
-        return self._why_never(conflict, possible) if conflict else None
+        conflict = self._conflict(possible)
+        return self._why_never(conflict) if conflict else None
 
-    def conflict(self, sites: Sequence[str]) -> Refusal | None:
+    def _conflict(self, sites: Sequence[str]) -> Refusal | None:
         """Return the refusal that forbids every cohort of these sites, with those that it protects; otherwise None."""
         usual = self._draw(sites, ())
         refusal = self._refusal(usual) if isinstance(usual, Cohort) else None
@@ -105,49 +108,30 @@ class CohortDraw:
         hoped_for = self._adapt(possible) or self._draw(possible, ())
         assert isinstance(hoped_for, Cohort)  # more sites than the available ones are not too few
         if final_refusal := self._refusal(hoped_for):
-            return self._why_never(_with_revealed(final_refusal, hoped_for), possible)
+            return self._why_never(_with_revealed(final_refusal, hoped_for))
 
         missing = hoped_for.asked.keys() - set(available)
         if not missing:  # a sample that happens to consist of available sites
             return hoped_for
         if not trains_model(self._attempt):
             return Why.REPEATERS_OFFLINE(clients=listed(missing))
-        what = self._remedy(refusal, available)
+        what = self._remedy(refusal)
         if refusal.is_demanded:
             return Why.SITES_DEMAND_WAITING(clients=listed(missing), what=what)
         return Why.EARLIER_CLIENTS_NEEDED(clients=listed(missing), run=refusal.earlier.attempt.key.run, what=what)
 
-    def _why_never(self, refusal: Refusal, sites: Sequence[str]) -> Reason:
+    def _why_never(self, refusal: Refusal) -> Reason:
         run = refusal.earlier.attempt.key.run
         if refusal.setting:
-            return Why.OTHER_WEIGHTS(run=run, setting=refusal.setting, what=self._remedy(refusal, sites))
+            return Why.OTHER_WEIGHTS(run=run, setting=refusal.setting, what=self._remedy(refusal))
         if not trains_model(self._attempt):  # the rules for statistics name their own remedies
             return Why.NO_STATISTIC_ACCEPTED(why=read(refusal.detail))
-        return Why.NO_SUM_ACCEPTED(run=run, clients=listed(refusal.revealed), what=self._remedy(refusal, sites))
+        return Why.NO_SUM_ACCEPTED(run=run, clients=listed(refusal.revealed), what=self._remedy(refusal))
 
-    def _remedy(self, refusal: Refusal, sites: Sequence[str]) -> Reason:
-        """Return how these sites get past an earlier sum. A version that it names is one that they can train from."""
+    def _remedy(self, refusal: Refusal) -> Reason:
         if refusal.is_demanded:
             return Why.END_WAITING(clients=listed(refusal.revealed))
-        earlier = refusal.earlier
-        what = remedy_for_same_sites(self._attempt, earlier) if refusal.setting else remedy(self._attempt, earlier)
-        if what.code is not Why.USE_OTHER_MODEL:
-            return what
-
-        # Other runs may have continued from that run's newest version, again with the missing site.
-        run = earlier.attempt.key.run
-        for _ in range(MAX_CONTINUATIONS):
-            newest = next(iter(self._store.runs.versions(run, most=1)), None)
-            if newest is None:  # the run was deleted
-                break
-            continuation = replace(self._attempt, key=NEW_RUN, base=newest.sha256)
-            conflict = CohortDraw(self._store, continuation).conflict(sites)
-            if conflict and conflict.is_demanded:
-                return Why.END_WAITING(clients=listed(conflict.revealed))
-            if conflict is None or conflict.earlier.attempt.key.run == run:
-                break
-            run = conflict.earlier.attempt.key.run
-        return Why.USE_OTHER_MODEL(run=run)
+        return self._earlier.remedy(refusal.earlier)
 
     def _refusal(self, cohort: Cohort) -> Refusal | None:
         """Return why the sums of a cohort's groups must not be unmasked; None if they may."""

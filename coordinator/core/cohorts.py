@@ -72,6 +72,10 @@ class Candidates:
         working = (site for site in self._sites if not why_absent(site) and not site.availability.site)
         return [site.name for site in working if site.name in checking]
 
+    def usual_sites(self) -> list[str]:
+        """Return the sites that would train if no earlier sum were in the way."""
+        return self._draw.usual_sites(self.ready) or self._draw.usual_sites(sorted([*self.ready, *self.later]))
+
     def cohort(self, *, ready_only: bool = False) -> Cohort | Reason:
         """Return a cohort of ready sites, or else one that includes sites that work later; or why there is none."""
         if with_late_updates := draw_with_late_updates(self._store, self._attempt, self.ready, self._possible):

@@ -1,8 +1,8 @@
 """Prevents differencing attacks: refuses to unmask a sum that, with earlier sums, would reveal a site's update.
 
-Secure aggregation reveals only the sum of a cohort's updates. But a site that trains from the same model twice sends
-nearly the same update, even with another seed. So sums from the same model can be subtracted. Suppose that these runs
-of one task start from the same model, at the sites a to g:
+Secure aggregation reveals only the sum of a cohort's updates. But a site that trains twice from the same model and seed
+sends the same update, so such sums can be subtracted. Suppose that these runs of one task have the same model and seed,
+at the sites a to g:
 
     run   cohort of round 1   decision
     1     a b c d e f g       allowed
@@ -21,6 +21,9 @@ The two refusals come from different checks:
 
 Statistics, such as counts, are checked in the same way, against the task's earlier sums of the same algorithm. Sums
 that weigh the sites differently are refused like sum 2.
+
+A run that would be refused in round 1 gets another seed instead (`new_seed`). That doesn't help if a site is *strict*:
+then all sums from the same model count.
 """
 
 from __future__ import annotations
@@ -42,13 +45,15 @@ from murmur.privacy.sum_history import (
     why_statistic_reveals,
 )
 from murmur.protocol.errors import PrivacyRefusal
-from murmur.protocol.messages import Assignment, Kind
+from murmur.protocol.features import SAME_UPDATES
+from murmur.protocol.messages import WAITING, Assignment, Kind
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.totals_answers import known_to_coordinator
 
 from ..store import Store
 from ..store.attempts import Attempt
+from ..store.sites import Site
 from ..store.unmasked_sums import MAX_CACHED_ATTEMPTS, UnmaskedSum
 from .awaited_sites import AwaitedSites
 from .first_model import preliminary_assignment
@@ -76,15 +81,16 @@ class Refusal(NamedTuple):
 class EarlierSums:
     """A snapshot of the unmasked sums that could be subtracted from an attempt's sum.
 
-    A run's first round must also respect sums that are still to come. Suppose that a, b, c and d made version 5 of run
-    A, which is about to train round 6. If run B started from that version with only a, b and c and finished first, A's
-    round would reveal d and be refused. So the cohort of A's round 5 counts as the expected one of its round 6.
+    With a strict site, a run's first round must also respect sums that are still to come. Suppose that a, b, c and d
+    made version 5 of run A, which is about to train round 6. If run B started from that version with only a, b and c
+    and finished first, A's round would be refused. So the cohort of A's round 5 counts as that of its round 6.
 
     Attributes:
         all: The earlier sums, newest first, followed by the expected ones. It is empty without masks, and for a study's
             analysis, whose sites are fixed by the study's release.
         of_this_round: The sums of earlier attempts at the same round.
         awaited: The sites that the run must wait for.
+        strict_sites: Those that compare all sums from the same model: by their policy, or because their agent is old.
     """
 
     def __init__(self, store: Store, attempt: Attempt) -> None:
@@ -96,10 +102,29 @@ class EarlierSums:
         is_analysis = attempt.recipe.run_kind is RunKind.ANALYSIS
         if is_masked and not is_analysis:
             self.all = store.rounds.unmasked_sums.like(attempt)
-            if attempt.kind == Kind.TRAIN and attempt.key.round == 1 and trains_model(attempt):
+        if is_masked and attempt.kind == Kind.TRAIN and trains_model(attempt):
+            if attempt.key.round == 1:
                 self.all += store.rounds.unmasked_sums.before_open_rounds(attempt)
+            if self.all and not self.strict_sites:
+                self.all = [earlier for earlier in self.all if _has_same_updates(earlier.attempt, attempt)]
         self.of_this_round = [earlier for earlier in self.all if _is_same_round(earlier.attempt, attempt)]
         self.awaited = AwaitedSites(store, attempt)
+
+    @cached_property
+    def strict_sites(self) -> list[str]:
+        sites = (site for site in self._store.sites.all() if self._attempt.recipe.task in site.tasks)
+        members = set[str]().union(*(earlier.members for earlier in self.all))
+        former = self._store.clients.all_with_feature(WAITING) & members  # they may have left since
+        return sorted(former | {site.name for site in sites if _is_strict(site)})
+
+    @property
+    def yield_to_new_seed(self) -> bool:
+        """Whether there are any, and none of them would count if the run had another seed."""
+        attempt = self._attempt
+        is_first_training = attempt.key.round == 1 and attempt.kind == Kind.TRAIN and trains_model(attempt)
+        if not is_first_training or not self.all or self.of_this_round:
+            return False
+        return not self.strict_sites and not self.awaited.last_sums
 
     def refusal(self, *groups: Collection[str]) -> Refusal | None:
         """Return why the attempt's sums must not be unmasked; None if they may.
@@ -122,6 +147,21 @@ class EarlierSums:
         if trains_model(self._attempt):
             return self._refusal_of_combined_versions(new_sums)
         return self._refusal_of_combined_statistics(new_sums)
+
+    def remedy(self, earlier: UnmaskedSum | None = None) -> Reason:
+        """Return what the user can do if the attempt's sum conflicts with an earlier one, which may be unknown."""
+        attempt = self._attempt
+        key = attempt.key
+        if not trains_model(attempt):
+            return Why.USE_EARLIER_RESULT()
+        if attempt.kind == Kind.EVALUATE:  # no setting changes what a site measures
+            return Why.SKIP_MEASURING()
+        if earlier and earlier.attempt.base != attempt.base:  # an expected sum
+            return Why.STOP_OTHER_RUN(run=earlier.attempt.key.run)
+        is_own_sum = earlier is not None and earlier.attempt.key.run == key.run
+        if self.strict_sites and (key.round == 1 or not is_own_sum):
+            return Why.END_STRICTNESS(clients=", ".join(self.strict_sites))
+        return Why.CONTINUE_FROM(version=f"{key.run}@{key.round - 1}") if key.round > 1 else Why.USE_NEW_SEED()
 
     def refusal_of_weights(self, clients: Collection[str], examples: int | None = None) -> Refusal | None:
         """Return a refusal if an earlier sum has weighted one of these clients differently.
@@ -165,7 +205,7 @@ class EarlierSums:
             known_sums: The earlier sums that the site was in, newest first.
             agreed: The sites whose totals may be revealed according to its policy.
         """
-        history = SumHistory(totals_agreed=agreed)
+        history = SumHistory(totals_agreed=agreed, is_strict=True)  # `all` only has the sums that count
         for earlier in reversed(known_sums):
             history.add(_entries_of(earlier))
 
@@ -240,33 +280,12 @@ def trains_model(attempt: Attempt) -> bool:
     return custom is None or not custom.is_statistic
 
 
-def remedy(attempt: Attempt, earlier: UnmaskedSum | None = None) -> Reason:
-    """Return what the user can do if a run can't get the cohort that an earlier sum requires.
-
-    For example, if g has left for good, run 2 above can start from another model. `earlier` is None if the coordinator
-    does not know the conflicting sum.
-    """
-    key = attempt.key
-    if attempt.kind == Kind.EVALUATE:  # no setting changes what a site measures
-        return Why.SKIP_MEASURING()
-    if earlier and earlier.attempt.base != attempt.base:  # an expected sum: see `EarlierSums`
-        return Why.STOP_OTHER_RUN(run=earlier.attempt.key.run)
-    if earlier and _is_version_of_other_run(earlier, attempt):
-        return Why.USE_OTHER_MODEL(run=earlier.attempt.key.run)
-    if key.round > 1:
-        return Why.CONTINUE_FROM(version=f"{key.run}@{key.round - 1}")
-    if earlier and earlier.attempt.key.round > 1:  # no run has started from this model yet
-        return Why.USE_NEW_SEED()
-    return Why.USE_NEW_MODEL()
+def _is_strict(site: Site) -> bool:
+    return WAITING in site.capabilities or (site.online and SAME_UPDATES not in site.capabilities)
 
 
-def remedy_for_same_sites(attempt: Attempt, earlier: UnmaskedSum | None) -> Reason:
-    """Return what the user can do if other weights or rows forbid a sum. Another seed would not help."""
-    if not trains_model(attempt):
-        return Why.USE_EARLIER_RESULT()
-    if earlier and (earlier.attempt.base != attempt.base or _is_version_of_other_run(earlier, attempt)):
-        return remedy(attempt, earlier)
-    return Why.USE_NEW_MODEL()
+def _has_same_updates(first: Attempt, second: Attempt) -> bool:
+    return (first.base, first.recipe.seed) == (second.base, second.recipe.seed)
 
 
 def _refusal_for(sites: Collection[str], sums: Sequence[UnmaskedSum]) -> Refusal:

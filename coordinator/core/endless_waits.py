@@ -14,6 +14,7 @@ from ..store.attempts import Attempt
 from ..store.run_steps import first_round_kind
 from ..store.sites import Site
 from .cohort_draw import NEW_RUN, CohortDraw, listed
+from .earlier_sums import EarlierSums
 from .first_model import Start
 from .rounds import State
 
@@ -28,6 +29,8 @@ def refuse_endless_run(store: Store, start: Start) -> None:
     why = why_named_are_too_few(store, attempt, draw.needed)
     if why:
         raise OperatorError(why, key="cohort.clients")
+    if EarlierSums(store, attempt).yield_to_new_seed:
+        return
     if why := draw.why_never([site.name for site in sites_for(store, start)]):
         raise OperatorError(why, reason_data=why.data)
 

@@ -7,7 +7,7 @@ from murmur.protocol.reasons import Reason, Why, read
 from ..store import Store
 from ..store.attempts import Attempt
 from .cohort_draw import listed
-from .earlier_sums import EarlierSums, remedy_for_same_sites
+from .earlier_sums import EarlierSums
 
 
 def why_script_must_change(attempt: Attempt) -> Reason | None:
@@ -29,8 +29,9 @@ def why_refused_for_data(store: Store, attempt: Attempt) -> Reason | None:
 
     first = next(iter(refusals.values()))
     run = first.values["run"]
-    sums_of_run = (earlier for earlier in EarlierSums(store, attempt).all if earlier.attempt.key.run == run)
-    what = remedy_for_same_sites(attempt, next(sums_of_run, None))
+    earlier_sums = EarlierSums(store, attempt)
+    sums_of_run = (earlier for earlier in earlier_sums.all if earlier.attempt.key.run == run)
+    what = earlier_sums.remedy(next(sums_of_run, None))
     if first.code is Why.WEIGHTS_DIFFER:
         return Why.OTHER_WEIGHTS(run=run, setting=first.values["setting"], what=what)
 

@@ -28,6 +28,8 @@ from ..store import Store
 from .evaluation_sites import EvaluationSites
 from .model_registry import lineage, require_not_withheld
 
+MAX_EARLIER_RUNS = 100  # that continue each other
+
 
 def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
     """Turn a request for an evaluation into a run.
@@ -81,8 +83,10 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
     names_other_task = origin is not None and task_origin is None
     needs_training_code = not request.any_code and not names_other_task
     sites_keep_code = all(has_run_code(info_by_site[site]) for site in question.cohort)
+    versions = (origin, other_origin) if request.against else (origin,)
+    if sites_keep_code:
+        question = question.model_copy(update={"runs": tuple(_runs_behind(store, version) for version in versions)})
     if needs_training_code and sites_keep_code:
-        versions = (origin, other_origin) if request.against else (origin,)
         trainings = tuple(version and _training_of(store, version) for version in versions)
         question = question.model_copy(update={"trainings": trainings, "other_options": ()})
         recipe.pop("args", None)
@@ -132,6 +136,16 @@ def _training_code(version: LineageView | None) -> TrainingCode | None:
     if version is None or not version.site_code:
         return None
     return TrainingCode(usual=version.site_code, by_site=version.other_site_code)
+
+
+def _runs_behind(store: Store, lineage: LineageView | None) -> tuple[str, ...]:
+    """Return the runs that have trained a version's weights, the newest first."""
+    runs: dict[str, bool] = {}  # whether each has trained
+    version = lineage.version if lineage else None
+    while version and version.run not in runs and len(runs) < MAX_EARLIER_RUNS:
+        runs[version.run] = version.n > 0
+        version = store.registry.origin(version.run, version.n).version
+    return tuple(run for run, has_trained in runs.items() if has_trained)
 
 
 def _training_of(store: Store, version: LineageView) -> Training:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from dataclasses import replace
 from typing import NamedTuple
 
 from murmur.aggregation.algorithm.installed import digest
@@ -36,7 +35,6 @@ from ..core.aggregation_worker import Installed, check_flower_in_new_process
 from ..core.assigning import able_creators, may_compare
 from ..core.endless_waits import refuse_endless_run
 from ..core.first_model import Start, algorithm_file, prepare
-from ..core.new_first_model import new_first_model
 from ..core.wakeups import Hub
 from ..store import Store
 from ..store.preparations import Progress, Stage
@@ -53,7 +51,6 @@ class _NewRun(NamedTuple):
     start: Start
     provenance: Provenance
     progress: Progress
-    is_random: bool
     why_replaced: str
 
 
@@ -171,8 +168,7 @@ class Starting(Studies):
         """Start a run, and return its id.
 
         If a recipe without a seed would repeat an earlier masked run or its first model, it gets a new seed, because
-        sites refuse a second sum of nearly the same updates with other clients. For the same reason, a random first
-        model is replaced if the sites that are present can't train from it.
+        sites refuse a second sum of nearly the same updates with other clients.
 
         Args:
             recipe: The run's settings.
@@ -181,7 +177,7 @@ class Starting(Studies):
             owner: The id of that account.
             code: The SHA-256 of the task's file that created the model, for its lineage; empty if unknown.
             key: An idempotency key of random hex digits. Repeated calls with the same key return the same run.
-            is_random: Whether the uploaded model has only random weights, so that others would do as well.
+            is_random: As `is_from_code`, from programs of earlier releases.
             profile: What the task brings, if the caller has loaded it.
             clone_of: The id of the run whose recipe this is, apart from the user's changes.
             values: What the caller knows about shared values that the model lacks.
@@ -198,9 +194,7 @@ class Starting(Studies):
         if key and self._store.runs.has(run_id):
             return run_id
 
-        run = self._check_new_run(
-            recipe, sha256, is_random=is_random, profile=profile, clone_of=clone_of, values=values
-        )
+        run = self._check_new_run(recipe, sha256, profile=profile, clone_of=clone_of, values=values)
         start = Start(recipe=run.start.recipe, sha256="", bytes=0) if run.progress.model else run.start
         self._store.runs.start(
             run_id,
@@ -213,7 +207,7 @@ class Starting(Studies):
             state=start.state,
             plan=start.plan,
             provenance=run.provenance,
-            is_random=run.is_random,
+            is_random=is_random,
             is_from_code=is_from_code,
             why_replaced=run.why_replaced,
             progress=run.progress,
@@ -228,7 +222,6 @@ class Starting(Studies):
         recipe: Recipe,
         sha256: str | None,
         *,
-        is_random: bool = False,
         profile: TaskProfile | None = None,
         clone_of: str = "",
         values: ValuesRequest | None = None,
@@ -262,13 +255,7 @@ class Starting(Studies):
             Resolved(recipe, provenance).with_warnings(*warnings_about_budget(shared_values, recipe.dp)).provenance
         )
 
-        # A site's first model would lack the values, and a script's is the same for every seed.
-        is_replaceable = (is_random or not sha256) and not (shared_values or progress.model or is_script)
-        replacement = new_first_model(self._store, self._with_expected_model(start)) if is_replaceable else None
-        if replacement:
-            start = self._prepare(recipe.model_copy(update={"seed": replacement.seed}), None)
-
-        refuse_endless_run(self._store, start if progress.model else self._with_expected_model(start))
+        refuse_endless_run(self._store, start)
         has_weights = bool(progress.model or (sha256 and start.sha256))
         if has_weights and run_settings.asks_sites(Resolved(recipe, provenance), self._store.clients.all(), original):
             progress = progress.with_changes(model=progress.model or sha256).with_terms(has_weights=True)
@@ -276,7 +263,7 @@ class Starting(Studies):
                 progress = progress.with_changes(stage=Stage.FINAL, keeps_values=True).with_terms(values=shared_values)
         elif start.sha256 and recipe.awaits_count:
             progress = Progress(stage=Stage.FINAL).with_terms(values=shared_values, has_model=True)
-        return _NewRun(start, provenance, progress, is_replaceable, replacement.why if replacement else why_new_seed)
+        return _NewRun(start, provenance, progress, why_new_seed)
 
     def _values_of_sample(self, original: RunView, clone: Recipe) -> ValuesRequest | None:
         """Return the shared values that a run's starter has given, for a clone with the same code. Sites can't."""
@@ -306,16 +293,6 @@ class Starting(Studies):
             seed = new_seed()
             return recipe.model_copy(update={"seed": seed}), Why.NEW_SEED(seed=seed)
         return recipe, ""
-
-    def _with_expected_model(self, start: Start) -> Start:
-        """Return a start with the first model that a site will create, if an earlier run shows which that is."""
-        if start.sha256 or start.recipe.strategy.custom:
-            return start
-        task = start.recipe.task
-        sites = [site for site in self._store.clients.all() if site.state == "active"]
-        codes = {site.info.get("code", {}).get(task, "") for site in sites if task in site.info.get("tasks", ())}
-        sha256, size = self._store.runs.created_model(start.recipe, codes)
-        return replace(start, sha256=sha256, bytes=size)
 
     def _initialize_algorithm(self, recipe: Recipe, sha256: str) -> Start:
         """Return the initial state of the recipe's custom algorithm. Raises OperatorError if the algorithm fails."""

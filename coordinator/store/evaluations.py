@@ -128,11 +128,14 @@ def _evaluation_of(row: Row[Any]) -> Evaluation:
     findings = row.findings or {}
     run_fields = {"run": row.id, "state": row.state, "created_at": utc(row.created_at)}
     task_options = row.recipe.get("task_options", {})
+    test_rows: dict[str, str] = (row.task_code or {}).get("test_rows", {})
     of_task = {
         "classes": class_names(task_options),
         "task_options": task_options,
         "code": task_fields(row.task_code)["code"],
         "other_code": _sites_with_other_code(Question.model_validate(question), row.task_code),
+        "without_trained": sorted(site for site, state in test_rows.items() if state == "left_out"),
+        "may_test_trained": sorted(site for site, state in test_rows.items() if state == "unknown"),
     }
     return Evaluation.model_validate(question | findings | run_fields | of_task)
 

@@ -11,7 +11,7 @@ from sqlalchemy import ColumnElement, Connection, select, update
 
 from murmur.protocol.data_names import FoundNames, name_differences
 from murmur.protocol.evaluation.question import evaluation_question
-from murmur.protocol.features import TASK_TERMS
+from murmur.protocol.features import TASK_TERMS, has_run_code
 from murmur.protocol.offers import OPEN
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.reasons import Reason, Why
@@ -30,6 +30,7 @@ from .tables import client, run
 # "code_ran" says that a site has reported running "code". "code_changes" has what sites ran instead, as `CodeChange`.
 # "without_offer" has the sites that can't run the run's offered code or take its arguments, each with the reason.
 # "model_is_random", "model_is_from_code" and "why_model_replaced" are about the first model, as in `RunView`.
+# "test_rows" has that of `RanWith` for the sites of an evaluation.
 _NOTHING_RECORDED: dict[str, Any] = {"code": "", "other_code": {}}
 
 
@@ -60,6 +61,8 @@ class RunSites:
             recorded, test_only = connection.execute(query).one()
             recorded = recorded or _NOTHING_RECORDED
             comparison = _compare_code(connection, recipe, candidates, recorded["code"])
+            if recorded.get("code_ran"):
+                comparison = _without_keepers(connection, comparison)
 
         if record and _with_comparison(recorded, comparison) != recorded:
             with self._db.write() as transaction:
@@ -101,6 +104,8 @@ class RunSites:
             task_code = _lock_task_code(transaction, run_id)
             of_run = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one().get("args", ())
             changed = with_report(task_code, name, report, of_run)
+            if report.test_rows:
+                changed["test_rows"] = task_code.get("test_rows", {}) | {name: report.test_rows}
             transaction.execute(update(run).where(run.c.id == run_id).values(task_code=changed))
 
     def record_columns(self, run_id: str, recipe: Recipe) -> None:
@@ -165,6 +170,11 @@ def note_first_model(
     """Record where a new run's first model comes from, and why it or its seed replaces another, if it does."""
     origin = {"model_is_random": is_random, "model_is_from_code": is_from_code}
     task_code = _NOTHING_RECORDED | origin | {"why_model_replaced": str(why_replaced)}
+    transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+
+
+def note_other_seed(transaction: Transaction, run_id: str, why: str) -> None:
+    task_code = _lock_task_code(transaction, run_id) | {"why_model_replaced": str(why)}
     transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
 
 
@@ -235,6 +245,17 @@ class _CodeComparison(NamedTuple):
     differing: dict[str, str]  # the hash of each site that has other code, including the unfit ones
     unfit: dict[str, str]  # the hash of each site that can't take part
     without_offer: dict[str, Reason]  # the sites that can't take part for a reason that concerns offers or arguments
+
+
+def _without_keepers(connection: Connection, comparison: _CodeComparison) -> _CodeComparison:
+    """Leave out the sites that keep old code. They may still run the run's, and report if they don't."""
+    tolerated = comparison.differing.keys() - comparison.unfit.keys()
+    if not tolerated:
+        return comparison
+    infos = connection.execute(select(client.c.id, client.c.info).where(client.c.id.in_(tolerated)))
+    keepers = {name for name, info in infos if has_run_code(info)}
+    differing = {name: code for name, code in comparison.differing.items() if name not in keepers}
+    return comparison._replace(differing=differing)
 
 
 def _online_candidates(recipe: Recipe, now: float) -> list[ColumnElement[bool]]:

@@ -97,7 +97,7 @@ class Sites:
                 contact=row.contact or "",
                 online=bool(row.online),
                 tasks=row.info.get("tasks", ()),
-                capabilities=row.info.get("knows", ()),
+                capabilities=(*row.info.get("knows", ()), *row.info.get("features", ())),
                 suspended_by=row.suspended_by,
                 availability=_availability_of(row),
                 public_key=row.public_key,

@@ -204,9 +204,21 @@ class Schedule:
         return self._batches_from(*divmod(self.skipped + self.done, self.steps_per_pass))
 
     def _batches_from(self, first_epoch: int, first_batch: int) -> Iterator[Tensor]:
-        yield from self._merge_single_example(self._sampler.batches(first_epoch, first_batch))
+        yield from self._batches_of(first_epoch, first_batch)
         for epoch in count(first_epoch + 1):
-            yield from self._merge_single_example(self._sampler.batches(epoch))
+            yield from self._batches_of(epoch)
+
+    def _batches_of(self, epoch: int, first_batch: int = 0) -> Iterator[Tensor]:
+        batches = self._merge_single_example(self._sampler.batches(epoch, first_batch))
+        for number, batch in enumerate(batches, first_batch + 1):
+            is_short = number == self._sampler.steps and len(batch) < self.job.min_rows
+            yield self._filled(batch, epoch) if is_short else batch
+
+    def _filled(self, last_batch: Tensor, epoch: int) -> Tensor:
+        """Fill a batch with rows of the epoch's first. Alone, its few rows would count many times more than others."""
+        if isinstance(self._sampler, InOrder):  # a stream can't go back
+            return last_batch
+        return torch.cat([last_batch, next(self._sampler.batches(epoch))[len(last_batch) :]])
 
     def _rank_step(self, batch: Tensor) -> RankStep:
         """Divide this rank's part of a batch into micro-batches, each from one data set."""

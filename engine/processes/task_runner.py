@@ -18,12 +18,12 @@ from murmur.protocol.task_references import names_script
 from ..compute.devices import CPU
 from ..compute.ranks import Ranks
 from ..compute.watchdog import watchdog
-from ..data.row_sketches import sketch_dataset
 from ..inspect.extra_calls import count_training_examples
 from ..inspect.profile import profile_of
 from ..inspect.written_settings import site_report, whole_report
+from ..left_out_rows import leave_out
 from ..local.passes import pace_of
-from ..model.first_model import MayBePrivate, create_first_model
+from ..model.files import initial_model
 from ..session import Session
 from ..shared.tasks import sharer_of
 from ..task.job import Job, JobProgress, Result
@@ -57,15 +57,22 @@ class TaskRunner:
         if not names_script(reference):
             ranks.start_device()
         discard_bytecode(reference)
-        self._task = load_task(reference, options, shared)
+        self._ranks = ranks
+        self._load_task = partial(load_task, reference, options, shared)
+        self._start_task(left_out=())
+
+    def _start_task(self, left_out: tuple[int, ...]) -> None:
+        """Create the task, which does without these training rows."""
+        ranks = self._ranks
+        self._left_out = left_out
+        self._task = self._load_task()
+        leave_out(self._task, left_out)
         if is_script(self._task):
+            code = self._code.partition(":")[0] if names_script(self._reference) else ""
             self._task.show_output()
-            self._task.serve_rank(
-                gpu=ranks.device.index, code=self._code.partition(":")[0] if names_script(reference) else ""
-            )
+            self._task.serve_rank(gpu=ranks.device.index, code=code)
             ranks = replace(ranks, device=CPU)  # a second context on the GPU would cost memory, or exclude the script's
         self._session = Session(ranks, enforce=True)  # refuses data that violates the task's contract
-        self._sketch: RowSketch | None = None
 
     def run(self, job: Job, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Result:
         """Run a job, and return its result with the name of the code. Raises Cancelled if `stop` returns True."""
@@ -80,6 +87,9 @@ class TaskRunner:
 
     def _run(self, job: Job, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Result:
         imported_before = sibling_files(self._reference)
+        if job.left_out != self._left_out:
+            self._end_task()
+            self._start_task(job.left_out)
         if is_script(self._task) and not prepared_run(job.run):  # the run's own start computes its values
             self._task.rehearse(job.run_kind is not RunKind.TRAINING)
             self._task.compare_weights(job.prepares and job.may_compare)
@@ -90,23 +100,22 @@ class TaskRunner:
         else:
             result = run_job(self._task, job, session=self._session, report=report, stop=stop)
             if self._rank == 0 and _adds_training_data(job, result):
-                result = replace(result, rows=self._sketch_rows(result.examples).model_dump_json())
+                result = replace(result, rows=self._sketch_rows(job, result.examples).model_dump_json())
 
         # A module that the job imported first is of the files as they are now.
         if sibling_files(self._reference) - imported_before and task_code(self._reference) != self._code:
             raise OperatorError(CODE_HAS_CHANGED).without_data()
         return replace(result, code=self._code, findings=tuple(self._session.findings.findings))
 
-    def _sketch_rows(self, examples: int) -> RowSketch:
-        """Return the sketch of the training data, which is computed once each time that the data is read."""
-        if is_script(self._task):  # each start of it reads the data again
-            return self._task.sketch_rows()
+    def _end_task(self) -> None:
+        if is_script(self._task):
+            self._task.close()
+        self._session.release_model()
+
+    def _sketch_rows(self, job: Job, examples: int) -> RowSketch:
         if kind_of(self._task) is TaskKind.WORKER:  # it reads its data itself
             return RowSketch(rows=examples)
-
-        if self._sketch is None or self._sketch.rows != examples:
-            self._sketch = sketch_dataset(self._session.data("train"), examples)
-        return self._sketch
+        return RowSketch.of_hashes(self._session.loaded.rows("train", job.row_key))
 
     def _prepare(self, job: Job) -> Result:
         """Count the training examples, or write a run's first model. Say what the agent needs before it sends that."""
@@ -117,6 +126,8 @@ class TaskRunner:
                 return replace(result, examples=self._count_examples(job))
             self._read_data(job)
             needs_comparison = self._write_first_model(job)
+            if needs_comparison:
+                job.require_comparison()
         except ValuesMissing:
             if not job.may_lack_values:
                 raise
@@ -152,16 +163,8 @@ class TaskRunner:
                 self._task.model()
             return False
 
-        weights_are_public = getattr(self._task, "public_weights", False) is True
-        create = partial(create_first_model, self._task, job.seed, job.update)
-        try:
-            create(random_only=job.random_only and not weights_are_public)
-        except MayBePrivate:
-            if not job.may_compare:
-                raise
-            create(random_only=False)
-            return True
-        return False
+        initial_model(self._task, job.seed, job.update)
+        return job.must_compare and getattr(self._task, "public_weights", False) is not True
 
     def _with_reports(self, result: Result, job: Job) -> Result:
         """Add the task's own settings, if they are known. All ranks do this, because its code may wait for them."""

@@ -35,6 +35,7 @@ class Command:
         expected: The values that its parser must find among the `arguments`, by name.
         folder: Where it runs; None for the current folder.
         share: The part of its training data that it gets; None for all.
+        left_out: The places of the rows in that part which it does without.
         plan: Where it has the data that is divided, as an earlier start has found; None to guess.
         as_torchrun: Whether it needs torchrun's environment variables, also in a single process.
         shows_output: Whether what it prints is passed on.
@@ -55,6 +56,7 @@ class Command:
     expected: dict[str, Value] = field(default_factory=dict[str, Value])
     folder: Path | None = None
     share: Share | None = None
+    left_out: tuple[int, ...] = ()
     plan: tuple[Any, ...] | None = None
     as_torchrun: bool = False
     shows_output: bool = False
@@ -121,6 +123,7 @@ class Trained(NamedTuple):
         passes: How often an epoch has passed over the data in this round.
         effective_steps: As in `LocalOutcome`.
         unsent: The buffers that its update lacks. The engine checks that they have not changed.
+        rows: As `Result.round_rows`.
     """
 
     steps: int
@@ -129,6 +132,7 @@ class Trained(NamedTuple):
     passes: float
     effective_steps: float
     unsent: dict[str, torch.Tensor]
+    rows: int
 
 
 def pace_fields(pace: Pace | None) -> tuple[Any, ...] | None:

@@ -203,6 +203,7 @@ class Rounds:
         for name, values in trained.unsent.items():
             context.model.get_buffer(name).copy_(values)
         context.controls = LocalOutcome(effective_steps=trained.effective_steps)
+        context.round_rows = trained.rows
         reporter.steps = max(1, trained.steps)
         context.report(trained.steps, trained.mean_loss, examples=round(trained.losses / trained.passes))
 

@@ -21,7 +21,7 @@ from murmur.protocol.recipes.own_settings import extended_length, fit_loop
 from murmur.protocol.recipes.pace import Pace
 from murmur.protocol.recipes.profile import OwnLoop
 from murmur.protocol.recipes.training import Train
-from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.row_hashes import Rows
 from murmur.protocol.system.memory import peak_bytes_of
 from murmur.protocol.task_references import ARGS_OPTION, FOLDER_OPTION
 
@@ -154,6 +154,9 @@ class Script:
     def take_share(self, place: int, sites: int) -> None:
         self._change(share=Share(place, sites))
 
+    def leave_out(self, places: Sequence[int]) -> None:
+        self._change(left_out=tuple(places))
+
     def show_output(self) -> None:
         self._change(shows_output=True)
 
@@ -224,8 +227,9 @@ class Script:
         kind, predicted, actual = self._rounds.started().ask("predict", weights=sent_tensors(model))
         return Predictions(kind, predicted.numpy(), actual.numpy(), people=np.arange(len(actual)))
 
-    def sketch_rows(self) -> RowSketch:
-        return RowSketch(**self._rounds.started().ask("sketch_rows"))
+    def hash_rows(self, split: str, key: str) -> Rows:
+        examples, content = self._rounds.started().ask("hash_rows", split=split, key=key)
+        return Rows(examples, content.numpy().tobytes())
 
     def export_onnx(self, model: nn.Module, to: Path, facts: dict[str, str]) -> dict[str, Any]:
         """Write the script's model with these weights as ONNX, and return the figures of `OnnxFile`."""

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from murmur.protocol.errors import MurmurError
+from murmur.protocol.errors import MurmurError, NotAllowed
 from murmur.protocol.methods import METHODS, Algorithm, Method
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.timetable import Place, Timetable
@@ -21,7 +21,8 @@ if TYPE_CHECKING:  # imports numpy, which the agent avoids until it has work
 
 HeldUpdate = Mapping[str, Any]  # an update's tensors by name, as flat numpy arrays in the order of its file
 Update = Path | HeldUpdate
-_OPTIONAL_PATHS = ("checkpoint", "own", "controls", "predictions")
+INPUT_FILES = ("own", "controls", "predictions", "trained_rows", "trained_rows_against")  # besides the model
+_OPTIONAL_PATHS = ("checkpoint", *INPUT_FILES)
 
 
 class Cancelled(MurmurError):
@@ -74,8 +75,8 @@ class Job:
         round_lr: The assignment's `train.lr`, once a task's own rate may have replaced it; otherwise 0.
         custom: The run's custom algorithm, if it runs at sites.
         code: That algorithm's object, or the path of the site's file for it.
-        random_only: Whether "create" refuses a model with loaded or computed weights.
-        may_compare: Whether it marks such a model instead, because the sites can compare theirs.
+        must_compare: Whether the model of "create" may only leave the site if the other sites have the same.
+        may_compare: Whether the sites can compare theirs.
         shared: The values of `murmur.shared` for "create" and "count"; None if the coordinator is too old for that.
         may_lack_values: Whether these jobs report missing values instead of failing, because the run can get more.
         run: The run's id, at a real site. The first job of each run loads the task and its data again.
@@ -83,6 +84,12 @@ class Job:
         task_options: The recipe's `code_options`, with which a trainer creates the task.
         only_predicts: Whether an evaluation only writes to `update` what its second model predicts.
         predictions: The file of such a job, if that model needs other code than the first.
+        min_rows: In a masked training, the fewest rows that may have a step or a round to themselves; otherwise 0.
+        row_key: At a real site, the key of its rows' hashes, in hex.
+        left_out: The places of the training rows that the run does without.
+        rows_digest: That of the other rows. If the job finds different ones, it lists them instead of training.
+        trained_rows: In an evaluation, the file with the rows that have trained its model at this site.
+        trained_rows_against: The same for its second model.
         disclosure: For evaluations, scans and analyses, the policy's limits, and what the site lets results reveal.
         secret: At a real site, 64 hex digits that replace `seed` for code that trains by itself. The same job has the
             same secret, and no other job has.
@@ -116,7 +123,7 @@ class Job:
     round_lr: float = 0.0
     custom: CustomAlgorithm | None = None
     code: Any = None
-    random_only: bool = True
+    must_compare: bool = True
     may_compare: bool = False
     shared: str | None = field(default=None, repr=False)
     may_lack_values: bool = False
@@ -125,6 +132,12 @@ class Job:
     task_options: Mapping[str, Any] = field(default_factory=dict[str, Any])
     only_predicts: bool = False
     predictions: Path | None = None
+    min_rows: int = 0
+    row_key: str = field(default="", repr=False)
+    left_out: tuple[int, ...] = ()
+    rows_digest: str = ""
+    trained_rows: Path | None = None
+    trained_rows_against: Path | None = None
     disclosure: Mapping[str, int] = field(default_factory=dict[str, int])
     secret: str = field(default="", repr=False)
 
@@ -154,6 +167,14 @@ class Job:
     def own_after(self) -> Path:
         """Where to write the client's new local state."""
         return self.update.with_name("own")
+
+    def require_comparison(self) -> None:
+        """Raise NotAllowed unless the sites can compare their first models."""
+        if not self.may_compare:
+            raise NotAllowed(
+                "a first model may contain data, and too few sites can compare theirs. Start the run with --task, "
+                "--offer or --init, or ask the site to set create_models = true in its policy"
+            ).without_data()
 
     def with_absolute_paths(self) -> Job:
         """Return the job for a process with another working directory."""
@@ -186,6 +207,7 @@ class Job:
             "dp": Dp.model_validate(values["dp"]),
             "parallel": Parallel.model_validate(values["parallel"]),
             "metrics": tuple(values["metrics"]),
+            "left_out": tuple(values.get("left_out", ())),
             "custom": _parse_custom_algorithm(values["custom"]) if values.get("custom") else None,
         }
         return cls(**{**values, **parsed})
@@ -207,6 +229,10 @@ class Result:
         scores: The site's own results of an evaluation, as JSON. They stay at the site.
         contents: What an update for `murmur.shared` has, in words, for the site's record.
         rows: In a masked round, the `RowSketch` of the data behind the update, as JSON. It stays at the site.
+        has_other_rows: Whether the job has not trained, and `update` lists the rows that it has found.
+        round_rows: About how many rows its steps have had, also repeated ones; 0 if that is unknown.
+        known_test_rows: The test examples that an evaluation has left out, because they have trained a model.
+        may_know_test_rows: Whether the site can't tell if there are others.
         task_report: With a first model, the task's `TaskReport` as JSON, with what its code states.
         whole_report: The same with all that it computes. A part only leaves the site if all sites have the same.
         needs_comparison: Whether that holds for the first model too.
@@ -229,6 +255,10 @@ class Result:
     scores: str = ""
     contents: str = ""
     rows: str = ""
+    has_other_rows: bool = False
+    round_rows: int = 0
+    known_test_rows: int = 0
+    may_know_test_rows: bool = False
     task_report: str = ""
     whole_report: str = ""
     needs_comparison: bool = False

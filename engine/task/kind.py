@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, Protocol, TypeGuard
@@ -12,7 +12,7 @@ from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.model_use import ModelUse
 from murmur.protocol.recipes.pace import Pace
 from murmur.protocol.recipes.profile import OwnLoop
-from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.row_hashes import Rows
 from murmur.protocol.task_references import GROUP
 
 from .check_result import CheckResult
@@ -59,7 +59,8 @@ class ScriptTask(Task, Protocol):
     def end(self, context: Any) -> None: ...
     def predict(self, model: Any) -> Any: ...
     def export_onnx(self, model: Any, to: Path, facts: dict[str, str]) -> dict[str, Any]: ...
-    def sketch_rows(self) -> RowSketch: ...
+    def hash_rows(self, split: str, key: str) -> Rows: ...
+    def leave_out(self, places: Sequence[int]) -> None: ...
 
     def close(self) -> None: ...
 

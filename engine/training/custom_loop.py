@@ -72,6 +72,7 @@ class TrainContext:
         run: The run's id, at a real site.
         mu: The strength of FedProx's proximal term, which only a script's loop gets.
         controls: What the run's method has left after a script's training.
+        round_rows: As in `Result`, after a script's training.
     """
 
     model: nn.Module
@@ -93,6 +94,7 @@ class TrainContext:
     findings: Findings = field(default_factory=Findings)
     job: Job | None = field(default=None, repr=False)
     controls: LocalOutcome | None = field(default=None, repr=False)
+    round_rows: int = field(default=0, repr=False)
 
     @property
     def lr(self) -> float:
@@ -212,6 +214,7 @@ def run_custom_loop(
         metrics=totals,
         seconds=seconds,
         effective_steps=outcome.effective_steps,
+        round_rows=context.round_rows,
     )
 
 

@@ -7,11 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import monotonic
-from typing import get_args
 
 import numpy as np
 import torch
-from safetensors.numpy import load_file, save_file
 from torch import Tensor
 
 from murmur.aggregation.algorithm.base import Algorithm
@@ -19,7 +17,7 @@ from murmur.protocol.errors import OperatorError, PeerError
 from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.evaluation.question import MODELS, Question
-from murmur.protocol.evaluation.results import Kind
+from murmur.protocol.row_hashes import read_rows
 
 from ..model.local_state import LOCAL, read_local_state
 from ..session import Session
@@ -29,8 +27,8 @@ from ..task.task import Task
 from .custom_algorithm import EngineSite
 from .predictions import predict
 from .progress_watch import Watch
-
-_KINDS: tuple[Kind, ...] = get_args(Kind)
+from .site_rows import KnownRows, known_rows
+from .unseen_examples import Predicted, without_known_people
 
 
 def evaluation_round(
@@ -46,6 +44,7 @@ def evaluation_round(
     """
     started = monotonic()
     scores = ""
+    known = KnownRows(np.zeros(0, bool))
     session.set_task(task, job.client)
     site = EngineSite(algorithm, job, session, has_model=False)
 
@@ -54,21 +53,22 @@ def evaluation_round(
         first_file, second_file = MODELS
         without_local_parts = replace(job, own=None)  # the site's belong to the first model
 
-        def predict_second() -> Predictions:
-            file = site.before[second_file]
-            return _load_and_predict(file, question.against, task, without_local_parts, session, watch)
+        def predict_second() -> Predicted:
+            second_job = replace(without_local_parts, trained_rows=job.trained_rows_against)
+            return _load_and_predict(site.before[second_file], question.against, task, second_job, session, watch)
 
         if job.only_predicts:
             second = predict_second()
             if session.ranks.rank == 0:
-                _write_predictions(second, job.update)
+                second.write(job.update)
             return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=monotonic() - started)
 
-        predictions = [_load_and_predict(site.before[first_file], question.model, task, job, session, watch)]
+        of_models = [_load_and_predict(site.before[first_file], question.model, task, job, session, watch)]
         if question.against:
-            predictions.append(_read_predictions(job.predictions) if job.predictions else predict_second())
+            of_models.append(Predicted.read(job.predictions) if job.predictions else predict_second())
         if job.predictions or sharer_of(task):
-            _require_same_examples(predictions[0], predictions[-1])
+            _require_same_examples(of_models[0].predictions, of_models[-1].predictions)
+        predictions, known = without_known_people(of_models)
         # "people" numbers the person of each example, so that intervals count people.
         site.state = {"kind": predictions[0].kind, "people": torch.from_numpy(predictions[0].people)}
         site.state["knows_people"] = predictions[0].people_known == "all"
@@ -83,7 +83,8 @@ def evaluation_round(
     # The policy's limits on what the sums may reveal, and whether the site shares its own results.
     site.state |= job.disclosure
     site.work(examples=0)  # runs the algorithm, which writes its sums as the update and stores the state
-    return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=monotonic() - started, scores=scores)
+    result = Result(update=job.update, examples=0, steps=0, metrics={}, seconds=monotonic() - started, scores=scores)
+    return replace(result, known_test_rows=int(known.is_known.sum()), may_know_test_rows=known.may_be_more)
 
 
 def _require_same_examples(first: Predictions, second: Predictions) -> None:
@@ -96,19 +97,7 @@ def _require_same_examples(first: Predictions, second: Predictions) -> None:
         ).without_data()
 
 
-def _write_predictions(predictions: Predictions, file: Path) -> None:
-    kind = np.array([_KINDS.index(predictions.kind)])
-    arrays = {"kind": kind, "predicted": predictions.predicted, "actual": predictions.actual}
-    arrays["people"] = predictions.people
-    save_file({name: np.ascontiguousarray(array) for name, array in arrays.items()}, file)
-
-
-def _read_predictions(file: Path) -> Predictions:
-    arrays = load_file(file)
-    return Predictions(_KINDS[int(arrays["kind"][0])], arrays["predicted"], arrays["actual"], arrays["people"])
-
-
-def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: Session, watch: Watch) -> Predictions:
+def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: Session, watch: Watch) -> Predicted:
     """Load a model from the bytes of its file, and return its predictions for the site's data.
 
     Raises:
@@ -129,4 +118,10 @@ def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: 
             "the task has local parts, and this site has none for this model: evaluate the last version of a run at "
             "the sites that trained it, without --against"
         ).without_data()
-    return predict(session, job, watch)
+    predictions = predict(session, job, watch)
+
+    examples = len(predictions.people)
+    if job.trained_rows is None or session.ranks.rank:  # only the first rank's sums count
+        return Predicted(predictions, KnownRows(np.zeros(examples, bool)))
+    train, test = (session.loaded.rows(split, job.row_key) for split in ("train", "test"))
+    return Predicted(predictions, known_rows(read_rows(job.trained_rows), train, test, examples))

@@ -60,6 +60,7 @@ from .own_randomness import own_randomness
 from .progress_watch import Watch, probe_counter
 from .rank_training import train_model, training_data
 from .shared_round import shared_round
+from .site_rows import unrecorded_rows
 from .task_settings import complete_job
 from .worker import Worker
 
@@ -202,6 +203,8 @@ def _run_with_model(attempt: _Attempt) -> Result:
             return Result(update=None, examples=examples, steps=0, metrics={}, seconds=attempt.seconds)
 
         session.data("test")  # reads the training data too
+        if other_rows := unrecorded_rows(session, job):
+            return other_rows
         if job.run and job.kind == "train":  # at a real site; a simulation compares its clients before round 1
             _announce_review(session, attempt.report)
         job = attempt.job = complete_job(session, job)
@@ -272,7 +275,8 @@ def _train_by_algorithm(attempt: _Attempt, site: EngineSite) -> Result:
     metrics = _measure(attempt.session, job, site, watch)
     steps, training_metrics = site.work(examples, watch)
     metrics = {**metrics, **training_metrics}
-    return Result(update=job.update, examples=examples, steps=steps, metrics=metrics, seconds=attempt.seconds)
+    result = Result(update=job.update, examples=examples, steps=steps, metrics=metrics, seconds=attempt.seconds)
+    return replace(result, round_rows=steps * job.train.batch_size)
 
 
 def _train(attempt: _Attempt, checkpoints: Checkpoints) -> Result:
@@ -311,6 +315,7 @@ def _train(attempt: _Attempt, checkpoints: Checkpoints) -> Result:
         metrics={**metrics, TRAIN_LOSS: (loss_sum, loss_count)},
         seconds=attempt.seconds,
         effective_steps=trained.outcome.effective_steps,
+        round_rows=trained.steps * job.train.batch_size,
     )
 
 

@@ -248,8 +248,7 @@ class Client(Transport):
             model: The first model, a canonical safetensors file. Without it, one client creates the model from its
                 installed task and the recipe's seed.
             code: The SHA-256 of the task's file that made the model, for the lineage of its versions.
-            is_random: Whether the model has only random weights. A site then creates others if an earlier run from
-                these had other sites, like for a run without a model.
+            is_random: Whether the model has only random weights. That implies `is_from_code`.
             profile: The task's own settings. Commands pass them if they have loaded the task.
             values: What is known about the values of `murmur.shared`, if `model` doesn't have them.
             is_from_code: Whether the task's code has built the model, so that the sites may build a clone's again.
@@ -269,7 +268,7 @@ class Client(Transport):
         """Start a run with the settings that were chosen for another, and return its id. All others are derived again.
 
         It keeps first weights that a user has given. The sites build a script's first model again, and a task's if
-        its code has changed, or if it is random and they have changed too much to train from it.
+        its code has changed.
 
         Args:
             run: The other run's id.
@@ -289,8 +288,7 @@ class Client(Transport):
         first = self.lineage(run, 0)
         if not keeps_first_model(first, recipe, self.clients()):
             return start(None)
-        is_random = original.model_is_random or bool(first.creator)  # earlier releases didn't record it
-        return start(first_version.sha256, original.model_code, is_random=is_random, is_from_code=first.comes_from_code)
+        return start(first_version.sha256, original.model_code, is_from_code=first.comes_from_code)
 
     def stop_run(self, run: str) -> RunDetail:
         """End a run. Its versions stay."""

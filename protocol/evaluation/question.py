@@ -105,6 +105,7 @@ class Question(Request):
         codes: The code that trained each of the models, as far as it is known.
         other_options: The task's options with which a model is not measured as it was trained.
         trainings: For each model that a run has trained, how it did. Empty if sites measure with their current code.
+        runs: For each model, the runs that have trained it and the models that it started from.
         exposed: The sites whose results follow from this evaluation and earlier ones, as they have agreed.
         left_out: The sites that would take part by default and can't, each with the reason.
         first_answers: In a task's first pooled evaluation, the pooled sites' answers about their totals.
@@ -116,6 +117,7 @@ class Question(Request):
     codes: tuple[TrainingCode, ...] = Field(default=(), exclude_if=lambda codes: not codes)
     other_options: tuple[str, ...] = Field(default=(), exclude_if=lambda names: not names)
     trainings: tuple[Training | None, ...] = Field(default=(), max_length=2, exclude_if=lambda trainings: not trainings)
+    runs: tuple[tuple[str, ...], ...] = Field(default=(), max_length=2, exclude_if=lambda runs: not runs)
     exposed: tuple[Name, ...] = Field(default=(), exclude_if=lambda sites: not sites)
     left_out: dict[Name, str] = Field(default={}, exclude_if=lambda reasons: not reasons)
     first_answers: dict[Name, str] = Field(default={}, exclude_if=lambda answers: not answers)

@@ -133,6 +133,8 @@ class Evaluation(Findings, Request):
         classes: The names in the recipe's `[model]`, if it has them; without a segmentation's background.
         code: The task's code that most sites ran; empty if it is unknown. `task_options` are those of the recipe.
         other_code: The sites that measured with other code than a model was trained with.
+        without_trained: The sites that have left out test examples, because these had trained one of the models.
+        may_test_trained: The sites whose data has changed, and that can't tell if they have such examples.
         left_out: As in `Question`, like `first_answers`.
     """
 
@@ -143,6 +145,8 @@ class Evaluation(Findings, Request):
     code: str = ""
     task_options: dict[str, Any] = {}
     other_code: list[str] = []
+    without_trained: list[str] = []
+    may_test_trained: list[str] = []
     left_out: dict[str, str] = {}
     first_answers: dict[str, str] = {}
 

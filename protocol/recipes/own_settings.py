@@ -11,6 +11,7 @@ from typing import Any
 
 from ..errors import OperatorError
 from ..optimizers import TASK_OPTIMIZER
+from ..studies import MIN_PEOPLE
 from .pace import LEAST_ROWS
 from .profile import OwnLoader, OwnLoop, OwnOptimizer
 from .training import Train
@@ -73,6 +74,8 @@ def fit_loop(loop: OwnLoop, rounds: int | None, epochs: int | None) -> tuple[int
 
     most_rounds = max(rounds or 0, MAX_DEFAULT_ROUNDS)
     per_round = epochs or math.ceil(loop.length / most_rounds) or 1
+    if not epochs and loop.examples_per_step:
+        per_round = _steps_with_rows(loop, MIN_PEOPLE, fewest=per_round)
     possible_rounds = math.ceil(loop.length / per_round)
     if rounds is None:
         return possible_rounds, per_round
@@ -85,9 +88,13 @@ def fit_loop(loop: OwnLoop, rounds: int | None, epochs: int | None) -> tuple[int
 def steps_of_large_rounds(loop: OwnLoop) -> int:
     """Return the fewest steps per round with which each of a trainer's rounds has `LEAST_ROWS`, also the last."""
     assert loop.length is not None, "a trainer that counts steps has their number"
-    least = math.ceil(LEAST_ROWS / loop.examples_per_step)
-    candidates = range(max(least, math.ceil(loop.length / MAX_DEFAULT_ROUNDS)), loop.length)
-    return next((steps for steps in candidates if not 0 < loop.length % steps < least), loop.length)
+    return _steps_with_rows(loop, LEAST_ROWS, fewest=math.ceil(loop.length / MAX_DEFAULT_ROUNDS))
+
+
+def _steps_with_rows(loop: OwnLoop, rows: int, *, fewest: int) -> int:
+    length = loop.length or 1
+    least = math.ceil(rows / loop.examples_per_step)
+    return next((steps for steps in range(max(least, fewest), length) if not 0 < length % steps < least), length)
 
 
 def extended_length(epochs: int, rounds: int, per_round: int) -> int:

@@ -46,9 +46,13 @@ class Loader:
     @property
     def least_batches(self) -> int:
         """The fewest batches of one pass that a round may have."""
-        short_batches = 1 if self.examples % self.batches else 0  # the last may have a single row
-        full_batches = math.ceil(LEAST_ROWS * (self.batches - short_batches) / max(1, self.examples))
-        return min(self.batches, full_batches + short_batches)
+        if self.has_even_batches:
+            size = self.batch_size * self.accumulated
+            is_last_full = self.examples % size == 0 or (self.drops_last and self.accumulated == 1)
+        else:
+            size = max(1, self.examples // self.batches)
+            is_last_full = False
+        return min(self.batches, math.ceil(LEAST_ROWS / size) + (not is_last_full))  # the last may have a single row
 
     @property
     def has_even_batches(self) -> bool:

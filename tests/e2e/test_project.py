@@ -23,6 +23,12 @@ COSINE = SCRIPT.replace(
     "for epoch in", "scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)\nfor epoch in"
 )
 COSINE += "    scheduler.step()\n"
+OTHER_PARSER = """
+import sys
+
+words = dict(zip(sys.argv[1::2], sys.argv[2::2]))
+args = argparse.Namespace(data=words["--data"], lr=float(words["--model.lr"]), epochs=2)
+"""
 TRAINERS = {
     "transformers": """
 from transformers import Trainer, TrainingArguments
@@ -85,6 +91,17 @@ def test_the_command_line_and_python_set_the_rate_at_every_site(project: Project
     assert not any(str(project.data(name)) in json.dumps(project.sites.told("run", "list")) for name in NAMES)
 
 
+def test_a_site_opens_a_dotted_option_of_another_parser(project: Project):
+    project.install(SCRIPT.replace("args = parser.parse_args()", OTHER_PARSER))
+    for name in NAMES:
+        assert project.staff(name, "task", "args", "risk", "--open", "model.lr").code == 0
+    project.sites.until(lambda: all("model.lr" in str(site.info) for site in project.client.clients()), "the sites")
+
+    first = project.train("--set", "args.model.lr=0.1")
+    clone = project.finished(project.client.clone_run(first.id, args__model__lr=0.2))
+    assert [project.sum_of_rates(run.id) for run in (first, clone)] == [0.2, 0.4]
+
+
 def test_a_closed_site_is_named_until_it_runs_the_command_that_the_run_shows(project: Project):
     project.install()
     project.staff("b", "task", "args", "risk", "--close", "lr")
@@ -115,6 +132,11 @@ def test_an_old_model_is_evaluated_with_its_own_code_until_a_site_withdraws_that
     new_accuracy, old_accuracy = (project.client.version(run.id).metrics["accuracy"] for run in (new, old))
     assert paired.pooled.differences[1].value == pytest.approx(new_accuracy - old_accuracy, abs=1e-4)
     assert not paired.other_code
+
+    project.client.resume_run(old.id, rounds=3)
+    assert project.finished(old.id).other_code == {}
+    assert (project.sum_of_rates(old.id), project.weights(old.id)["0.bias"].shape) == (1.5, (4,))
+    old_accuracy = project.client.version(old.id).metrics["accuracy"]
 
     oldest_copy = json.loads(project.staff("b", "code", "list", "--json").out)[-1]["sha256"]
     assert "is withdrawn" in project.staff("b", "code", "deny", oldest_copy).out

@@ -68,7 +68,6 @@ def test_an_admin_changes_the_rate_and_the_script_compares_promotes_and_rolls_ba
 
         team.open("/runs/new")
         page.fill("#f-name", "risk")
-        page.select_option("#f-task", "risk")
         page.fill("[name='strategy.name']", "fedavg")
         team.upload(SCRIPT)
         first = team.start()

@@ -30,8 +30,8 @@ def sections_for(
         texts: What has been entered so far. An argument with a text keeps its field.
         wrong: The keys of the fields with errors, which are never hidden.
     """
-    sites = [client for client in clients if client.state == "active" and task in client.info.get("tasks", ())]
-    is_script = names_script(offer.reference) if offer else kind_at_sites(task, sites) is InputKind.SCRIPT
+    sites = _sites_with(task, clients)
+    is_script = names_script(offer.reference) if offer else is_script_at(task, clients)
     entered = [key.removeprefix(ARGUMENTS) for key, text in texts.items() if key.startswith(ARGUMENTS) and text]
     if not is_script and not entered:
         return form_sections()
@@ -49,6 +49,14 @@ def sections_for(
         for section in form_sections()
     )
     return (basic, of_script, *(section for section in others if section.fields))
+
+
+def is_script_at(task: str, clients: Sequence[ClientView]) -> bool:
+    return kind_at_sites(task, _sites_with(task, clients)) is InputKind.SCRIPT
+
+
+def _sites_with(task: str, clients: Sequence[ClientView]) -> list[ClientView]:
+    return [client for client in clients if client.state == "active" and task in client.info.get("tasks", ())]
 
 
 def _field_of(argument: Argument, text: str) -> Field:

@@ -30,7 +30,7 @@ from ..security import MAX_FORM_BYTES
 from ..text.language import _
 from . import recipe_form
 from .offered_script import offer_of_upload
-from .script_form import sections_for
+from .script_form import is_script_at, sections_for
 
 SITES_KEY = "cohort.clients"
 SCRIPT_KEY = "script"  # the field for uploads
@@ -141,6 +141,8 @@ class Starting:
         draft, values = self._read_draft(form.fields)
         upload_errors = self._offer(draft, values, form.files, account) if values and form.files else {}
         action = form.fields.get("action", "check")  # the button that was pressed: check, start, text or fields
+        if action == "task":  # another one was chosen, which may have other fields
+            return self._render(request, draft)
 
         # Any values can be shown as text, but only a valid recipe can be shown as fields.
         if action == "text" and values is not None:
@@ -256,6 +258,7 @@ class Starting:
             # The text of the field for a SHA-256 that is not in the list.
             other="" if is_model_listed else draft.model,
             tasks=self._count_online_by_task(),
+            scripts=[task for task in self._count_online_by_task() if is_script_at(task, clients)],
             open_tasks=self._open_tasks(),
             offer=offer,
             how_to_open=how_to_open(task, ["NAME"]),

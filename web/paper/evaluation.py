@@ -156,6 +156,20 @@ def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None =
 
     title = _("Evaluation of {model}", model=evaluation.name)
     warnings = [*_pooled_warnings(evaluation), *_label_warnings(evaluation), *_missing_site_warnings(evaluation, names)]
+    if evaluation.without_trained:
+        note = _(
+            "At {sites}, the test data now has examples that a model was trained on. These are left out. To keep "
+            "them apart, split the data by a hash of the patient's id.",
+            sites=_join_sites(evaluation.without_trained, names),
+        )
+        warnings.append(note)
+    if evaluation.may_test_trained:
+        warning = _(
+            "At {sites}, the data has changed since the training, and Murmur can't tell whether the test data now has "
+            "examples that a model was trained on. If it has, the figures are too good.",
+            sites=_join_sites(evaluation.may_test_trained, names),
+        )
+        warnings.insert(0, warning)
     if evaluation.other_code:
         warning = _(
             "Measured with other code or options than a model was trained with, at {sites}. The figures may not be "

@@ -12,8 +12,9 @@ from murmur.protocol.views import RunView
 from ..text.language import _
 from ..text.refusals import names
 
-# Numbers that fit a script to its machine. Sites are expected to differ in these.
-_OF_MACHINE = re.compile(r"(^|_)(workers?|threads?|gpus?|devices?|local_rank|node_rank|port)(_ids?)?$")
+# Numbers that fit a script to its machine, or decide its output. Sites are expected to differ in these.
+_OF_MACHINE = re.compile(r"(^|[_.])(workers?|threads?|gpus?|devices?|local_rank|node_rank|port)(_ids?)?$")
+_OF_OUTPUT = re.compile(r"(^|[_.])(log|logging|print|save)_(steps|interval|freq|every|every_n_steps|total_limit)$")
 
 
 def argument_warnings(run: RunView) -> Iterator[str]:
@@ -40,7 +41,7 @@ def argument_warnings(run: RunView) -> Iterator[str]:
 
 
 def _matters(name: str) -> bool:
-    return not _OF_MACHINE.search(name)
+    return not _OF_MACHINE.search(name) and not _OF_OUTPUT.search(name)
 
 
 def _describe_values(by_site: Mapping[str, Value | None]) -> str:

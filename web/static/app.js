@@ -169,3 +169,10 @@ for (const select of document.querySelectorAll("select[data-submit]")) {
 document.querySelector(".columns-of summary")?.addEventListener("click", () => {
   for (const box of document.querySelectorAll(".columns-of [data-default]")) box.checked = true;
 }, { once: true });
+
+// A script has other fields than a task, so the form for a new run is loaded again when one is chosen or left.
+document.addEventListener("change", ({ target }) => {
+  if (target.id === "f-task" && target.querySelector("[data-script]:checked, [data-script][selected]")) {
+    document.getElementById("change-task").click();
+  }
+});

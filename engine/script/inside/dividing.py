@@ -1,5 +1,7 @@
 """Gives a script one site's share of its training data, for `murmur up --sites` and `murmur simulate`.
 
+A real site's share is all of its data, except for the few rows that it may leave out.
+
 A script names its training data only when its loop starts. By then, it may have made a schedule from the length of its
 loader. So its first shuffled loader gets the share as soon as it exists. If other loaders or tensors turn out to be for
 training, the script is started again with that knowledge. Other data, such as a test set, stays whole.
@@ -35,7 +37,7 @@ from .early_tensors import TensorVariables, Variable, variables_of
 from .own_loaders import divide_batches, is_own_loader
 from .patches import Patch
 from .share_samplers import ShareBatchSampler, ShareSampler
-from .training_data import dataset_of, is_tokens, parts_of
+from .training_data import dataset_of, drawn_rows, is_tokens, parts_of
 
 NOT_DIVIDED = yellow(
     "data",
@@ -73,11 +75,12 @@ class Plan:
 class Dividing:
     """Divides the training data of one start of a script."""
 
-    def __init__(self, share: Share, plan: Plan | None, stack: ExitStack) -> None:
+    def __init__(self, share: Share | None, left_out: Sequence[int], plan: Plan | None, stack: ExitStack) -> None:
         """Look for the planned loaders and tensors until `stack` closes. Without a plan, guess one."""
         self.plan = plan or Plan()
         self._must_guess = plan is None
         self._share = share
+        self._left_out = left_out
         self._loaders = WeakValueDictionary[int, DataLoader[Any]]()
         self._created_loaders = 0
         self._shortened: list[Any] = []
@@ -103,7 +106,7 @@ class Dividing:
     def divide_rest(self, loop: Loop) -> bool:
         """Divide the parts that the plan has not covered. Return False if the data stays whole."""
         if is_own_loader(loop.data):
-            return divide_batches(loop.data, self._share)
+            return self._share is not None and divide_batches(loop.data, self._share)
         planned = [loader.dataset for number, loader in self._loaders.items() if number in self.plan.loaders]
         datasets = map(dataset_of, parts_of(loop.data))
         rest = [dataset for dataset in datasets if not any(dataset is other for other in planned)]
@@ -141,10 +144,10 @@ class Dividing:
             self._shorten(dataset)
             _recount(_innermost_sampler(loader))
         else:
-            _restrict_sampler(loader, frozenset(self._share.rows(len(dataset)).tolist()))
+            _restrict_sampler(loader, frozenset(self._kept_rows(drawn_rows(loader), len(dataset))))
 
     def _shorten_together(self, datasets: list[Any]) -> None:
-        if self.plan.is_text and not self._is_shortened(datasets[0]):
+        if self._share and self.plan.is_text and not self._is_shortened(datasets[0]):
             (tokens,) = datasets
             time_axis = tokens.shape.index(max(tokens.shape))
             tokens.data = tokens.tensor_split(self._share.sites, time_axis)[self._share.place].contiguous()
@@ -155,7 +158,19 @@ class Dividing:
     def _shorten(self, dataset: Any) -> None:
         if not self._is_shortened(dataset):
             self._shortened.append(dataset)
-            _select_rows(dataset, self._share.rows(len(dataset)).tolist())
+            _select_rows(dataset, self._kept_rows(range(len(dataset)), len(dataset)))
+
+    def _kept_rows(self, drawn: Sequence[int], length: int) -> list[int]:
+        """Return those of the drawn rows of a data set that the site trains on.
+
+        The last rows take the places of those that are left out. So the others still match the script's further arrays.
+        """
+        rows = np.intersect1d(drawn, self._share.rows(length)).tolist() if self._share else [*drawn]
+        for place in sorted(self._left_out, reverse=True):
+            if place < len(rows):  # a guessed loader may have other data
+                rows[place] = rows[-1]
+                rows.pop()
+        return rows
 
     def _is_shortened(self, dataset: Any) -> bool:
         return any(dataset is other for other in self._shortened)

@@ -99,7 +99,8 @@ class Execution:
         self.first_weights = FirstWeights()
         if command.compares_weights:
             self.first_weights.watch(until=self.at_loop)
-        self.dividing = Dividing(command.share, plan, self.at_loop) if command.share else None
+        has_part = command.share or command.left_out
+        self.dividing = Dividing(command.share, command.left_out, plan, self.at_loop) if has_part else None
 
         self.has_entered = False
         self.is_ending = False

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, RandomSampler, SubsetRandomSampler, TensorDataset
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.predictions import Predictions
@@ -28,7 +28,7 @@ from ...task.check_result import yellow
 from ...training.predictions import infer_predictions, to_numpy
 from .execution import Execution
 from .patches import Patch
-from .training_data import count_examples, parts_of
+from .training_data import as_dataset, count_examples, parts_of
 
 BATCH_SIZE = 64  # for data without a loader
 # The loss that a script names says what its model's outputs mean.
@@ -197,9 +197,17 @@ def _as_loader(data: Any) -> Iterable[Any]:
     first = parts[0] if isinstance(data, tuple | list | Mapping) else data  # a wrapper may prepare the batches
     if isinstance(first, DataLoader) and isinstance(first.sampler, DistributedSampler):
         return DataLoader(first.dataset, first.batch_size, collate_fn=first.collate_fn)
+    if _is_shuffled(first):  # predictions are in the order of the rows
+        return DataLoader(as_dataset(first), first.batch_size, collate_fn=first.collate_fn)
     if isinstance(first, int):
         raise OperatorError("the script names no data: add test=test_loader to murmur.epochs")
     return DataLoader(first, BATCH_SIZE) if isinstance(first, Dataset) else first
+
+
+def _is_shuffled(loader: Any) -> bool:
+    """Return whether a loader has each of its rows once, but in a random order."""
+    is_plain = isinstance(loader, DataLoader) and loader.batch_size is not None
+    return is_plain and isinstance(loader.sampler, RandomSampler | SubsetRandomSampler)
 
 
 def _is_among(given: Tensor, batches: list[Any]) -> bool:

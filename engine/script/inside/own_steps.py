@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,14 +24,27 @@ def applying(rule: LocalRule) -> Generator[None]:
         yield
         return
 
-    hooks = _Hooks(rule)
+    def loss_term(optimizer: Optimizer) -> Any:
+        return rule.loss_term(_stepped_weights(optimizer))
+
+    with before_each_step(partial(_apply, rule), loss_term):
+        yield
+
+
+@contextmanager
+def before_each_step(
+    change: Callable[[Optimizer], None], loss_term: Callable[[Optimizer], Any] = lambda _: 0
+) -> Generator[None]:
+    """Let a function change the gradients of each optimizer step in the block."""
+    hooks = _Hooks(change, loss_term)
     with register_optimizer_step_pre_hook(hooks.before_step), register_optimizer_step_post_hook(hooks.after_step):
         yield
 
 
 class _Hooks:
-    def __init__(self, rule: LocalRule) -> None:
-        self._rule = rule
+    def __init__(self, change: Callable[[Optimizer], None], loss_term: Callable[[Optimizer], Any]) -> None:
+        self._change = change
+        self._loss_term = loss_term
         self._open_steps = 0  # an optimizer such as Lookahead calls another one
 
     def before_step(self, optimizer: Optimizer, arguments: Any, options: dict[str, Any]) -> Arguments | None:
@@ -43,7 +57,7 @@ class _Hooks:
             return arguments, options | {"closure": self._with_term(options["closure"], optimizer)}
         if len(arguments) > 1 and callable(arguments[1]):
             return (optimizer, self._with_term(arguments[1], optimizer), *arguments[2:]), options
-        self._apply(optimizer)
+        self._change(optimizer)
         return None
 
     def after_step(self, *_: object) -> None:
@@ -52,21 +66,22 @@ class _Hooks:
     def _with_term(self, closure: Callable[[], Any], optimizer: Optimizer) -> Callable[[], Any]:
         def loss_with_term() -> Any:
             loss = closure()
-            self._apply(optimizer)
+            self._change(optimizer)
             if loss is None or not isinstance(optimizer, torch.optim.LBFGS):  # only its line search reads the loss
                 return loss
-            return loss + self._rule.loss_term(_stepped_weights(optimizer))
+            return loss + self._loss_term(optimizer)
 
         return loss_with_term
 
-    def _apply(self, optimizer: Optimizer) -> None:
-        loss_scale = getattr(optimizer, "grad_scale", None)
-        parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-        if isinstance(optimizer, torch.optim.SparseAdam):  # it would refuse a dense gradient for an unused parameter
-            parameters = _stepped_weights(optimizer)
-        with as_descending(optimizer.param_groups):
-            self._rule.before_clipping(parameters, loss_scale)
-            self._rule.after_clipping(optimizer.param_groups, loss_scale)
+
+def _apply(rule: LocalRule, optimizer: Optimizer) -> None:
+    loss_scale = getattr(optimizer, "grad_scale", None)
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    if isinstance(optimizer, torch.optim.SparseAdam):  # it would refuse a dense gradient for an unused parameter
+        parameters = _stepped_weights(optimizer)
+    with as_descending(optimizer.param_groups):
+        rule.before_clipping(parameters, loss_scale)
+        rule.after_clipping(optimizer.param_groups, loss_scale)
 
 
 def _stepped_weights(optimizer: Optimizer) -> list[nn.Parameter]:

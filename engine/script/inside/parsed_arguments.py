@@ -28,9 +28,9 @@ class ParsedArguments:
         until.enter_context(Patch.PARSE_ARGUMENTS.replaced_by(self._parse))
 
     def require(self, of_run: Mapping[str, Value]) -> None:
-        """Raise OperatorError if one of the run's arguments has not reached the script."""
+        """Raise OperatorError if argparse has given one of the run's arguments another value."""
         for name, value in of_run.items():
-            if not is_same_value(self.values.get(name), value):
+            if not is_same_value(self.values.get(name, value), value):
                 raise OperatorError(
                     f"the script has not read args.{name} = {value} from its command line: let it call parse_args() "
                     "without a list, before its loop"

@@ -52,7 +52,8 @@ class Patch(Enum):
     PARSE_ARGUMENTS = Target(
         "argparse.ArgumentParser", "parse_known_args", "before the loop", "gives the arguments' values", "python"
     )
-    NEW_LOADER = Target("torch.utils.data.DataLoader", "__init__", "with divided data", "gives it the site's share")
+    NEW_LOADER = Target("torch.utils.data.DataLoader", "__init__", "with a part of the data", "gives it these rows")
+    BATCHES = Target("torch.utils.data.BatchSampler", "__iter__", "in a masked round", "fills a short last batch")
     NEXT_BATCH = Target(
         "torch.utils.data.dataloader._BaseDataLoaderIter",
         "__next__",

@@ -12,6 +12,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,7 +20,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
 from murmur.protocol.recipes.own_settings import extended_length, require_enough_epochs
 from murmur.protocol.recipes.pace import Loader
-from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.row_hashes import Rows
 from murmur.protocol.tensors import read_layout
 
 from ...compute.randomness import seeded
@@ -45,7 +46,17 @@ from .loop_state import LoopState
 from .model_use import describe_use
 from .own_loaders import has_batches
 from .own_steps import applying
-from .training_data import batch_size_of, count_batches, count_examples, example_at, first_dataset, parts_of, sketch_of
+from .short_steps import ShortSteps
+from .training_data import (
+    batch_size_of,
+    count_batches,
+    count_examples,
+    example_at,
+    first_dataset,
+    hash_rows,
+    known_batch_size,
+    parts_of,
+)
 
 T = TypeVar("T")
 Running = Generator[None, None, T]
@@ -89,13 +100,14 @@ class Requests:
 
     _state: LoopState
     _test: HeldOutData
+    _short_steps: ShortSteps
 
     def __init__(self, script: Execution, words: frozenset[str]) -> None:
         self._script = script
         self._words = words
         self._examples = 0
         self._batches = 0
-        self._sketch: RowSketch | None = None
+        self._rows: dict[str, Rows] = {}
         self._has_trained = False
         self._has_restored = False
         self._has_ended = False  # whether an earlier start has run the code after the loop
@@ -114,10 +126,13 @@ class Requests:
     def example(self, row: int) -> Any:
         return example_at(self._script.loop.data, row)
 
-    def sketch_rows(self) -> dict[str, Any]:
-        if self._sketch is None:
-            self._sketch = sketch_of(self._script.loop.data, self._examples)
-        return self._sketch.model_dump()
+    def hash_rows(self, split: str, key: str) -> tuple[int, Tensor]:
+        loop = self._script.loop
+        if split not in self._rows:
+            data, examples = (loop.data, self._examples) if split == "train" else (loop.test, self._test.count())
+            self._rows[split] = hash_rows(data, examples, key)
+        examples, content = self._rows[split]
+        return examples, torch.from_numpy(np.frombuffer(content, np.uint8).copy())
 
     def metric_names(self) -> list[str]:
         with self._fixed_seed(), self._evaluating():
@@ -202,7 +217,14 @@ class Requests:
         script.progress.begin_round(expected_steps=len(numbers) * planned_batches)
 
         rule = rule_for(job, script.tensors.parameters(), own_steps=True)
-        with self._random_numbers(turn, "train"), applying(rule), self._test.comparing_inputs(), self._watching_calls():
+        earlier_batches = script.progress.backward_passes
+        with (
+            self._random_numbers(turn, "train"),
+            self._short_steps.evened_out(job.min_rows, None if "compile" in self._words else script.model),
+            applying(rule),
+            self._test.comparing_inputs(),
+            self._watching_calls(),
+        ):
             if numbers:
                 yield
         script.course.begin_round(())
@@ -222,7 +244,8 @@ class Requests:
         outcome = rule.finish(script.progress.steps)
         self._write_outputs(job, outcome, passes)
         unsent = script.tensors.unsent_buffers(read_layout(job.model).update())
-        return Trained(script.progress.steps, mean_loss, losses, passes, outcome.effective_steps, unsent)
+        rows = (script.progress.backward_passes - earlier_batches) * self._short_steps.batch_size
+        return Trained(script.progress.steps, mean_loss, losses, passes, outcome.effective_steps, unsent, rows)
 
     def state(self) -> dict[str, Any]:
         """Return what a new start needs in order to continue from here."""
@@ -331,7 +354,7 @@ class Requests:
         dividing = script.dividing
         plan = dividing.plan_for(loop) if dividing else None
         fits_plan = dividing is None or plan == dividing.plan
-        if dividing and fits_plan and not dividing.divide_rest(loop):
+        if dividing and fits_plan and not dividing.divide_rest(loop) and script.command.share:
             script.findings.add(NOT_DIVIDED)
 
         with script.long_loaders.unchanged():
@@ -340,6 +363,10 @@ class Requests:
         script.long_loaders.require_named(self._examples)
         self._state = LoopState(loop, script.numbers, script.model, script.ranks.rank)
         self._test = HeldOutData(script, self._words)
+        batch_size = known_batch_size(parts_of(loop.data)[0])
+        self._short_steps = ShortSteps(
+            script.progress, self._examples, batch_size, script.torchrun.training_ranks.world
+        )
         script.own_model.watch(script.model, is_trainer=loop.frame is None)
         if loop.frame is not None:  # a trainer says itself when it has trained
             script.loops.watch(loop.data, self._examples, script.torchrun.training_ranks)

@@ -20,7 +20,7 @@ class ShareSampler(Sampler[Any]):
 
     def __init__(self, sampler: Any, rows: frozenset[int]) -> None:
         self.whole = sampler
-        self._rows = rows
+        self.rows = rows
         self._length = self._count() if isinstance(sampler, Sized) else None
 
     def __iter__(self) -> Iterator[Any]:
@@ -38,7 +38,7 @@ class ShareSampler(Sampler[Any]):
         return getattr(self.whole, name)  # such as `set_epoch`
 
     def _draw(self) -> Iterator[Any]:
-        return (row for row in self.whole if int(row) in self._rows)
+        return (row for row in self.whole if int(row) in self.rows)
 
     def _count(self) -> int:
         with seeded(seed=0, device=current_device()):
@@ -54,7 +54,7 @@ class ShareBatchSampler(ShareSampler):
     def _draw(self) -> Iterator[list[int]]:
         joined: list[int] = []
         for batch in self.whole:
-            joined += [row for row in batch if int(row) in self._rows]
+            joined += [row for row in batch if int(row) in self.rows]
             if joined and len(joined) >= len(batch):
                 yield joined[: len(batch)]
                 joined = joined[len(batch) :]

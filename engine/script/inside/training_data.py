@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sized
+from collections.abc import Mapping, Sequence, Sized
+from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
+import numpy as np
+import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorDataset
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.pace import Loader
-from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.row_hashes import Rows
 
 from ...data.digests import digests
-from ...data.row_sketches import sketch_dataset
+from ...data.row_hashes import hash_dataset
 from ...data.sources import is_map_style
 from .own_loaders import count_rows, is_own_loader, unwrapped
 from .pass_orders import samplers_of, shuffles
@@ -75,10 +78,14 @@ def count_batches(data: Any) -> int:
     return len(first) if has_length else 0
 
 
-def batch_size_of(loader: object) -> int:
-    """Return the examples of a batch in one process, or 1 if they are unknown."""
+def known_batch_size(loader: object) -> int:
+    """Return the examples of a batch in one process, or 0 if they are unknown."""
     sizes = (getattr(member, "batch_size", None) for member in samplers_of(loader))
-    return next((size for size in sizes if type(size) is int and size > 0), 1)
+    return next((size for size in sizes if type(size) is int and size > 0), 0)
+
+
+def batch_size_of(loader: object) -> int:
+    return known_batch_size(loader) or 1
 
 
 def describe_loader(loader: Sized, examples: int, processes: int) -> Loader:
@@ -102,13 +109,30 @@ def example_at(data: Any, row: int) -> Any:
     return digests(dataset, [row])[0] if is_readable else row
 
 
-def sketch_of(data: Any, examples: int) -> RowSketch:
-    """Return the sketch of the training examples. Of several loaders or data sets, the first counts."""
+def drawn_rows(loader: DataLoader[Any]) -> Sequence[int]:
+    """Return the rows of its data set from which a loader is known to draw, in ascending order."""
+    for sampler in samplers_of(loader):
+        if isinstance(sampler, ShareSampler):
+            return sorted(sampler.rows)
+        if isinstance(sampler, SubsetRandomSampler):
+            return sorted(map(int, sampler.indices))
+    return range(len(cast(Sized, loader.dataset)))
+
+
+def as_dataset(data: Any) -> Any:
+    """Return the examples as one data set, or None if they have no index. Of several data sets, the first counts."""
     parts = parts_of(data)
-    if all(isinstance(part, Tensor) and part.shape[:1] == (examples,) for part in parts):
-        return sketch_dataset(TensorDataset(*parts), examples)
+    if all(isinstance(part, Tensor | np.ndarray) and len(part) == len(parts[0]) for part in parts):
+        return None if is_tokens(data) else TensorDataset(*map(torch.as_tensor, parts))
 
     dataset = dataset_of(parts[0])
-    if isinstance(parts[0], DataLoader) and isinstance(parts[0].sampler, SubsetRandomSampler):
-        dataset = Subset(dataset, parts[0].sampler.indices)
-    return RowSketch(rows=examples) if hasattr(dataset, "iloc") else sketch_dataset(dataset, examples)
+    if not is_map_style(dataset) or hasattr(dataset, "iloc"):
+        return None
+    rows = drawn_rows(parts[0]) if isinstance(parts[0], DataLoader) else range(len(dataset))
+    return dataset if isinstance(rows, range) else Subset(dataset, rows)
+
+
+def hash_rows(data: Any, examples: int, key: str) -> Rows:
+    with suppress(TypeError):  # an array of texts
+        return hash_dataset(as_dataset(data), examples, key)
+    return Rows(examples)

@@ -31,14 +31,12 @@ class FirstModel(NamedTuple):
     Attributes:
         file: The model's file, which may be temporary; None if a site creates the model.
         profile: The task's own settings; None if it was not loaded.
-        is_random: Whether the model is known to have only random weights.
         script_examples: The number of a script's training examples on this machine.
         values: The request for the shared values that the sites must compute; None if the file has all.
     """
 
     file: Path | None
     profile: TaskProfile | None = None
-    is_random: bool = False
     script_examples: int = 0
     values: ValuesRequest | None = None
 
@@ -86,7 +84,6 @@ def prepare_first_model(
         return
 
     from murmur.engine.model.files import initial_model
-    from murmur.engine.model.first_model import is_random
     from murmur.engine.model.layer_modes import log_mode_warnings
 
     with tempfile.TemporaryDirectory() as folder, _loaded(task, options, recipe) as loaded_task:
@@ -98,8 +95,6 @@ def prepare_first_model(
             initial_model(loaded_task, recipe.seed, path, look=lambda module: log_mode_warnings(loaded_task, module))
         else:
             as_model_file(init, path, loaded_task)
-        # Only a masked run may need another first model.
-        has_random_weights = not (init or request) and recipe.secure.on and is_random(loaded_task, recipe.seed, path)
         file = _without_sample(path, init) if request else path
 
         # After the model, which must not depend on data that the task has read.
@@ -112,7 +107,7 @@ def prepare_first_model(
                 print_warning(str(warning))
             examples = len(cast(Sized, loaded_task.data("train")))
             loaded_task.close()  # the caller may follow the run for hours
-        yield FirstModel(file, profile, has_random_weights, examples, request)
+        yield FirstModel(file, profile, examples, request)
 
 
 def _use_values(task: Task, init: Path | None, share: Callable[[str], str]) -> ValuesRequest | None:

@@ -53,7 +53,6 @@ Timeout = Annotated[
 
 @run.command("start")
 def start_run(
-    context: typer.Context,
     recipe: Annotated[str, typer.Argument(metavar="[CODE|RECIPE]", help=f"{CODE_HELP}; or recipe.toml")] = "",
     task: Annotated[str, typer.Option(help="the code, if the argument is a recipe")] = "",
     init: Init = None,
@@ -93,7 +92,6 @@ def start_run(
     )
     from murmur.commands.run.new_recipe import presets_for_code
     from murmur.commands.run.offer import offered_copy, report_offer
-    from murmur.commands.run.other_start import suggesting_other_start
     from murmur.commands.run.report import warn_of_memory
     from murmur.commands.run.script_arguments import divide_arguments
     from murmur.commands.run.shared_values import confirmed_values
@@ -163,16 +161,14 @@ def start_run(
         warn_of_memory(run_recipe, first.file)  # if the coordinator will need much memory to aggregate
         # The hash of the task's code goes into the versions' lineage. It is empty without the code.
         digest = client.offer(offered.offer) if offered else code_digest(code)
-        with suggesting_other_start(context):
-            run_id = client.start_run(
-                run_recipe,
-                first.file,
-                code=digest,
-                is_random=first.is_random,
-                profile=first.profile,
-                values=values,
-                is_from_code=bool(code) and not init,
-            )
+        run_id = client.start_run(
+            run_recipe,
+            first.file,
+            code=digest,
+            profile=first.profile,
+            values=values,
+            is_from_code=bool(code) and not init,
+        )
         if offered and not json_:
             report_offer(offered.offer)
         _report_new_run(client, run_id, data, watch_=watch_, timeout=timeout, json_=json_)
@@ -209,7 +205,6 @@ def _report_new_run(
 
 @run.command("clone")
 def clone_run(
-    context: typer.Context,
     run_id: RunId,
     set_: Set = None,
     watch_: Annotated[bool, typer.Option("--watch", help="follow the run")] = False,
@@ -222,12 +217,10 @@ def clone_run(
     plain_: Plain = False,
 ) -> None:
     """Start a run with the settings that you chose for another. Masked runs get a new seed, unless --set has one."""
-    from murmur.commands.run.other_start import suggesting_other_start
 
     changes = parse_changes(set_, rounds=rounds, strategy=strategy, plain=plain_)
     with exit_on_error(), connected(data) as client:
-        with suggesting_other_start(context):
-            clone_id = client.clone_run(run_id, init=init, **changes)
+        clone_id = client.clone_run(run_id, init=init, **changes)
         _report_new_run(client, clone_id, data, watch_=watch_, timeout=timeout, json_=json_)
 
 

@@ -55,7 +55,8 @@ def divide_arguments(
     local_words = [word for place, word in enumerate(words) if place not in carried_places]
     args = {declarations.name_for(option.flag): value_of(option.value) for option in carried} | recipe.args
 
-    closed = [name for name in declarations.written_in(local_words) if name in declarations.by_name]
+    local_values = declarations.written_in(local_words).items()
+    closed = [name for name, value in local_values if name in declarations.by_name or not isinstance(value, str)]
     if closed:
         print_warning(
             f"the sites train with their own {', '.join(closed)}, because none has opened that to runs: ask them to "

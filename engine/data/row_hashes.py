@@ -1,4 +1,4 @@
-"""Sketches a site's training data, by which its agent notices that only a few rows have changed since a sum."""
+"""Hashes the rows of a data set, by which its site notices which of them have changed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.row_hashes import Rows
 
 from ..compute.devices import default_device
 from ..compute.randomness import RandomState, seed_all
@@ -21,15 +21,15 @@ from .state import DataState, data_parts
 ROWS_AT_ONCE = 256
 
 
-def sketch_dataset(dataset: Any, examples: int) -> RowSketch:
-    """Return the sketch of a data set, which leaves no trace in it. Examples that can't be compared are counted."""
-    if not isinstance(dataset, Stream) and is_map_style(dataset) and len(dataset) == examples:
+def hash_dataset(dataset: Any, examples: int, key: str) -> Rows:
+    """Return the rows of a data set, and leave no trace in it. Examples that can't be compared are only counted."""
+    if not isinstance(dataset, Stream) and is_map_style(dataset):
         storage = as_tensors(dataset)
-        contents = _tensor_rows(*storage, examples) if storage else _examples(dataset)
+        contents = _tensor_rows(*storage, len(dataset)) if storage else _examples(dataset)
         state = States(RandomState(default_device()), DataState(data_parts("train", dataset)))
-        with untraced(state), suppress(Exception):  # the training has read them, so this is no fault to report
-            return RowSketch.of(contents, examples)
-    return RowSketch(rows=examples)
+        with untraced(state), suppress(Exception):  # the training reports an example that can't be read
+            return Rows.of(contents, len(dataset), bytes.fromhex(key))
+    return Rows(examples)
 
 
 def _tensor_rows(tensors: Sequence[torch.Tensor], selected: torch.Tensor | None, examples: int) -> Iterator[bytes]:

@@ -1,0 +1,55 @@
+"""The rows on which this site has trained, as a part of its record."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from murmur.protocol.row_hashes import Rows
+
+from .record import Record
+
+
+class Selection(NamedTuple):
+    """The rows of a run.
+
+    Attributes:
+        digest: That of the rows which it trains on.
+        left_out: The places of the others in the site's data.
+    """
+
+    digest: str = ""
+    left_out: tuple[int, ...] = ()
+
+
+class TrainedRows:
+    """Keeps each set of rows once. A deleted run's rows stay, because somebody may have its models."""
+
+    def __init__(self, record: Record) -> None:
+        self._file = record.file
+
+    def add(self, run: str, rows: Rows, left_out: Sequence[int]) -> Selection:
+        """Record that a run is about to train on these rows."""
+        selection = Selection(rows.digest, tuple(left_out))
+        with self._file.write() as sql:
+            sql.execute("INSERT OR IGNORE INTO row_set VALUES (?, ?, ?)", (selection.digest, *rows))
+            row = (run, selection.digest, json.dumps(selection.left_out))
+            sql.execute("INSERT OR REPLACE INTO run_rows VALUES (?, ?, ?)", row)
+        return selection
+
+    def selection_of(self, run: str) -> Selection:
+        """Return a run's newest selection; an empty one if it has not trained."""
+        rows = self._file.read("SELECT digest, left_out FROM run_rows WHERE run = ? ORDER BY rowid DESC LIMIT 1", run)
+        return Selection(rows[0][0], tuple(json.loads(rows[0][1]))) if rows else Selection()
+
+    def of_size(self, fewest: int, most: int) -> list[Rows]:
+        """Return the sets of all tasks that have so many hashes, the newest first. Two tasks may read one table."""
+        query = "SELECT examples, hashes FROM row_set WHERE length(hashes) BETWEEN ? AND ? ORDER BY rowid DESC"
+        return [Rows(*row) for row in self._file.read(query, 8 * max(fewest, 1), 8 * most)]
+
+    def of_runs(self, runs: Iterable[str]) -> Iterator[Rows]:
+        """Yield the sets that have trained these runs. Their `examples` include the rows that were left out."""
+        query = "SELECT examples, hashes, left_out FROM run_rows JOIN row_set USING (digest) WHERE run = ?"
+        for examples, hashes, left_out in {row for run in runs for row in self._file.read(query, run)}:
+            yield Rows(examples + len(json.loads(left_out)), hashes)
