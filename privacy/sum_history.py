@@ -38,8 +38,9 @@ from murmur.protocol.messages import Assignment, LateUpdate
 from murmur.protocol.reasons import Why
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.shared_values import BY_COLUMN, sums_by_column
 from murmur.protocol.studies import MIN_PEOPLE, MIN_SITES
-from murmur.protocol.totals_answers import Answers, known_to_coordinator
+from murmur.protocol.totals_answers import Answers, known_to_coordinator, known_to_readers
 
 from .own_parts import OwnParts, entries_of_part
 from .subtraction import revealed
@@ -150,6 +151,10 @@ class SumHistory:
         """Return whether the site has helped to unmask any sum with this update."""
         return _round_key(assignment) in self.summed or assignment.computation_sha256() in self.computed
 
+    def has_whole_sum(self, assignment: Assignment) -> bool:
+        """Return whether the site has summed this statistic of the task before, and not by column."""
+        return _statistic_key(assignment).removesuffix(BY_COLUMN) in self.statistics
+
     def _check_same_update(self, assignment: Assignment, cohort_digest: str) -> None:
         """Raise PrivacyRefusal if the same update of this client was in a sum over any other set of clients.
 
@@ -181,16 +186,29 @@ class SumHistory:
                 self._check_study(assignment.task, clients)
             case RunKind.EVALUATION if evaluation := evaluation_question(assignment.custom):
                 self._check_evaluation(_statistic_key(assignment), evaluation.pooled([*clients]), answers)
-            case RunKind.TRAINING | RunKind.SCANS | RunKind.SHARED | RunKind.EVALUATION:
-                self._check_differing_clients(assignment, clients)
+            case RunKind.SHARED:
+                self._check_shared_values(assignment, clients, answers)
+            case RunKind.TRAINING | RunKind.SCANS | RunKind.EVALUATION:
+                self._check_differing_clients(assignment, clients, _statistic_key(assignment))
             case _:
                 assert_never(assignment.run_kind)
 
-    def _check_differing_clients(self, assignment: Assignment, clients: Iterable[str]) -> None:
+    def _check_shared_values(self, assignment: Assignment, clients: Iterable[str], answers: Answers) -> None:
+        """Check them like any statistic, unless the site sums only new columns. Those count for later whole sums."""
+        if sums_by_column(assignment.custom):
+            return
+        agreed = known_to_readers(answers, self._totals_agreed)
+        key = _statistic_key(assignment)
+        for earlier_key in (key, key + BY_COLUMN):
+            self._check_differing_clients(assignment, clients, earlier_key, agreed)
+
+    def _check_differing_clients(
+        self, assignment: Assignment, clients: Iterable[str], key: str, agreed: Collection[str] = ()
+    ) -> None:
         """Raise PrivacyRefusal if this sum and earlier ones of the same statistic would reveal too few clients."""
         min_clients = assignment.secure.min_clients if assignment.secure else 2
-        earlier_cohorts = self.statistics.get(_statistic_key(assignment), ())
-        if sites := revealed(earlier_cohorts, [[*clients]], min_sites=min_clients):
+        earlier_cohorts = self.statistics.get(key, ())
+        if sites := revealed(earlier_cohorts, [[*clients]], min_sites=min_clients, agreed=agreed):
             raise PrivacyRefusal(SUMMED_BEFORE, why_statistic_reveals(sites, min_clients))
 
     def _check_first_round(self, assignment: Assignment, clients: Iterable[str]) -> None:
@@ -287,7 +305,9 @@ def _round_key(assignment: Assignment) -> str:
 def _statistic_key(assignment: Assignment) -> str:
     """Return the key of an algorithm that computes only from this site's data, for any model and seed; else ""."""
     custom = assignment.custom
-    return f"{assignment.task}/{custom.sha256}" if custom is not None and custom.is_statistic else ""
+    if custom is None or not custom.is_statistic:
+        return ""
+    return f"{assignment.task}/{custom.sha256}{BY_COLUMN if sums_by_column(custom) else ''}"
 
 
 def _first_round_key(assignment: Assignment, *, is_strict: bool) -> str:

@@ -289,6 +289,10 @@ class Why(Enum):
     SUMMED_BEFORE = "{what} was already summed with {n} sites; a sum with others could reveal it"
     WEIGHTS_DIFFER = "run {run} had another {setting}, so the difference between the sums could reveal one site"
     FEW_ROWS_DIFFER = "fewer than {n} rows have changed since run {run}, so the difference between the sums shows them"
+    COLUMNS_UNKNOWN = (
+        "this site doesn't know which columns it has summed before, as after an upgrade: first start a run with "
+        "--renew-shared and only the earlier sites in cohort.clients"
+    )
     ROUND_TOO_SMALL = (
         "its part of the round has fewer than {n} rows, which the sum would show: raise train.steps or the batch size, "
         "or train.epochs for a script that counts steps. A site with fewer rows can't take part"

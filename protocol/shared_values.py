@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from .errors import OperatorError
 from .recipes.privacy import Dp
+from .run_kinds import SHARED
 
+if TYPE_CHECKING:  # imports numpy
+    from .algorithms import CustomAlgorithm
+
+BY_COLUMN = "by_column"  # an option of the algorithm
 ONNX_KEY = "murmur.shared"  # in the metadata of an export
 MAX_BYTES = 6 << 20  # of their JSON, which may double in a header
 _NO_SUMS = (
@@ -33,6 +38,11 @@ class SharedValue(NamedTuple):
     has_sums: bool
     is_pooled: bool
     notes: list[str]
+
+
+def sums_by_column(algorithm: CustomAlgorithm | None) -> bool:
+    """Return whether a round is of a run of values that sums only new columns, because its sites have changed."""
+    return algorithm is not None and algorithm.name == SHARED and bool(algorithm.options.get(BY_COLUMN))
 
 
 def format_values(values: Mapping[str, SharedValue]) -> str:

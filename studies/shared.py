@@ -3,6 +3,7 @@
 Each sum takes two rounds: in the first, the sites agree on what they will add. A version has these tensors of bytes:
 
     given    the values that sums can't give
+    earlier  with `by_column`, the task's earlier values
     totals   the sums so far, each after its length, as int64
     slots    one for each number of the next sum, and one more; none if the sites agree on it first
     values   the result, which only the last version has
@@ -24,8 +25,13 @@ from murmur.protocol.errors import OperatorError
 
 
 class Shared(Algorithm):
-    """The algorithm that adds what the sites' calls of `murmur.shared` ask for."""
+    """The algorithm that adds what the sites' calls of `murmur.shared` ask for.
 
+    Attributes:
+        by_column: Whether the sites differ from earlier ones, and so only sum new columns. Older sites need None.
+    """
+
+    by_column: bool | None = None
     weighting = "sum"
 
     def ask(self, server: Server) -> Ask | None:

@@ -46,6 +46,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
     settings = site.settings
     preparation = assignment.preparation
     has_weights = preparation is not None and preparation.has_weights  # then the site's own model stays here
+    may_share = preparation is not None or assignment.run_kind is RunKind.SHARED
     return Job(
         id=f"{assignment.id}.{assignment.fence}",
         kind="count" if assignment.counts else assignment.kind.value,
@@ -67,6 +68,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         may_compare=preparation is not None and preparation.may_compare,
         shared=preparation.values if preparation else None,
         may_lack_values=preparation is not None and not preparation.has_model,
+        summed_columns=site.trained_rows.summed_columns(assignment.task) if may_share else "",
         client=settings.name,
         checkpoint=work.checkpoint if settings.policy.resume else None,
         checkpoint_s=settings.checkpoint_s,

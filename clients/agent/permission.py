@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from murmur.engine.task.task_code import code_digest
+from murmur.privacy.sum_history import SUMMED_BEFORE
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.messages import Assignment
 from murmur.protocol.reasons import Why
+from murmur.protocol.shared_values import sums_by_column
 
 from ..offers.trainer import require_accepted
 from ..site.arguments import SiteArguments
@@ -47,7 +49,13 @@ def require_permission(assignment: Assignment, site: AgentState) -> None:
         require_pinned_code(assignment, code_digest(settings.tasks[assignment.task].reference))
     if assignment.args:
         arguments_for(assignment, site).require_allowed(assignment.args)
+    if sums_by_column(assignment.custom) and not _knows_summed_columns(assignment, site):
+        raise PrivacyRefusal(SUMMED_BEFORE, Why.COLUMNS_UNKNOWN())
     # A study's run must use the data dictionary that this site has accepted.
     site.studies.check(assignment)
     if settings.policy.ask and site.record.consent(assignment) == "denied":
         raise PrivacyRefusal("policy_ask", Why.RUN_DENIED(run=assignment.run))
+
+
+def _knows_summed_columns(assignment: Assignment, site: AgentState) -> bool:
+    return bool(site.trained_rows.summed_columns(assignment.task)) or not site.journal.has_whole_sum(assignment)

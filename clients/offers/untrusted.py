@@ -52,6 +52,7 @@ class _Figures(BaseModel):
     effective_steps: _Amount
     only_measured: StrictBool
     lacks_values: StrictBool
+    summed_columns: str | None = Field(max_length=1 << 24)
     has_other_rows: StrictBool
     round_rows: _Count
     known_test_rows: _Count

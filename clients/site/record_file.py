@@ -117,6 +117,10 @@ CREATE TABLE IF NOT EXISTS row_set (    -- rows on which this site has trained: 
     examples INTEGER NOT NULL,
     hashes BLOB NOT NULL                -- empty if the rows were only counted
 ) STRICT;
+CREATE TABLE IF NOT EXISTS summed_columns ( -- of a task's shared values: see `engine.shared.earlier_columns`
+    task TEXT PRIMARY KEY,
+    columns TEXT NOT NULL               -- JSON; empty if they are too many
+) STRICT;
 CREATE TABLE IF NOT EXISTS run_rows (
     run TEXT NOT NULL,
     digest TEXT NOT NULL,               -- of its row in row_set

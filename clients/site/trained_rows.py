@@ -1,4 +1,4 @@
-"""The rows on which this site has trained, as a part of its record."""
+"""The rows on which this site has trained, and the columns that it has summed, as a part of its record."""
 
 from __future__ import annotations
 
@@ -53,3 +53,12 @@ class TrainedRows:
         query = "SELECT examples, hashes, left_out FROM run_rows JOIN row_set USING (digest) WHERE run = ?"
         for examples, hashes, left_out in {row for run in runs for row in self._file.read(query, run)}:
             yield Rows(examples + len(json.loads(left_out)), hashes)
+
+    def summed_columns(self, task: str) -> str:
+        """Return those of a task's shared values as JSON; "" if they are unknown."""
+        rows = self._file.read("SELECT columns FROM summed_columns WHERE task = ?", task)
+        return rows[0][0] if rows else ""
+
+    def keep_columns(self, task: str, columns: str) -> None:
+        with self._file.write() as sql:
+            sql.execute("INSERT OR REPLACE INTO summed_columns VALUES (?, ?)", (task, columns))

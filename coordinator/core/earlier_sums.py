@@ -49,7 +49,8 @@ from murmur.protocol.features import SAME_UPDATES
 from murmur.protocol.messages import WAITING, Assignment, Kind
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.totals_answers import known_to_coordinator
+from murmur.protocol.shared_values import sums_by_column
+from murmur.protocol.totals_answers import known_to_coordinator, known_to_readers
 
 from ..store import Store
 from ..store.attempts import Attempt
@@ -86,8 +87,8 @@ class EarlierSums:
     and finished first, A's round would be refused. So the cohort of A's round 5 counts as that of its round 6.
 
     Attributes:
-        all: The earlier sums, newest first, followed by the expected ones. It is empty without masks, and for a study's
-            analysis, whose sites are fixed by the study's release.
+        all: The earlier sums, newest first, followed by the expected ones. It is empty without masks, for a study's
+            analysis, whose release fixes its sites, and for shared values of which only new columns are summed.
         of_this_round: The sums of earlier attempts at the same round.
         awaited: The sites that the run must wait for.
         strict_sites: Those that compare all sums from the same model: by their policy, or because their agent is old.
@@ -100,7 +101,7 @@ class EarlierSums:
 
         is_masked = attempt.recipe.secure.on and attempt.kind != Kind.CREATE
         is_analysis = attempt.recipe.run_kind is RunKind.ANALYSIS
-        if is_masked and not is_analysis:
+        if is_masked and not is_analysis and not sums_by_column(attempt.plan.custom):
             self.all = store.rounds.unmasked_sums.like(attempt)
         if is_masked and attempt.kind == Kind.TRAIN and trains_model(attempt):
             if attempt.key.round == 1:
@@ -259,12 +260,10 @@ class EarlierSums:
     @cached_property
     def _agreed(self) -> dict[str, frozenset[str]]:
         """For each site, the sites whose totals it allows to be revealed in this kind of run."""
-        is_evaluation = self._attempt.recipe.run_kind is RunKind.EVALUATION
-        answers = self._store.totals_answers.by_site() if is_evaluation else {}
-        return {
-            site.name: known_to_coordinator(site.followed(answers), site.totals_agreed)
-            for site in self._store.sites.all()
-        }
+        run_kind = self._attempt.recipe.run_kind
+        answers = self._store.totals_answers.by_site() if run_kind in (RunKind.EVALUATION, RunKind.SHARED) else {}
+        known = known_to_readers if run_kind is RunKind.SHARED else known_to_coordinator
+        return {site.name: known(site.followed(answers), site.totals_agreed) for site in self._store.sites.all()}
 
     @cached_property
     def _refusers(self) -> set[str]:

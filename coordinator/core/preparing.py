@@ -147,13 +147,19 @@ class Preparer:
             return False
 
         sites = sorted([*candidates.ready, *candidates.later])
+        given = progress.request.given
+        earlier = None
         if why := shared_values.why_no_sums(self._store, attempt.recipe, sites):
-            return self._keep_earlier_values(attempt, progress, why)
+            earlier = shared_values.earlier_values(self._store, self._blobs, attempt.recipe, given)
+            needs_none = earlier is not None and earlier.is_current and progress.request.renew
+            if needs_none or not earlier or not shared_values.may_sum_by_column(self._store, attempt.recipe, sites):
+                return self._keep_earlier_values(attempt, progress, why)
         if progress.runs_of_values == MAX_RUNS_OF_VALUES:
             raise OperatorError("the shared values have failed too often: start a new run")
 
-        recipe = shared_values.recipe_of_values(attempt.recipe, sites)
-        start = self._start_of(recipe, shared_values.store_given(self._blobs, progress.request.given))
+        progress = progress.with_changes(why_by_column=why)
+        recipe = shared_values.recipe_of_values(attempt.recipe, sites, by_column=bool(why))
+        start = self._start_of(recipe, shared_values.store_given(self._blobs, given, earlier and earlier.values))
         if start is None:
             return False
         try:
@@ -186,6 +192,9 @@ class Preparer:
             return True
         if run.why.code in (Why.ROWS_CHANGED, Why.NO_STATISTIC_ACCEPTED):
             return self._keep_earlier_values(attempt, progress, run.why)
+        if progress.why_by_column and run.state == "failed":
+            why = f"{progress.why_by_column}, and {run_id} could not sum only the new columns"
+            return self._keep_earlier_values(attempt, progress, why)
         if run.state == "finished":
             rounds = shared_values.MAX_ROUNDS
             raise OperatorError(f"the shared values need more than {rounds} rounds: fit one encoder to all columns")

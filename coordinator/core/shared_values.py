@@ -1,6 +1,7 @@
 """Which values of `murmur.shared` a run may get: those of an earlier run of values, or new ones.
 
 Two such runs could be subtracted, and would show the rows that have changed in between. So a task keeps its values.
+If its sites have changed, edited code only gets sums of its new columns: see `engine.shared.earlier_columns`.
 """
 
 from __future__ import annotations
@@ -12,14 +13,23 @@ import numpy as np
 
 from murmur.privacy.subtraction import revealed
 from murmur.protocol.errors import NotFound
+from murmur.protocol.features import SAME_UPDATES
 from murmur.protocol.reasons import Why, read
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.sites import codes_at_sites, sites_with_task
 from murmur.protocol.run_kinds import SHARED
-from murmur.protocol.shared_values import NOT_IN_BUDGET, format_values, parse_values, value_names, without_sums
+from murmur.protocol.shared_values import (
+    BY_COLUMN,
+    NOT_IN_BUDGET,
+    format_values,
+    parse_values,
+    value_names,
+    without_sums,
+)
 from murmur.protocol.site_code import is_same_code
 from murmur.protocol.studies import MIN_SITES
 from murmur.protocol.tensors import Layout, TensorSpec, map_file, read_layout, write_file
+from murmur.protocol.totals_answers import known_to_readers
 from murmur.protocol.views import RunView
 
 from ..blobs import Blobs
@@ -76,15 +86,29 @@ def why_no_sums(store: Store, recipe: Recipe, sites: Sequence[str]) -> str:
 
     earlier_runs = store.runs.of_values(recipe.task)
     earlier_sites = [[*run.recipe.cohort.clients] for run in earlier_runs if run.version and run.recipe.secure.on]
-    if exposed := revealed(earlier_sites, [[*sites]], min_sites=MIN_SITES):
+    agreed = known_to_readers(store.totals_answers.by_site()) if _are_upgraded(store, sites) else ()
+    # After sums by column, the same sites again would be no safer: their columns are partly those of other sites.
+    exposed = revealed(earlier_sites, [[*sites]], min_sites=MIN_SITES, agreed=agreed)
+    for earlier in earlier_sites:
+        exposed |= revealed([earlier], [[*sites]], min_sites=MIN_SITES, agreed=agreed)
+    if exposed:
         return f"an earlier run had other sites, and the difference would show the sums of {', '.join(sorted(exposed))}"
     return ""
+
+
+def may_sum_by_column(store: Store, recipe: Recipe, sites: Sequence[str]) -> bool:
+    """Return whether sites that must not sum all columns again can still sum new ones."""
+    return recipe.dp.mode == "off" and _are_upgraded(store, sites)
+
+
+def _are_upgraded(store: Store, sites: Sequence[str]) -> bool:
+    return all(SAME_UPDATES in site.capabilities for site in store.sites.all() if site.name in sites)
 
 
 def without_values(why_no_sums: str) -> str:
     """Return why a run ends if it gets neither new values nor earlier ones, with the remedy."""
     why = read(why_no_sums)
-    remedy = "Write the values into the code, or use the same sites as before"
+    remedy = "Write the values into the code, or ask these sites to run `murmur client totals yes`"
     if why.code is Why.ROWS_CHANGED:
         clients = why.values["clients"]
         why_no_sums = f"fewer than {why.values['n']} rows have changed at {clients} since run {why.values['run']}"
@@ -94,7 +118,7 @@ def without_values(why_no_sums: str) -> str:
     return f"the sites can't compute the shared values, because {why_no_sums}. No earlier run has them all. {remedy}"
 
 
-def recipe_of_values(recipe: Recipe, sites: Sequence[str]) -> Recipe:
+def recipe_of_values(recipe: Recipe, sites: Sequence[str], *, by_column: bool = False) -> Recipe:
     """Return the settings of the run of values that prepares a training."""
     cohort = recipe.cohort.model_dump(include={"attempts", "patience_s"}) | {"min": len(sites), "clients": [*sites]}
     masks = recipe.secure.model_dump(include={"on", "threshold", "degree", "corrupt", "dropout"}, exclude_defaults=True)
@@ -105,16 +129,18 @@ def recipe_of_values(recipe: Recipe, sites: Sequence[str]) -> Recipe:
         "metrics": [],
         "cohort": cohort,
         "secure": masks,
-        "strategy": {"name": SHARED},
+        "strategy": {"name": SHARED, "options": {BY_COLUMN: True} if by_column else {}},
     }
     return parse_recipe(settings)
 
 
-def store_given(blobs: Blobs, given: str) -> str:
-    """Store what a run of values starts from: the values that sums can't give. Return the blob."""
-    content = np.frombuffer(given.encode(), np.uint8)
+def store_given(blobs: Blobs, given: str, earlier: str | None = None) -> str:
+    """Store what a run of values starts from: the values that sums can't give, and any `earlier`. Return the blob."""
+    texts = {"given": given} if earlier is None else {"earlier": earlier, "given": given}
+    contents = {name: np.frombuffer(text.encode(), np.uint8) for name, text in texts.items()}
+    layout = Layout(tuple(TensorSpec(name, "U8", content.shape) for name, content in contents.items()))
     with blobs.new() as path:
-        write_file(path, {"given": content}, Layout((TensorSpec("given", "U8", content.shape),)))
+        write_file(path, contents, layout)
         return blobs.adopt(path)
 
 

@@ -32,6 +32,7 @@ class Progress(BaseModel, frozen=True):
         compares: Whether the sites are known to need a comparison of their models.
         runs_of_values: How many were started.
         why_no_sums: Why the final values are those of an earlier run.
+        why_by_column: Why the newest run of values only sums new columns; empty if it sums all.
         terms: What the sites get in the current attempt.
     """
 
@@ -42,6 +43,7 @@ class Progress(BaseModel, frozen=True):
     stage: Stage = Stage.NEW
     runs_of_values: int = 0
     why_no_sums: str = ""
+    why_by_column: str = ""
     terms: Preparation = Preparation()
 
     def with_changes(self, **fields: object) -> Progress:

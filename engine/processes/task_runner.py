@@ -141,7 +141,7 @@ class TaskRunner:
 
     def _count_examples(self, job: Job) -> int:
         if is_script(self._task):
-            return self._task.prepare(min_people=_min_people(job), waits_for_count=True)
+            return self._task.prepare(min_people=_min_people(job), waits_for_count=True, columns=job.summed_columns)
         examples = count_training_examples(job.client, self._task)
         if examples is None:
             raise NoTrainingData().without_data()
@@ -151,7 +151,7 @@ class TaskRunner:
         """Let code that may lack shared values ask for them."""
         if is_script(self._task):
             self._task.use_pace(pace_of(job))
-            self._task.prepare(min_people=_min_people(job), waits_for_count=False)
+            self._task.prepare(min_people=_min_people(job), waits_for_count=False, columns=job.summed_columns)
         elif sharer_of(self._task):
             with task_imports(self._task):
                 self._task.data("train")

@@ -20,6 +20,7 @@ from murmur.protocol.recipes.pace import Pace
 from ..compute.devices import CPU
 from ..compute.raw_bytes import raw_bytes
 from ..data.loader_state import pack_state, unpack_state
+from ..shared.summands import NO_HISTORY, History
 from ..task.error_text import frames_of, public_text
 from ..task.loader_errors import ORIGINAL, LoaderError, loader_error
 from ..task_share import Share
@@ -45,6 +46,7 @@ class Command:
         gpu: The number of its GPU; None for that of the engine's process, if it has one.
         code: The hash that its files must have whenever it starts, if any.
         min_people: The site's smallest group, if further values are computed with the other sites; otherwise 0.
+        history: What the sums for these values have to respect.
         compares_weights: Whether its first weights should equal those of other sites.
         pace: What decides the length of its epochs; None unless the run repeats its data.
         waits_for_count: Whether it pauses when it needs that length, because the sites have yet to count.
@@ -66,6 +68,7 @@ class Command:
     gpu: int | None = None
     code: str = ""
     min_people: int = 0
+    history: History = field(default=NO_HISTORY, repr=False)
     compares_weights: bool = False
     pace: Pace | None = None
     waits_for_count: bool = False

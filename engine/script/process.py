@@ -24,7 +24,7 @@ from ..compute.watchdog import waiting_for
 from ..compute.whereabouts import Whereabouts
 from ..machine.fork_server import ForkedProcess
 from ..shared.name_table import Integers
-from ..shared.summands import Summand
+from ..shared.summands import History, Summand
 from ..task.check_result import CheckResult
 from ..task.error_text import headline
 from ..task.task import report_progress
@@ -99,9 +99,9 @@ class ScriptProcess:
             return self.state.values
         return None if self.totals else self.command.values
 
-    def can_continue(self, given: str, totals: Sequence[Integers], min_people: int) -> bool:
+    def can_continue(self, given: str, totals: Sequence[Integers], min_people: int, history: History) -> bool:
         """Return whether it computes shared values on these terms, and its sums so far are the first of these."""
-        has_terms = (self.command.values, self.command.min_people) == (given, min_people)
+        has_terms = (self.command.values, self.command.min_people, self.command.history) == (given, min_people, history)
         has_same_sums = len(self.totals) <= len(totals) and all(map(np.array_equal, self.totals, totals))
         return self.is_paused and has_terms and has_same_sums
 

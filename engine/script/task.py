@@ -26,7 +26,7 @@ from murmur.protocol.system.memory import peak_bytes_of
 from murmur.protocol.task_references import ARGS_OPTION, FOLDER_OPTION
 
 from ..shared.name_table import Integers
-from ..shared.summands import Summand
+from ..shared.summands import NO_HISTORY, History, Summand
 from ..task.check_result import CheckResult
 from ..task.script_arguments import command_words, declarations_of
 from ..task_share import Share
@@ -192,17 +192,19 @@ class Script:
                 self.close()
         self._change(compares_weights=compares)
 
-    def prepare(self, *, min_people: int, waits_for_count: bool) -> int:
+    def prepare(self, *, min_people: int, waits_for_count: bool, columns: str = "") -> int:
         """Start for a run's preparation, and return the number of training examples.
 
         Args:
             min_people: The site's smallest group, if the run can compute missing values; otherwise 0.
             waits_for_count: Whether the sites have yet to count.
+            columns: As in `History`.
 
         Raises:
             ValuesMissing: The script needs a shared value. It waits for that, if it has a `min_people`.
         """
-        state = self._rounds.started(min_people=min_people, waits_for_count=waits_for_count).state
+        history = History(columns)
+        state = self._rounds.started(min_people=min_people, waits_for_count=waits_for_count, history=history).state
         if isinstance(state, Summand):
             raise ValuesMissing(f"the script needs a shared value in line {state.line}")
         return state.examples
@@ -256,18 +258,22 @@ class Script:
         self._change(values=values)
         return had_others
 
-    def next_summand(self, given: str, totals: Sequence[Integers], min_people: int) -> Summand:
+    def next_summand(
+        self, given: str, totals: Sequence[Integers], min_people: int, history: History = NO_HISTORY
+    ) -> Summand:
         process = self._rounds.process
-        if process is None or not process.can_continue(given, totals, min_people):
+        if process is None or not process.can_continue(given, totals, min_people, history):
             self.close()
-            command = replace(self._rounds.command, values=given, min_people=min_people)
+            command = replace(self._rounds.command, values=given, min_people=min_people, history=history)
             process = self._rounds.process = start_script(command, self._rounds.source)
 
         while isinstance(process.state, Summand) and len(process.totals) < len(totals):
             process.give_total(totals[len(process.totals)])
         if isinstance(process.state, AtCount):  # it has all values, but only says so at its loop
             process.use_pace(None)
-        return process.state if isinstance(process.state, Summand) else Summand.of_result(process.loop.values)
+        if isinstance(process.state, Summand):
+            return process.state
+        return Summand.of_result(process.loop.values, process.ask("summed_columns"))
 
     def _change(self, **settings: Any) -> None:
         self._rounds.command = replace(self._rounds.command, **settings)

@@ -167,7 +167,7 @@ def _pool_columns(transformer: Any, data: Any, target: Any, sums: Sums) -> Store
 
     is_sparse = False
     if has_sparse_part:
-        cells, filled_cells = sums.add_counts([cells, filled_cells])
+        cells, filled_cells = sums.add_sizes([cells, filled_cells])
         is_sparse = filled_cells < transformer.sparse_threshold * cells
     settings = {name: getattr(transformer, name) for name in _COLUMN_SETTINGS}
     return {"parts": parts, "width": transformer.n_features_in_, "is_sparse": is_sparse, "settings": settings}

@@ -34,7 +34,7 @@ def pool_counter(counter: Counter[Any], sums: Sums) -> Counter[Any]:
 
 def pool_derived(value: Any, sums: Sums) -> Any:
     """Return a value that all sites have computed alike. The header of any sum shows whether they have."""
-    sums.add_counts([1])
+    sums.add_sizes([1])
     return value
 
 

@@ -25,7 +25,7 @@ def add_rare_names(
     if not sums.lacks_names:
         return {}
     columns = zip(counts_by_column, names_by_column, strict=True)
-    rare_rows = sums.add_counts(sum(counts[name] for name in counts.keys() - names) for counts, names in columns)
+    rare_rows = sums.add_sizes(sum(counts[name] for name in counts.keys() - names) for counts, names in columns)
 
     stand_ins = [_stand_in(names) if rows else None for names, rows in zip(names_by_column, rare_rows, strict=True)]
     sums.notes.discard(sums.note_on_names)

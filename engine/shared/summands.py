@@ -25,6 +25,7 @@ class Summand(NamedTuple):
         line: The line of the user's code that waits for the sum; 0 for the result.
         contents: The numbers in words, for the site's record.
         rows: Returns the `RowSketch` of the data behind them as JSON, or "". That may take seconds.
+        columns: With the result, the site's `EarlierColumns` as JSON.
     """
 
     subject: str
@@ -32,18 +33,34 @@ class Summand(NamedTuple):
     numbers: Integers
     contents: str = "the shared values, as all sites have computed them"
     rows: Callable[[], str] = str
+    columns: str = ""
 
     @staticmethod
-    def of_result(values: str) -> Summand:
+    def of_result(values: str, columns: str = "") -> Summand:
         """Return the last summand: the values as JSON, which all sites have computed alike."""
         padded = values.encode() + b" " * (-len(values) % WORD_BYTES)
-        return Summand(values, line=0, numbers=np.frombuffer(padded, "<u4").astype(np.int64))
+        return Summand(values, line=0, numbers=np.frombuffer(padded, "<u4").astype(np.int64), columns=columns)
 
     def header(self) -> Integers:
         """Return the numbers that sites add first. A site with more columns would be alone in a part of the sum."""
         digest = sha256(f"{len(self.numbers)} {self.subject}".encode()).digest()
         hashes = np.frombuffer(digest, "<u2", HASHES).astype(np.int64)
         return np.array([1, len(self.numbers), self.line, self.line**2, *hashes, *hashes**2], np.int64)
+
+
+class History(NamedTuple):
+    """What a real site's sums have to respect.
+
+    Attributes:
+        columns: Its `EarlierColumns` as JSON.
+        values: If the sites have changed, so that only new columns are summed, the task's earlier values; else None.
+    """
+
+    columns: str = ""
+    values: str | None = None
+
+
+NO_HISTORY = History()
 
 
 class NextSum(NamedTuple):
@@ -85,6 +102,8 @@ class Sharer(Protocol):
         """Use these values and no others, or with None its own. Return whether it had different ones."""
         ...
 
-    def next_summand(self, given: str, totals: Sequence[Integers], min_people: int) -> Summand:
+    def next_summand(
+        self, given: str, totals: Sequence[Integers], min_people: int, history: History = NO_HISTORY
+    ) -> Summand:
         """Return its part of the sum that follows `totals`. `given` has the values that sums can't give."""
         ...

@@ -73,8 +73,11 @@ class Sums:
 
     def totals(self, values: Iterable[float | Fraction]) -> list[Fraction]:
         """Return the sums of real numbers, with all digits of a float64."""
+        return self._exact_totals(values, "counts and sums")
+
+    def _exact_totals(self, values: Iterable[float | Fraction], contents: str) -> list[Fraction]:
         digits = np.array([_digits_of(value) for value in values], np.int64)
-        summed: list[list[int]] = self._add(digits.ravel(), "counts and sums").reshape(-1, DIGITS).tolist()
+        summed: list[list[int]] = self._add(digits.ravel(), contents).reshape(-1, DIGITS).tolist()
         scaled = (sum(digit << BITS * place for place, digit in enumerate(number)) for number in summed)
         return [Fraction(number, 1 << FRACTION_BITS) for number in scaled]
 
@@ -92,7 +95,7 @@ class Sums:
             variance = Fraction(column.variance()) if count else 0
             site_sums += [count, count * mean, count * (variance + mean**2)]
 
-        withholding_sites, *totals = self.totals([withholds, *site_sums])
+        withholding_sites, *totals = self._exact_totals([withholds, *site_sums], "counts and sums")
         counts = totals[::3]
         self.require_rows(any(counts), withholding_sites > 0)
 
@@ -189,6 +192,10 @@ class Sums:
         return [Counter(dict(counter.most_common())) for counter in counters]
 
     def add_counts(self, counts: Iterable[int]) -> list[int]:
+        return self.add_sizes(counts)
+
+    def add_sizes(self, counts: Iterable[int]) -> list[int]:
+        """Return the same for counts that only decide a value's form, and that it doesn't show."""
         return self._add(np.array([*counts], np.int64), "counts").tolist()
 
     def _search(self, columns: Sequence[Column], moments: Moments, rank_QC: Floats | Integers, sums: int) -> Floats:

@@ -24,7 +24,7 @@ from ..task.task import task_imports
 from ..task.task_code import code_files
 from .calls import current_values
 from .name_table import Integers
-from .summands import Sharer, Summand
+from .summands import NO_HISTORY, History, Sharer, Summand
 from .values import Sites, Values
 
 _SHARER = "_murmur_sharer"  # an attribute of a task
@@ -106,7 +106,9 @@ class _TaskSharer:
             self._were_used = False
         return had_others
 
-    def next_summand(self, given: str, totals: Sequence[Integers], min_people: int) -> Summand:
+    def next_summand(
+        self, given: str, totals: Sequence[Integers], min_people: int, history: History = NO_HISTORY
+    ) -> Summand:
         known_totals = iter(totals)
 
         def add(summand: Summand) -> Integers:
@@ -115,8 +117,9 @@ class _TaskSharer:
                 raise _SumIsMissing(summand)
             return total
 
+        values = Values(given, Sites(add, min_people, history))
         try:
-            return Summand.of_result(self._compute(Values(given, Sites(add, min_people))))
+            return Summand.of_result(self._compute(values), str(values.columns))
         except _SumIsMissing as missing:
             return missing.summand
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import warnings
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from importlib.util import find_spec
 from types import FrameType
@@ -21,7 +21,9 @@ from murmur.protocol.shared_values import SharedValue, format_values, parse_valu
 from ..task.check_result import CheckResult, yellow
 from . import pipelines
 from .call_site import CallSite
+from .column_sums import ColumnSums, NeedsSameSites
 from .columns import columns_in
+from .earlier_columns import EarlierColumns
 from .encoding import decode, encode, is_instance
 from .fits import Fits
 from .name_table import Integers
@@ -30,7 +32,7 @@ from .plain_values import as_array, pool_counter, pool_derived, pool_names, pool
 from .rare_names import RARE_ATTRIBUTE
 from .row_sketches import sketch_counts, sketch_names, sketch_number, sketch_table
 from .statistics import Statistic
-from .summands import Summand
+from .summands import NO_HISTORY, History, Summand
 from .sums import OwnSums, Sums, count_names
 
 
@@ -39,6 +41,7 @@ class Sites(NamedTuple):
 
     add: Callable[[Summand], Integers]
     min_people: int
+    history: History = NO_HISTORY
 
 
 class Fitted(NamedTuple):
@@ -54,6 +57,7 @@ class Values:
 
     Attributes:
         was_called: Whether the code has asked for any.
+        columns: Those that the site has summed, in earlier runs and in this one.
         fitted: The values that may lead from raw rows to a prediction, by name.
     """
 
@@ -62,6 +66,7 @@ class Values:
         self._values = parse_values(given or "")
         self._uses_own_data = given is None
         self._sites = sites
+        self.columns = EarlierColumns(sites.history.columns if sites else "")
         self._fits = Fits()
         self._is_complete = False
         self._unfitted_lines = set[int]()
@@ -139,12 +144,16 @@ class Values:
         name = self._numbered(name)
         if name not in self._values:
             sums = self._sums_for(name, frame.f_lineno, subject, sketch)
-            pooled = pool(sums) if pool and self._sites else value
-            if statistic and name.startswith("line_"):  # such a name doesn't say what it is
-                sums.notes.add(f"it is a {statistic.function}")
-            self._store(name, pooled, sums, is_estimator=False, has_sums=pool is not None)
+            with self._or_earlier_value(name, frame.f_lineno):
+                pooled = pool(sums) if pool and self._sites else value
+                if statistic and name.startswith("line_"):  # such a name doesn't say what it is
+                    sums.notes.add(f"it is a {statistic.function}")
+                self._store(name, pooled, sums, is_estimator=False, has_sums=pool is not None)
 
         shared = decode(self._values[name].encoded)
+        is_of_columns = statistic or mean_of is not None or sum_of is not None
+        if is_of_columns and not derived and _layout_of(shared) != subject:
+            raise _other_columns(name)
         if not self._is_complete and statistic:
             self.fitted[name] = Fitted(statistic.function, shared, statistic.data)
         elif not self._is_complete and (isinstance(shared, list | tuple) or getattr(shared, "ndim", 0) == 1):
@@ -184,19 +193,38 @@ class Values:
                 selections = [selection for *_, selection in getattr(estimator, "transformers_", ())]
                 subject = repr([type(estimator).__name__, columns, [*map(np.size, selections)]])
                 sums = self._sums_for(name, line, subject, partial(sketch_table, fit.data) if has_sums else None)
-                pooled = pipelines.pool(estimator, fit.data, fit.target, sums)
-                self._store(name, pooled, sums, is_estimator=True, has_sums=has_sums)
+                with self._or_earlier_value(name, line):
+                    pooled = pipelines.pool(estimator, fit.data, fit.target, sums)
+                    self._store(name, pooled, sums, is_estimator=True, has_sums=has_sums)
 
             stored = decode(self._values[name].encoded)
             if not self._values[name].is_estimator or stored["columns"] != columns:
                 raise ValuesMissing(f"the shared {name} is for other columns than {columns}: select them by one list")
+            width = getattr(estimator, "n_features_in_", None)
             pipelines.restore(stored, estimator)
+            if width and getattr(estimator, "n_features_in_", width) != width:
+                raise _other_columns(name)
         self._compare_names(name, own_names, _strict_names(estimator), has_code=RARE_ATTRIBUTE in vars(estimator))
         for own, shared in zip(own_spreads, spreads_of(estimator), strict=False):
             self._data_warnings += odd_columns(name, own, shared)
         if not self._is_complete:
             self.fitted[name] = Fitted("transform", estimator, fit.data)
         return estimator
+
+    @contextmanager
+    def _or_earlier_value(self, name: str, line: int) -> Generator[None]:
+        """Take the earlier value of this name if the block needs sums that only the earlier sites may repeat."""
+        try:
+            yield
+        except NeedsSameSites:
+            earlier = parse_values(self._sites.history.values or "" if self._sites else "")
+            if name not in earlier:
+                raise OperatorError(
+                    f"the sites have changed, and murmur.shared in line {line} needs counts, or another statistic of "
+                    "a column that they have summed before"
+                ).without_data() from None
+            notes = sorted({*earlier[name].notes, "it is that of the earlier sites, which new sums would reveal"})
+            self._values[name] = earlier[name]._replace(notes=notes)
 
     def _numbered(self, name: str) -> str:
         """Return "encoder" for the first value of that name, "encoder_2" for the second, and so on."""
@@ -229,12 +257,12 @@ class Values:
         def rows() -> str:
             return sketch().model_copy(update={"name": name}).model_dump_json()
 
-        add, min_people = self._sites
+        add, min_people, history = self._sites
 
         def add_numbers(numbers: Integers, contents: str) -> Integers:
             return add(Summand(f"{name} {subject}", line, numbers, f"{name}: {contents}", rows))
 
-        return Sums(add_numbers, min_people)
+        return ColumnSums(add_numbers, min_people, name, self.columns, by_column=history.values is not None)
 
     def _store(self, name: str, value: Any, sums: Sums, *, is_estimator: bool, has_sums: bool) -> None:
         is_pooled = self._sites is not None
@@ -255,6 +283,12 @@ class Values:
         own_sd_C = np.sqrt([column.variance() for column in columns_in(statistic.table)])
         own_spread = Spread(own_mean_C, own_sd_C, [*own.index] if hasattr(own, "iloc") else ())
         self._data_warnings += odd_columns(name, own_spread, Spread(shared_mean_C, sd_C=np.zeros_like(shared_mean_C)))
+
+
+def _other_columns(name: str) -> ValuesMissing:
+    return ValuesMissing(
+        f"the shared {name} is for other columns than the code has now: start from a new model"
+    ).without_data()
 
 
 def _encoded(value: Any) -> Any:

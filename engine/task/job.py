@@ -79,6 +79,7 @@ class Job:
         may_compare: Whether the sites can compare theirs.
         shared: The values of `murmur.shared` for "create" and "count"; None if the coordinator is too old for that.
         may_lack_values: Whether these jobs report missing values instead of failing, because the run can get more.
+        summed_columns: For shared values, the site's `EarlierColumns` as JSON.
         run: The run's id, at a real site. The first job of each run loads the task and its data again.
         task_sha256: The recipe's, which selects the offer that an open task runs.
         task_options: The recipe's `code_options`, with which a trainer creates the task.
@@ -127,6 +128,7 @@ class Job:
     may_compare: bool = False
     shared: str | None = field(default=None, repr=False)
     may_lack_values: bool = False
+    summed_columns: str = field(default="", repr=False)
     run: str = ""
     task_sha256: str = ""
     task_options: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -229,6 +231,7 @@ class Result:
         scores: The site's own results of an evaluation, as JSON. They stay at the site.
         contents: What an update for `murmur.shared` has, in words, for the site's record.
         rows: In a masked round, the `RowSketch` of the data behind the update, as JSON. It stays at the site.
+        summed_columns: The job's with the new ones, once the shared values are complete.
         has_other_rows: Whether the job has not trained, and `update` lists the rows that it has found.
         round_rows: About how many rows its steps have had, also repeated ones; 0 if that is unknown.
         known_test_rows: The test examples that an evaluation has left out, because they have trained a model.
@@ -255,6 +258,7 @@ class Result:
     scores: str = ""
     contents: str = ""
     rows: str = ""
+    summed_columns: str | None = field(default=None, repr=False)
     has_other_rows: bool = False
     round_rows: int = 0
     known_test_rows: int = 0

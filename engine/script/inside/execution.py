@@ -75,7 +75,8 @@ class Execution:
         self._calls_synchronize = source.calls_synchronize
         self.ranks = place.ranks
         self.findings = Report(lambda finding: channel.send("finding", finding.to_json()))
-        self.values = Values(command.values, Sites(self._add, command.min_people) if command.min_people else None)
+        sites = Sites(self._add, command.min_people, command.history) if command.min_people else None
+        self.values = Values(command.values, sites)
         self.torchrun = Torchrun(place, stack, always_sets_variables=command.as_torchrun)
         self.progress = Progress(channel, stack, command.max_examples)
         self.files = SavedFiles(stack, is_rehearsal=command.is_rehearsal, has_shared=lambda: self.values.was_called)

@@ -134,6 +134,9 @@ class Requests:
         examples, content = self._rows[split]
         return examples, torch.from_numpy(np.frombuffer(content, np.uint8).copy())
 
+    def summed_columns(self) -> str:
+        return str(self._script.values.columns)
+
     def metric_names(self) -> list[str]:
         with self._fixed_seed(), self._evaluating():
             return [*map(metric_name, self._metrics())]

@@ -1,0 +1,107 @@
+"""The sums of a real site, which remembers their columns, and sums only new ones if the sites have changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from fractions import Fraction
+from typing import Any
+
+import numpy as np
+
+from .columns import Floats, columns_in
+from .earlier_columns import MOMENTS, EarlierColumns, Match, Summed
+from .name_table import Integers
+from .sums import Add, Moments, Sums
+
+# C = columns, P = the points of a column's result
+
+Results = tuple[Integers, Floats]  # each column's pooled count, and (C, P) points
+
+
+class NeedsSameSites(Exception):
+    """The sites have changed, and a value can't be computed without a sum that could be subtracted."""
+
+
+class ColumnSums(Sums):
+    """One site's part in the statistics for the value `name`. With `by_column`, the sites are not the earlier ones."""
+
+    def __init__(self, add: Add, min_people: int, name: str, columns: EarlierColumns, *, by_column: bool) -> None:
+        super().__init__(add, min_people)
+        self._name = name
+        self._columns = columns
+        self._by_column = by_column
+        self._tables = 0  # a pipeline has several
+
+    def moments(self, table_NC: Any) -> Moments:
+        def compute(table: Any) -> Results:
+            count, mean, sd = Sums.moments(self, table)
+            return count, np.column_stack([mean, sd])
+
+        count_C, points_CP = self._results(table_NC, MOMENTS, 2, compute)
+        return Moments(count_C, *points_CP.T)
+
+    def extremes(self, table_NC: Any) -> tuple[Floats, Floats]:
+        def compute(table: Any) -> Results:
+            return np.zeros(table.shape[1], np.int64), np.column_stack(Sums.extremes(self, table))
+
+        _, points_CP = self._results(table_NC, "extremes", 2, compute)
+        return points_CP[:, 0], points_CP[:, 1]
+
+    def quantiles(self, table_NC: Any, shares: Sequence[float]) -> Floats:
+        def compute(table: Any) -> Results:
+            return np.zeros(table.shape[1], np.int64), Sums.quantiles(self, table, shares).T
+
+        _, points_CP = self._results(table_NC, f"quantiles {[*shares]}", len(shares), compute)
+        return points_CP.T
+
+    def totals(self, values: Iterable[float | Fraction]) -> list[Fraction]:
+        if self._by_column:
+            raise NeedsSameSites
+        return super().totals(values)
+
+    def add_counts(self, counts: Iterable[int]) -> list[int]:
+        if self._by_column:
+            raise NeedsSameSites
+        return super().add_counts(counts)
+
+    def _results(self, table_NC: Any, statistic: str, points: int, compute: Callable[[Any], Results]) -> Results:
+        self._tables += 1
+        columns = [
+            Summed.of(column, statistic, place=f"{self._name} {self._tables} {number}")
+            for number, column in enumerate(columns_in(table_NC))
+        ]
+        if not self._by_column:
+            count_C, points_CP = compute(table_NC)
+        else:
+            is_new_C, count_C, points_CP = self._earlier_results(columns, statistic, points)
+            if is_new_C.any():
+                count_C[is_new_C], points_CP[is_new_C] = compute(table_NC[:, is_new_C])
+            if not is_new_C.all():
+                kept = f"{(~is_new_C).sum()} of its {len(columns)} columns"
+                self.notes.add(f"{kept} keep the statistics of the earlier sites, which new sums would reveal")
+        self._columns.add(columns, count_C.tolist(), points_CP)
+        return count_C, points_CP
+
+    def _earlier_results(self, columns: Sequence[Summed], statistic: str, points: int) -> tuple[Any, Integers, Floats]:
+        """Return which columns no site knows, and the results of the others, from the sites that know them best."""
+        matches = self._columns.find(columns)
+        has_other_statistic = any(match and match.earlier.statistic != statistic for match in matches)
+        if self.anywhere([has_other_statistic])[0]:
+            raise NeedsSameSites
+
+        votes = [number for match in matches for number in _votes(match, points)]
+        summed = np.array(self._exact_totals(votes, "the earlier results of its columns"), object)
+        exact, similar = summed.reshape(len(columns), 2, -1).transpose(1, 0, 2)
+        best = np.where(exact[:, :1] > 0, exact, similar)
+        voters_C = best[:, 0]
+        results = (best[:, 1:] / np.maximum(voters_C, 1)[:, None]).astype(np.float64)
+        return voters_C == 0, results[:, 0].round().astype(np.int64), results[:, 1:]
+
+
+def _votes(match: Match | None, points: int) -> list[float]:
+    """Return a 1, the pooled count and the points: in the first half for an exact match, or else in the second."""
+    nothing = [0.0] * (2 + points)
+    if match is None:
+        return nothing + nothing
+    result = [1.0, match.earlier.pooled_count, *match.earlier.points]
+    return result + nothing if match.is_exact else nothing + result
