@@ -1,9 +1,9 @@
-"""How often the sites refuse a monthly run from the same model, because only a few of their rows have changed.
+"""How many rows a site leaves out of a monthly run, because only a few of them have changed.
 
 python -m benchmarks.repeated_sums FILE.csv:SITE_COLUMN ...
 
-The four largest sites of each table get their rows in a random order over two years, so each month brings about a 24th.
-A refused run changes no journal, so the next month's rows count together with the earlier ones.
+The four largest sites of each table start with half of their rows, and get the others in a random order over two years.
+In each month, a site also corrects a row with a chance of a half, and withdraws one with a chance of a quarter.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import argparse
 import csv
 import random
 from collections import defaultdict
+from collections.abc import Iterator
 from pathlib import Path
+from statistics import mean
 
-from murmur.privacy.sum_history import SumHistory, entries_of_sum
-from murmur.protocol.errors import PrivacyRefusal
-from murmur.protocol.messages import Assignment, Kind, SecureTerms
-from murmur.protocol.recipes.training import Train
-from murmur.protocol.row_sketch import RowSketch
+from murmur.privacy.row_changes import rows_to_leave_out
+from murmur.protocol.row_hashes import Rows
+from murmur.protocol.studies import MIN_PEOPLE
 
 SITES = 4
 MONTHS = 24
@@ -33,50 +33,26 @@ def largest_sites(file: Path, site_column: str) -> list[list[bytes]]:
     return sorted(rows_by_site.values(), key=len, reverse=True)[:SITES]
 
 
-def refused_months(sites: list[list[bytes]], seed: int) -> int:
+def monthly_tables(rows: list[bytes], seed: int) -> Iterator[list[bytes]]:
     generator = random.Random(seed)
-    arrivals = [[generator.randrange(MONTHS) for _ in rows] for rows in sites]
-    histories = [SumHistory() for _ in sites]
-
-    refusal_count = 0
+    arrivals = [max(0, generator.randrange(-MONTHS, MONTHS)) for _ in rows]
+    table: list[bytes] = []
     for month in range(MONTHS):
-        assignment = run_from_same_model(f"month-{month}")
-        sketches: list[RowSketch] = []
-        for rows, months in zip(sites, arrivals, strict=True):
-            present_rows = [row for row, arrival in zip(rows, months, strict=True) if arrival <= month]
-            sketches.append(RowSketch.of(present_rows, len(present_rows)))
-
-        try:
-            for history, sketch in zip(histories, sketches, strict=True):
-                history.check_rows(assignment, sketch)
-        except PrivacyRefusal:
-            refusal_count += 1
-        else:
-            for history, sketch in zip(histories, sketches, strict=True):
-                history.add(entries_of_sum(assignment, "abcd", sketch))
-    return refusal_count
+        if table and generator.random() < 0.5:
+            table[generator.randrange(len(table))] += b"corrected"
+        if table and generator.random() < 0.25:
+            del table[generator.randrange(len(table))]
+        table += [row for row, arrival in zip(rows, arrivals, strict=True) if arrival == month]
+        yield table
 
 
-def run_from_same_model(run: str) -> Assignment:
-    return Assignment(
-        id=run,
-        fence=1,
-        run=run,
-        round=1,
-        attempt=1,
-        kind=Kind.TRAIN,
-        task="task",
-        model="0" * 64,
-        model_bytes=1,
-        train=Train(),
-        mu=0,
-        weighting="examples",
-        max_weight=1 << 24,
-        metrics=(),
-        seed=0,
-        patience_s=60,
-        secure=SecureTerms(cohort=tuple("abcd"), threshold=3, min_clients=3, clip_value=1),
-    )
+def left_out_by_month(rows: list[bytes], seed: int) -> Iterator[int]:
+    trained: list[Rows] = []
+    for table in monthly_tables(rows, seed):
+        hashes = Rows.of(table, len(table))
+        left_out = rows_to_leave_out(hashes, trained, MIN_PEOPLE)
+        trained.insert(0, hashes.without(left_out))
+        yield len(left_out)
 
 
 def main() -> None:
@@ -85,9 +61,9 @@ def main() -> None:
     for table in parser.parse_args().tables:
         file, _, site_column = table.rpartition(":")
         sites = largest_sites(Path(file), site_column)
-        share = sum(refused_months(sites, seed) for seed in range(SEEDS)) / (SEEDS * (MONTHS - 1))
-        monthly_rows = ", ".join(f"{len(rows) / MONTHS:.1f}" for rows in sites)
-        print(f"{Path(file).stem} by {site_column}: {monthly_rows} rows a month, {share:.0%} of the runs are refused")
+        counts = [count for rows in sites for seed in range(SEEDS) for count in left_out_by_month(rows, seed)]
+        sizes = ", ".join(str(len(rows)) for rows in sites)
+        print(f"{Path(file).stem} by {site_column}: {sizes} rows; left out: {mean(counts):.1f}, at most {max(counts)}")
 
 
 if __name__ == "__main__":

@@ -153,5 +153,5 @@ def without_shuffling(name: str, folder: Path) -> Path:
     source = source.replace("shuffle=True", "shuffle=False")
     source = source.replace("DistributedSampler(train_set)", "DistributedSampler(train_set, shuffle=False)")
     source = source.replace("learning_rate=0.01,", "learning_rate=0.1, optim='sgd',")  # Adam magnifies rounding
-    source = source.replace("[0.8, 0.2])", "[128, len(dataset) - 128])")
+    source = source.replace("if not is_test[row]])", "if not is_test[row]][:128])")
     return write(folder, source, name)

@@ -67,14 +67,15 @@ def _setup_for(training: Training, task: str, installed: Setup, site: AgentState
     if has_same_code and setup.entry == entry:
         return setup
 
-    facts = {"code": short_hash(trained.code), "version": f"{training.run}@{training.version}"}
+    code = short_hash(trained.code)
+    version = f"{training.run}@{training.version}"
     kept = None if is_open else site.kept_code.files_of(task, trained.code)
     if kept and kept.state == "denied":  # the options of its models are withdrawn with it
-        raise NotAllowed(Why.CODE_WITHDRAWN(**facts)).without_data()
+        raise NotAllowed(Why.CODE_WITHDRAWN(code=code, version=version)).without_data()
     if has_same_code:
         return setup
     if kept is None:
-        raise NotAllowed(Why.CODE_NOT_KEPT(**facts)).without_data()
+        raise NotAllowed(Why.CODE_NOT_KEPT(code=code, version=version)).without_data()
     return replace(setup, kept_code=trained.code)
 
 

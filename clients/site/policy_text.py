@@ -146,7 +146,7 @@ def _describe_first_model(policy: SitePolicy) -> Iterator[str]:
     else:
         yield _("It does not create the first model of a run.")
     if policy.create_models == "random":
-        yield _("It sends loaded or computed weights only if the other sites have them too, or they are public.")
+        yield _("It only sends weights that the other sites have too, or that are public.")
 
 
 def _describe_errors_and_checkpoints(policy: SitePolicy) -> Iterator[str]:

@@ -1,11 +1,12 @@
 """Classifies handwritten digits."""
 
 import argparse
+from zlib import crc32
 
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset, random_split
+from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import murmur
 
@@ -17,7 +18,10 @@ args = parser.parse_args()
 torch.manual_seed(0)
 images, labels = load_digits(return_X_y=True)
 dataset = TensorDataset(torch.tensor(images / 16).float(), torch.tensor(labels))
-train_set, test_set = random_split(dataset, [0.8, 0.2])
+# A hash of each image's id decides its split, so that new images move no old ones. Here, the id is its number.
+is_test = [crc32(str(number).encode()) % 5 == 0 for number in range(len(dataset))]
+train_set = Subset(dataset, [row for row in range(len(dataset)) if not is_test[row]])
+test_set = Subset(dataset, [row for row in range(len(dataset)) if is_test[row]])
 loader = DataLoader(train_set, batch_size=16, shuffle=True)
 
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))

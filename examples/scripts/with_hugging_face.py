@@ -1,10 +1,11 @@
 """Classifies handwritten digits with a small vision transformer and Hugging Face's Trainer."""
 
 import argparse
+from zlib import crc32
 
 import torch
 from sklearn.datasets import load_digits
-from torch.utils.data import random_split
+from torch.utils.data import Subset
 from transformers import Trainer, TrainingArguments, ViTConfig, ViTForImageClassification
 
 import murmur
@@ -18,7 +19,10 @@ torch.manual_seed(0)
 digits = load_digits()
 images = torch.tensor(digits.images[:, None] / 16).float()
 dataset = [{"pixel_values": image, "labels": int(label)} for image, label in zip(images, digits.target, strict=True)]
-train_set, test_set = random_split(dataset, [0.8, 0.2])
+# A hash of each image's id decides its split, so that new images move no old ones. Here, the id is its number.
+is_test = [crc32(str(number).encode()) % 5 == 0 for number in range(len(dataset))]
+train_set = Subset(dataset, [row for row in range(len(dataset)) if not is_test[row]])
+test_set = Subset(dataset, [row for row in range(len(dataset)) if is_test[row]])
 
 sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
 model = ViTForImageClassification(ViTConfig(image_size=8, patch_size=4, num_channels=1, num_labels=10, **sizes))

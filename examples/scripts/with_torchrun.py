@@ -2,13 +2,14 @@
 
 import argparse
 import os
+from zlib import crc32
 
 import torch
 import torch.distributed as dist
 from sklearn.datasets import load_digits
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset, random_split
+from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset
 
 import murmur
 
@@ -24,7 +25,10 @@ dist.init_process_group("nccl" if has_gpu else "gloo")
 torch.manual_seed(0)
 images, labels = load_digits(return_X_y=True)
 dataset = TensorDataset(torch.tensor(images / 16).float(), torch.tensor(labels))
-train_set, test_set = random_split(dataset, [0.8, 0.2])
+# A hash of each image's id decides its split, so that new images move no old ones. Here, the id is its number.
+is_test = [crc32(str(number).encode()) % 5 == 0 for number in range(len(dataset))]
+train_set = Subset(dataset, [row for row in range(len(dataset)) if not is_test[row]])
+test_set = Subset(dataset, [row for row in range(len(dataset)) if is_test[row]])
 sampler = DistributedSampler(train_set)
 loader = DataLoader(train_set, args.batch_size, sampler=sampler)
 

@@ -14,7 +14,9 @@ from murmur.clients.identity import Identity
 from murmur.clients.settings import SitePolicy
 from murmur.engine.task.job import Result
 from murmur.protocol.errors import PrivacyRefusal
+from murmur.protocol.features import SAME_UPDATES
 from murmur.protocol.messages import AnswerKind, Failure, Step, StepKind
+from murmur.protocol.studies import MIN_PEOPLE, MIN_SITES
 from murmur.protocol.tensors import read_layout, write_file
 
 from .harness import Agent, World
@@ -27,6 +29,7 @@ class Member:
         folder.mkdir()
         self.agent, self.folder = agent, folder
         self.memory = PeerJournal(folder)
+        self.memory.require(MIN_SITES, (), is_strict=SAME_UPDATES not in agent.info.features)  # as older agents are
         self.memory.remember_peers(partners or {})
         self.refused = ""
 
@@ -65,7 +68,7 @@ class Member:
     def train(self, update: Path) -> Result:
         ones = {t.name: np.ones(t.shape, np.int64 if t.dtype == "I64" else np.float32) for t in self.layout.tensors}
         write_file(update, ones, self.layout.update())
-        return Result(update=update, examples=1, steps=1, metrics={}, seconds=0.1)
+        return Result(update=update, examples=MIN_PEOPLE, steps=1, metrics={}, seconds=0.1)
 
     def _answer(self, step: Step) -> None:
         if answer := self.part.answer(step):

@@ -8,7 +8,6 @@ from murmur.privacy.sum_history import SumHistory, entries_of_sum
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
-from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.rounds import MAX_WEIGHT, NARROW_MAX_WEIGHT
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.row_sketch import RowSketch
@@ -19,7 +18,7 @@ FIRST = Assignment(
     id="x", fence=1, run="first", round=3, attempt=1, kind=Kind.TRAIN, task="t", model="0" * 64, model_bytes=1,
     train=Train(), mu=0, weighting="examples", max_weight=MAX_WEIGHT, metrics=(), seed=0, patience_s=1, secure=TERMS,
 )  # fmt: skip
-CLONE = FIRST.model_copy(update={"run": "clone", "round": 1, "seed": 1})
+CLONE = FIRST.model_copy(update={"run": "clone", "round": 1})
 STATISTIC = {"custom": CustomAlgorithm(name=SHARED, sha256="a" * 64, model=())}
 
 
@@ -70,8 +69,12 @@ def test_a_sum_from_the_same_model_needs_the_same_weights(later, changes, exampl
     assert refusal(history, later.model_copy(update=changes), rows) == ("other_weights" if is_refused else "")
     assert not refusal(history, CLONE.model_copy(update=changes | {"model": "1" * 64}), rows)
 
+    with_other_seed = CLONE.model_copy(update=changes | {"seed": 1})
+    assert not refusal(history, with_other_seed, rows)
+    history.require(3, (), is_strict=True)
+    assert bool(refusal(history, with_other_seed, rows)) == is_refused
 
-@pytest.mark.parametrize("kind", [{}, STATISTIC], ids=["training", "statistic"])
+
 @pytest.mark.parametrize(
     ("later_rows", "is_refused"),
     [
@@ -86,14 +89,29 @@ def test_a_sum_from_the_same_model_needs_the_same_weights(later, changes, exampl
         (RowSketch(rows=100), False),
     ],
 )
-def test_rows_are_the_same_or_differ_by_a_group(kind, later_rows: RowSketch, is_refused: bool):
-    history = history_of((FIRST.model_copy(update=kind), sketch(range(100))))
-    assert refusal(history, CLONE.model_copy(update=kind), later_rows) == ("changed_rows" if is_refused else "")
+def test_a_statistics_rows_are_the_same_or_differ_by_a_group(later_rows: RowSketch, is_refused: bool):
+    history = history_of((FIRST.model_copy(update=STATISTIC), sketch(range(100))))
+    assert refusal(history, CLONE.model_copy(update=STATISTIC), later_rows) == ("changed_rows" if is_refused else "")
 
 
 def test_rows_are_compared_with_every_earlier_sum():
-    history = history_of((FIRST, sketch(range(100))), (CLONE, sketch(range(110))))
-    assert refusal(history, CLONE.model_copy(update={"run": "third"}), sketch(range(101))) == "changed_rows"
+    first, second = (assignment.model_copy(update=STATISTIC) for assignment in (FIRST, CLONE))
+    history = history_of((first, sketch(range(100))), (second, sketch(range(110))))
+    assert refusal(history, second.model_copy(update={"run": "third"}), sketch(range(101))) == "changed_rows"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_refused"),
+    [
+        (sketch(range(100), "scaler"), sketch(range(1000, 1101), "x_scaler"), True),
+        (sketch(range(100), "scaler"), sketch(range(1000, 1100), "x_scaler"), False),
+        (RowSketch(rows=100, digest="a", name="line_7"), RowSketch(rows=100, digest="b", name="line_8"), True),
+        (RowSketch(rows=100, digest="a", name="line_7"), RowSketch(rows=100, digest="a", name="line_8"), False),
+    ],
+)
+def test_an_edit_that_renames_a_value_hides_no_changed_row(before: RowSketch, after: RowSketch, is_refused: bool):
+    history = history_of((FIRST.model_copy(update=STATISTIC), before))
+    assert bool(refusal(history, CLONE.model_copy(update=STATISTIC), after)) == is_refused
 
 
 def test_another_task_or_name_is_no_way_around_for_a_statistic():
@@ -110,16 +128,10 @@ def test_the_values_of_one_run_may_have_similar_rows_and_can_be_repeated():
     assert not refusal(history_of((first, all_rows), (first, complete_rows)), second, complete_rows)
 
 
-def test_local_noise_hides_a_changed_row():
-    private = CLONE.model_copy(update={"dp": Dp(mode="local")})
-    assert not refusal(history_of((FIRST, sketch(range(100)))), private, sketch(range(101)))
-
-
 def test_another_task_with_the_same_table_and_model_is_no_way_around():
     history = history_of((FIRST, sketch(range(100))))
     other_task = CLONE.model_copy(update={"task": "u"})
     capped = other_task.model_copy(update={"max_weight": 50})
-    assert refusal(history, other_task, sketch(range(101))) == "changed_rows"
     assert refusal(history, capped, sketch(range(100))) == "other_weights"
     assert not refusal(history, capped, sketch(range(1000, 1101)), sites="abc")
 

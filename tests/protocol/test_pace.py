@@ -72,6 +72,11 @@ def test_each_round_of_a_long_loader_has_a_thousand_different_rows(shuffles: boo
             assert different >= plan.loader.least_batches, examples
 
 
+@pytest.mark.parametrize(("examples", "batch_size", "least"), [(4101, 2048, 2), (4096, 2048, 1), (5001, 100, 11)])
+def test_the_fewest_batches_have_a_thousand_rows_also_with_the_last(examples: int, batch_size: int, least: int):
+    assert Loader(examples=examples, batches=-(-examples // batch_size), batch_size=batch_size).least_batches == least
+
+
 def test_a_script_cuts_its_passes_where_a_task_does():
     plan = EpochPlan(Loader(examples=2500, batches=25, batch_size=100), sizes=(10, 15, 12, 12, 12))
     assert [replace(plan, part=part).skipped_batches() for part in range(5)] == [0, 10, 25, 37, 50]

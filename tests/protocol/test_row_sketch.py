@@ -3,7 +3,7 @@ from itertools import count
 
 import pytest
 
-from murmur.protocol import row_sketch
+from murmur.protocol import row_hashes
 from murmur.protocol.row_sketch import RowSketch
 
 
@@ -36,7 +36,7 @@ def test_rows_with_other_values_are_not_recognized():
 
 def test_slow_rows_are_only_counted(monkeypatch: pytest.MonkeyPatch):
     clock = count()
-    monkeypatch.setattr(row_sketch.time, "monotonic", lambda: next(clock))  # a second for each row
+    monkeypatch.setattr(row_hashes.time, "monotonic", lambda: next(clock))  # a second for each row
     counted = sketch(range(1000))
     assert counted == RowSketch(rows=1000) and next(clock) == 2
     assert counted.changed_rows(counted) is None

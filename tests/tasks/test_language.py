@@ -14,7 +14,6 @@ from murmur.algorithms.alternating_lora import AlternatingLora
 from murmur.algorithms.fedavg import FedAvg
 from murmur.engine.inspect.inspection import Inspection
 from murmur.engine.model.files import initial_model
-from murmur.engine.model.first_model import create_first_model
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.system import toml
@@ -262,9 +261,7 @@ def test_a_head_does_not_load_with_another_base_or_class_order(bases: str, tmp_p
             load_model(other, tmp_path / "model")
 
 
-def test_a_site_may_create_the_first_adapters_and_a_wrong_target_is_refused(bases: str, tmp_path: Path):
-    for task in (Chat(bases=bases, **CHAT), Texts(bases=bases, **TEXTS, tune="lora")):
-        create_first_model(task, 0, tmp_path / "model", random_only=True)
+def test_a_wrong_target_is_refused(bases: str):
     with pytest.raises(OperatorError, match="k_proj"):
         Chat(bases=bases, **CHAT, targets=["q_proj", "key"]).model()
 

@@ -122,7 +122,7 @@ def drawn_rows(loader: DataLoader[Any]) -> Sequence[int]:
 def as_dataset(data: Any) -> Any:
     """Return the examples as one data set, or None if they have no index. Of several data sets, the first counts."""
     parts = parts_of(data)
-    if all(isinstance(part, Tensor | np.ndarray) and len(part) == len(parts[0]) for part in parts):
+    if all(_is_table(part) and len(part) == len(parts[0]) for part in parts):
         return None if is_tokens(data) else TensorDataset(*map(torch.as_tensor, parts))
 
     dataset = dataset_of(parts[0])
@@ -130,6 +130,11 @@ def as_dataset(data: Any) -> Any:
         return None
     rows = drawn_rows(parts[0]) if isinstance(parts[0], DataLoader) else range(len(dataset))
     return dataset if isinstance(rows, range) else Subset(dataset, rows)
+
+
+def _is_table(part: Any) -> bool:
+    """Return whether it has a row for each example in memory, unlike a mapped file of tokens."""
+    return (isinstance(part, Tensor) or (type(part) is np.ndarray and part.flags.writeable)) and part.ndim > 0
 
 
 def hash_rows(data: Any, examples: int, key: str) -> Rows:

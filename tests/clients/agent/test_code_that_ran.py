@@ -30,7 +30,7 @@ class Task:
 
 def create(runner: TaskRunner, folder: Path) -> str:
     job = Job(id="a", kind="create", model=folder / "m", update=folder / "m", train=Train(), mu=0.0, metrics=(), seed=0,
-              round=0, client="a")  # fmt: skip
+              round=0, client="a", may_compare=True)  # fmt: skip
     return runner.run(job, None, None).code
 
 

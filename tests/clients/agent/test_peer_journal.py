@@ -232,13 +232,20 @@ def test_all_analyses_of_a_study_have_the_same_sites_until_three_more_join(tmp_p
 def test_a_clone_without_one_site_needs_its_consent(tmp_path):
     terms = SecureTerms(cohort=tuple("abcd"), threshold=3, min_clients=3, clip_value=1)
     PeerJournal(tmp_path).remember_sum(assignment(secure=terms), "abcd")
-    clone = assignment(run="r2", seed=9, mu=0.1, secure=terms)
+    clone = assignment(run="r2", mu=0.1, secure=terms)
     with pytest.raises(PrivacyRefusal, match="differs only by d,"):
         PeerJournal(tmp_path).check_sum(clone, "abc")
     PeerJournal(tmp_path, totals_agreed=["d"]).check_sum(clone, "abc")
     PeerJournal(tmp_path).check_sum(clone, "abcd")
     PeerJournal(tmp_path).check_sum(clone, "abcdefg")
     PeerJournal(tmp_path).check_sum(clone.model_copy(update={"model": "f" * 64}), "abc")
+
+    with_other_seed = clone.model_copy(update={"seed": 9})
+    journal = PeerJournal(tmp_path)
+    journal.check_sum(with_other_seed, "abc")
+    journal.require(3, (), is_strict=True)
+    with pytest.raises(PrivacyRefusal, match="differs only by d,"):
+        journal.check_sum(with_other_seed, "abc")
 
 
 def test_evaluations_of_a_task_pool_the_same_sites_and_external_ones_do_not_count(tmp_path):

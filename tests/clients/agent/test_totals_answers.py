@@ -1,5 +1,6 @@
 """A site follows only answers that their sites have signed, and only for totals."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,7 +17,7 @@ from murmur.protocol.errors import PrivacyRefusal, Unavailable
 from murmur.protocol.evaluation.question import Question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.recipes.training import Train
-from murmur.protocol.run_kinds import EVALUATION
+from murmur.protocol.run_kinds import EVALUATION, SHARED
 from murmur.protocol.totals_answers import SignedAnswer
 
 KEY, OTHER_KEY = Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate()
@@ -91,7 +92,14 @@ def test_no_answer_lets_another_kind_of_sum_be_subtracted(journal: PeerJournal, 
     first = of_algorithm(algorithm, "first") if algorithm else TRAINING
     journal.remember_sum(first, "abcd")
     with pytest.raises(PrivacyRefusal, match="subtract"):
-        journal.check_sum(first.model_copy(update={"run": "second", "seed": 1}), "abc", dict.fromkeys("abcd", "yes"))
+        journal.check_sum(first.model_copy(update={"run": "second", "mu": 1}), "abc", dict.fromkeys("abcd", "yes"))
+
+
+@pytest.mark.parametrize("answer", ["yes", "coordinator"])
+def test_shared_values_may_show_a_site_that_lets_everybody_learn_its_totals(journal: PeerJournal, answer: str):
+    journal.remember_sum(of_algorithm(SHARED, "first"), "abcd")
+    with nullcontext() if answer == "yes" else pytest.raises(PrivacyRefusal, match="values of d"):
+        journal.check_sum(of_algorithm(SHARED, "second"), "abc", {"d": answer})
 
 
 def test_a_site_sends_each_change_once_and_again_after_an_outage(party, monkeypatch: pytest.MonkeyPatch):

@@ -66,7 +66,7 @@ def test_the_rounds_are_final_before_the_first_and_one_approval_holds(world: Wor
     first = sites[0].assignment
     assert (first.rounds, first.timetable.rounds_per_epoch, first.count.examples) == (6, 3, 300)
     assert terms_of(first) == terms_of(counting)
-    settings = Settings.model_construct(directory=tmp_path)
+    settings = Settings.model_construct(name="a", directory=tmp_path)
     answers = dict(request_in_words(first, settings, Record(tmp_path / "record")))
     assert "Up to 6 rounds" in answers["How long"] and "downloads about" in answers["What it costs"]
 

@@ -1,4 +1,7 @@
-"""Ordinary work trips no guard of the sites: the coordinator foresees their refusals. Their journals are real."""
+"""Ordinary work trips no guard of the sites: the coordinator foresees their refusals. Their journals are real.
+
+These agents are strict, like those of release 0.6.0, until a test upgrades them.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ from murmur.coordinator.blobs.disk import Disk
 from murmur.coordinator.core import cleanup
 from murmur.coordinator.store.unmasked_sums import UnmaskedSums
 from murmur.protocol.errors import OperatorError, StorageDenied
-from murmur.protocol.messages import CREATE, TOTALS_AGREED, WAITING, Progress
+from murmur.protocol.features import LATER_FEATURES
+from murmur.protocol.messages import TOTALS_AGREED, WAITING, Progress
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec
@@ -47,7 +51,7 @@ def play(world: World, group: list[Member]) -> None:
 
 def first_round(world: World, group: list[Member], **recipe: Any) -> str:
     """Start a run, let exactly these members do its first round, and stop it."""
-    run = start(world, **MASKED, rounds=1, **recipe)
+    run = start(world, **MASKED | recipe, rounds=1)
     play(world, group)
     assert world.store.runs.versions(run)[0].who == tuple(member.agent.name for member in group)
     world.store.runs.stop(run, by="ada")
@@ -68,7 +72,7 @@ def test_a_second_run_waits_for_the_absent_site_and_a_new_model_needs_none(world
     service(world).suspend("d", "ada")
     second = start(world, **MASKED, train={"lr": 0.5})
     why = why_waiting(world, second)
-    assert why == Why.EARLIER_CLIENTS_NEEDED(clients="d", run=first, what=Why.USE_OTHER_MODEL(run=first))
+    assert why == Why.EARLIER_CLIENTS_NEEDED(clients="d", run=first, what=Why.END_STRICTNESS(clients="a, b, c"))
     assert [wait.client for wait in service(world).run(second).waits] == ["d"]
 
     first_round(world, sites[:3], layout=OTHER_MODEL)
@@ -90,7 +94,7 @@ def test_a_revoked_site_of_the_earlier_sum_is_not_waited_for_silently(world: Wor
     second = start(world, **MASKED)
     service(world).revoke("d", "ada")
     assert why_waiting(world, second).code is Why.NO_SUM_ACCEPTED
-    with pytest.raises(OperatorError, match=r"waiting can't help: .* could reveal d, .* from another model"):
+    with pytest.raises(OperatorError, match=r"waiting can't help: .* could reveal d, .* from new random weights"):
         start(world, **MASKED)
     first_round(world, sites[:3], layout=OTHER_MODEL)
 
@@ -173,7 +177,7 @@ def test_after_a_refusal_by_a_higher_min_clients_the_run_waits_for_the_earlier_s
     second = start(world, **MASKED, train={"lr": 0.5}, cohort={"attempts": 1})
     attempt(world, sites[:3])
     assert any(member.refused for member in sites)
-    remedy = Why.USE_OTHER_MODEL(run=first)
+    remedy = Why.END_STRICTNESS(clients="a, b, c, d, e, f, g")
     assert why_waiting(world, second) == Why.EARLIER_CLIENTS_NEEDED(clients="d, e, f", run=first, what=remedy)
 
     for name in "def":
@@ -222,7 +226,7 @@ def test_no_combination_of_first_rounds_isolates_a_site(world: World, tmp_path: 
     sites = [Member(agent, tmp_path / agent.name, keys) for agent in agents]
     first_round(world, sites[:3], seed=1, cohort={"clients": list("abc")})
     first_round(world, sites[3:6], seed=2, cohort={"clients": list("def")})
-    with pytest.raises(OperatorError, match=r"waiting can't help: .* could reveal g, .* from another model"):
+    with pytest.raises(OperatorError, match=r"waiting can't help: .* could reveal g, .* from new random weights"):
         start(world, **MASKED, seed=3, cohort={"min": 7})
     first_round(world, sites, layout=OTHER_MODEL)
 
@@ -239,64 +243,62 @@ def test_a_run_from_a_middle_version_needs_that_rounds_sites_and_one_from_the_ne
     service(world).revoke("d", "ada")
 
     recipe = parse_recipe({"name": "t", "task": "t", "seed": 7} | MASKED)
-    with pytest.raises(OperatorError, match=f"could reveal d, .* the newest version of {first}"):
+    with pytest.raises(OperatorError, match=r"could reveal d, .* to upgrade an agent"):
         service(world).start_run(recipe, middle, by="ada")
     second = service(world).start_run(recipe, newest, by="ada")
     play(world, sites[:3])
     assert world.store.runs.view(second).version == 1
 
 
-def test_a_remedy_names_the_end_of_a_chain_of_continuations(world: World, sites: list[Member]):
-    first = first_round(world, sites)
-    recipe = parse_recipe({"name": "t", "task": "t", "seed": 7} | MASKED)
-    second = service(world).start_run(recipe, world.store.runs.versions(first)[0].sha256, by="ada")
-    play(world, sites)
-    world.store.runs.stop(second, by="ada")
-    service(world).revoke("d", "ada")
-    with pytest.raises(OperatorError, match=f"a sum of run {first} .* the newest version of {second},"):
-        start(world, **MASKED)
+def upgrade(sites: list[Member]) -> None:
+    for site in sites:
+        site.agent.info = site.agent.info.model_copy(update={"features": LATER_FEATURES})
+        site.agent.poll()
+        site.memory.require(3, ())
 
 
 @pytest.mark.parametrize(
-    ("is_random", "min_sites", "is_replaced"), [(True, 3, True), (False, 3, False), (True, 4, False)]
+    ("changes", "present"),
+    [({}, 3), ({"strategy": {"max_weight": 5}}, 4), ({"train": {"steps": 3}}, 4), ({"train": {"batch_size": 64}}, 4)],
 )
-def test_only_a_random_first_model_is_replaced(world: World, sites, is_random: bool, min_sites: int, is_replaced: bool):
-    first_model = world.store.runs.versions(first_round(world, sites))[-1].sha256
-    sites[0].agent.knows += (CREATE,)
-    sites[0].agent.poll()
+def test_other_sites_or_weights_get_another_seed_and_keep_the_model(world: World, sites, changes, present: int):
+    upgrade(sites)
+    first = first_round(world, sites, seed=7)
+    service(world).suspend("d", "ada", suspended=present < 4)
+
+    seeds = set()
+    for _ in range(2):
+        run = world.store.runs.view(first_round(world, sites[:present], seed=7, **changes))
+        assert run.why_model_replaced == Why.OTHER_SEED(seed=run.recipe.seed, run=first)
+        assert world.store.runs.versions(run.id)[-1].sha256 == world.store.runs.versions(first)[-1].sha256
+        seeds.add(sites[0].agent.assignment.seed)
+    assert len(seeds - {7}) == 1
+
+
+def test_the_same_sites_keep_their_seed_and_other_seeds_need_none(world: World, sites: list[Member]):
+    upgrade(sites)
+    runs = [first_round(world, sites, seed=7), first_round(world, sites, seed=7)]
     service(world).suspend("d", "ada")
-
-    recipe = parse_recipe({"name": "t", "task": "t", "seed": 7, "cohort": {"min": min_sites}} | MASKED)
-    run = world.store.runs.view(service(world).start_run(recipe, first_model, by="ada", is_random=is_random))
-    assert (not run.has_model, run.recipe.seed != 7, "update of d" in run.why_model_replaced) == (is_replaced,) * 3
+    runs.append(first_round(world, sites[:3], seed=8))
+    assert [world.store.runs.view(run).recipe.seed for run in runs] == [7, 7, 8]
 
 
-@pytest.mark.parametrize(
-    ("changes", "setting"),
-    [({"strategy": {"max_weight": 5}}, "strategy.max_weight"), ({"train": {"steps": 3}}, "train.steps")],
-)
-def test_other_weights_need_another_model(world: World, sites: list[Member], changes: dict[str, Any], setting: str):
-    first = first_round(world, sites)
-    newest, first_model = (version.sha256 for version in world.store.runs.versions(first))
-    recipe = parse_recipe({"name": "t", "task": "t", "seed": 7} | MASKED | changes)
-    with pytest.raises(OperatorError, match=f"had another .*{setting}, .* the newest version of {first}"):
-        service(world).start_run(recipe, first_model, by="ada")
+def test_no_seed_helps_if_a_site_demands_waiting(world: World, sites: list[Member]):
+    upgrade(sites)
+    demand_waiting(sites[3])
+    first_round(world, sites, seed=7)
+    with pytest.raises(OperatorError, match=r"had another strategy\.max_weight, .* ask d to turn off require_waiting"):
+        start(world, **MASKED | {"strategy": {"max_weight": 5}}, seed=8)
 
-    continued = service(world).start_run(recipe, newest, by="ada")
-    play(world, sites)
-    assert world.store.runs.view(continued).version == 1
-
-    sites[0].agent.knows += (CREATE,)
-    sites[0].agent.poll()
-    replaced = world.store.runs.view(service(world).start_run(recipe, first_model, by="ada", is_random=True))
-    assert not replaced.has_model and setting in replaced.why_model_replaced
+    demand_waiting(sites[3], demands=False)
+    first_round(world, sites, seed=8, strategy={"max_weight": 5})
 
 
 def test_small_sites_end_a_run_with_another_batch_size(world: World, sites: list[Member]):
     first = first_round(world, sites)
     second = start(world, **MASKED, train={"batch_size": 64})
     attempt(world, sites)
-    why = Why.OTHER_WEIGHTS(run=first, setting="train.batch_size", what=Why.USE_OTHER_MODEL(run=first))
+    why = Why.OTHER_WEIGHTS(run=first, setting="train.batch_size", what=Why.END_STRICTNESS(clients="a, b, c, d"))
     assert (world.store.runs.view(second).state, world.store.runs.view(second).reason) == ("failed", why)
 
 
@@ -374,7 +376,7 @@ def test_a_dropout_does_not_let_the_groups_reveal_a_site(world: World, tmp_path:
     service(world).suspend("l", "ada")
     attempt(world, sites[:-1])
     why = why_waiting(world, second)
-    assert why == Why.EARLIER_CLIENTS_NEEDED(clients="l", run=first, what=Why.USE_OTHER_MODEL(run=first))
+    assert (why.code, why.values["clients"], why.values["run"]) == (Why.EARLIER_CLIENTS_NEEDED, "l", first)
 
 
 def test_two_runs_from_one_model_at_once_get_the_same_sites(world: World, sites: list[Member]):

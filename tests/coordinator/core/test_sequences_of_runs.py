@@ -1,4 +1,4 @@
-"""No two versions of any sequence of masked trainings reveal a few rows, or one or two sites.
+"""No two versions of any sequence of masked trainings at strict sites reveal a few rows, or one or two sites.
 
 The coordinator, the masks and the sites' journals are real. The model has one weight for each row, whose gradient is 1
 there and 0 elsewhere. So a version's change shows how much each row has counted, and a viewer can subtract changes.
@@ -21,14 +21,13 @@ import pytest
 from murmur.coordinator.core import earlier_sums
 from murmur.coordinator.core.awaited_sites import AwaitedSites
 from murmur.engine.task.job import Result
-from murmur.privacy import site_weights, sum_history
-from murmur.privacy.own_parts import OwnParts
+from murmur.privacy import row_changes, site_weights, sum_history
 from murmur.privacy.site_weights import SiteWeights
 from murmur.privacy.sum_history import SumHistory
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import WAITING
 from murmur.protocol.recipe import apply_changes, parse_recipe
-from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.row_hashes import Rows
 from murmur.protocol.studies import MIN_PEOPLE, MIN_SITES
 from murmur.protocol.tensors import Layout, TensorSpec, map_file, write_file
 
@@ -58,19 +57,20 @@ class Site(Member):
     """A site whose update is the mean gradient of its rows, times its number of steps."""
 
     rows: list[int]
+    trained: list[Rows]
 
     def train(self, update: Path) -> Result:
-        train = self.agent.assignment.train
-        steps = train.steps_over(len(self.rows))
-        change = np.zeros(MAX_ROWS, np.float32)
-        change[self.rows] = 100 * train.lr * steps / len(self.rows)
-        write_file(update, {"w": change}, MODEL)
+        hashes = Rows.of((str(row).encode() for row in self.rows), len(self.rows))
+        left_out = row_changes.rows_to_leave_out(hashes, self.trained, MIN_PEOPLE)
+        self.trained.append(hashes.without(left_out))
+        rows = np.delete(self.rows, left_out)
 
-        sketch = RowSketch.of((str(row).encode() for row in self.rows), len(self.rows))
-        examples = len(self.rows)
-        return Result(
-            update=update, examples=examples, steps=steps, metrics={}, seconds=1, rows=sketch.model_dump_json()
-        )
+        train = self.agent.assignment.train
+        steps = train.steps_over(len(rows))
+        change = np.zeros(MAX_ROWS, np.float32)
+        change[rows] = 100 * train.lr * steps / len(rows)
+        write_file(update, {"w": change}, MODEL)
+        return Result(update=update, examples=len(rows), steps=steps, metrics={}, seconds=1)
 
 
 @dataclass
@@ -99,6 +99,7 @@ class Consortium:
         self.sites = {agent.name: Site(agent, folder / agent.name, keys) for agent in agents}
         for name, site in self.sites.items():
             site.rows = self._new_rows(name, SIZES[name])
+            site.trained = []
         self.sites[DEMANDING].agent.knows += (WAITING,)
         self.sites[DEMANDING].agent.poll()
 
@@ -209,7 +210,7 @@ GUARDS = {
     "sites": ("sites", forget_sites),
     "weights": ("weights", lambda patch: patch.setattr(SiteWeights, "changed_setting", lambda *_: "")),
     "batch size": ("weights", lambda patch: patch.setattr(site_weights, "FEW_BATCHES", 0)),
-    "rows": ("rows", lambda patch: patch.setattr(OwnParts, "check_rows", lambda *_: None)),
+    "rows": ("rows", lambda patch: patch.setattr(row_changes, "rows_to_leave_out", lambda *_: [])),
     "waiting": ("drop-out", lambda patch: patch.setattr(AwaitedSites, "exposed_by", lambda *_: set())),
 }
 

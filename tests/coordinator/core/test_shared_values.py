@@ -17,13 +17,32 @@ from ..members import Member, attempt
 
 NAMED = {"name": "t", "task": "t"}
 EARLIER = parse_recipe(NAMED | {"strategy": {"name": SHARED}, "cohort": {"clients": [*"abc"]}})
-STORE = SimpleNamespace(runs=SimpleNamespace(of_values=lambda task: [SimpleNamespace(recipe=EARLIER, version=4)]))
+WITH_D = parse_recipe(NAMED | {"strategy": {"name": SHARED}, "cohort": {"clients": [*"abcd"]}})
+
+
+def store_with(*earlier, **answers: str) -> SimpleNamespace:
+    runs = [SimpleNamespace(recipe=recipe, version=4) for recipe in earlier]
+    return SimpleNamespace(
+        runs=SimpleNamespace(of_values=lambda task: runs),
+        sites=SimpleNamespace(all=list),
+        totals_answers=SimpleNamespace(by_site=lambda: answers),
+    )
+
+
+STORE = store_with(EARLIER)
 
 
 def test_other_sites_may_add_sums_only_if_enough_differ():
     recipe = parse_recipe(NAMED)
     assert why_no_sums(STORE, recipe, "abc") == why_no_sums(STORE, recipe, "abcdef") == ""
     assert why_no_sums(STORE, recipe, "abcd").endswith("would show the sums of d")
+    assert why_no_sums(store_with(EARLIER, d="coordinator"), recipe, "abcd")
+    assert not why_no_sums(store_with(EARLIER, d="yes"), recipe, "abcd")
+
+
+@pytest.mark.parametrize("sites", ["abc", "abcd"])
+def test_after_sums_by_column_neither_group_sums_all_columns_again(sites: str):
+    assert why_no_sums(store_with(WITH_D, EARLIER), parse_recipe(NAMED), sites)
 
 
 def test_a_run_with_noise_asks_for_no_sums():

@@ -4,9 +4,19 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler, TensorDataset
 
 from murmur.engine.compute.snapshot import mutable_parts
-from murmur.engine.data.row_sketches import sketch_dataset
-from murmur.engine.script.inside.training_data import sketch_of
+from murmur.engine.data.row_hashes import hash_dataset
+from murmur.engine.script.inside.training_data import hash_rows
 from murmur.protocol.row_sketch import RowSketch
+
+KEY = "ab" * 32
+
+
+def sketch_dataset(dataset, examples: int) -> RowSketch:
+    return RowSketch.of_hashes(hash_dataset(dataset, examples, KEY))
+
+
+def sketch_of(data, examples: int) -> RowSketch:
+    return RowSketch.of_hashes(hash_rows(data, examples, KEY))
 
 
 class Augmented(Dataset):
@@ -45,7 +55,7 @@ def test_a_file_of_tokens_is_read_and_never_written(mode, tmp_path):
     assert mutable_parts([mapped]) == []
 
     tokens[7] = 999
-    assert sketch_of(mapped, 300).changed_rows(sketch_of(tokens, 300)) == 1
+    assert sketch_of(mapped, 300).changed_rows(sketch_of(list(tokens), 300)) == 1
 
 
 @pytest.mark.parametrize(
@@ -70,3 +80,8 @@ def test_reading_leaves_no_trace():
 
 def test_what_cannot_be_compared_is_counted():
     assert sketch_dataset([object(), object()], 2) == sketch_of(2, 2) == RowSketch(rows=2)
+
+
+def test_another_key_gives_other_hashes():
+    dataset = TensorDataset(*tables()[0])
+    assert not {*hash_dataset(dataset, 300, KEY).hashes} & {*hash_dataset(dataset, 300, "cd" * 32).hashes}

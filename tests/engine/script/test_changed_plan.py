@@ -6,7 +6,7 @@ import pytest
 from safetensors.torch import load_file
 
 from murmur import Script, simulate
-from murmur.engine.model.first_model import create_first_model
+from murmur.engine.model.files import initial_model
 from murmur.engine.session import Session
 from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
@@ -51,7 +51,7 @@ def test_a_changed_rate_applies_at_the_schedules_position(tmp_path: Path):
     def update(round: int, lr: float) -> float:
         script = Script(write(tmp_path, SCRIPT), lr=lr)
         if round == 1:
-            create_first_model(script, 0, tmp_path / "model", random_only=False)
+            initial_model(script, 0, tmp_path / "model")
         own = tmp_path / "state" if round > 1 else None
         paths = {"model": tmp_path / "model", "update": tmp_path / "update", "own": own}
         job = Job(

@@ -17,7 +17,7 @@ import murmur
 from murmur import Script, simulate
 from murmur.engine.data.loader_state import pack_state
 from murmur.engine.local.proximal import Proximal
-from murmur.engine.model.first_model import create_first_model
+from murmur.engine.model.files import initial_model
 from murmur.engine.script import process, weights
 from murmur.engine.script.inside.own_steps import applying
 from murmur.engine.session import Session
@@ -110,7 +110,7 @@ def test_restarted_scripts_give_the_same_model(changes: dict[str, str], tmp_path
 
 def test_a_round_gives_the_same_update_after_a_repetition_a_cancellation_or_another_run(tmp_path: Path):
     script = Script(write(tmp_path))
-    create_first_model(script, 0, tmp_path / "model", random_only=False)
+    initial_model(script, 0, tmp_path / "model")
     session = Session()
 
     def update(round: int, run: str = "first", epochs: int = 1, **options) -> bytes:
@@ -240,18 +240,12 @@ def test_a_script_gets_other_first_weights_only_from_its_own_seed(tmp_path: Path
 
     def first_weight(run_seed: int, seeding: str = "") -> float:
         source = random_line.replace("import murmur\n", f"import murmur\n{seeding}\n")
-        create_first_model(Script(write(tmp_path, source)), run_seed, tmp_path / "model", random_only=False)
+        initial_model(Script(write(tmp_path, source)), run_seed, tmp_path / "model")
         return load_file(tmp_path / "model")["weight"].item()
 
     usual = first_weight(run_seed=1)
     assert first_weight(run_seed=2) == usual
     assert first_weight(run_seed=1, seeding="torch.manual_seed(1)") != usual
-
-
-def test_a_site_only_sends_the_first_model_of_a_script_if_its_policy_allows_any(tmp_path: Path):
-    with pytest.raises(OperatorError, match=r"whether a script puts data into its first model.*create_models = true"):
-        create_first_model(Script(write(tmp_path)), 0, tmp_path / "model", random_only=True)
-    assert not (tmp_path / "model").exists()
 
 
 def test_a_script_keeps_its_folder_and_its_default_dtype_to_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

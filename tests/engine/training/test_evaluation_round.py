@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 from murmur import Tensors
 from murmur.aggregation.algorithm.declared import declaration_of
 from murmur.aggregation.algorithm.files import Version, write_tensors
-from murmur.engine.model.first_model import initial_model
+from murmur.engine.model.files import initial_model
 from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError, PeerError

@@ -1,0 +1,56 @@
+"""Any two sets of rows on which a site trains are equal, or differ by a group."""
+
+import random
+from itertools import combinations
+
+import pytest
+
+from murmur.privacy.row_changes import rows_to_leave_out
+from murmur.protocol.row_hashes import Rows
+
+
+class Site:
+    def __init__(self) -> None:
+        self.sets: list[Rows] = []
+
+    def train(self, rows) -> set[int]:
+        rows = [*rows]
+        hashes = Rows.of((str(row).encode() for row in rows), len(rows))
+        left_out = rows_to_leave_out(hashes, self.sets, 5)
+        self.sets.insert(0, hashes.without(left_out))
+        return {row for place, row in enumerate(rows) if place not in left_out}
+
+
+def test_new_rows_wait_until_there_are_five():
+    site = Site()
+    assert [len(site.train(range(size))) for size in (100, 101, 104, 105, 106)] == [100, 100, 100, 105, 105]
+
+
+@pytest.mark.parametrize("added", [(), (1000,)], ids=["withdrawn", "corrected"])
+def test_a_row_goes_at_once_with_four_others_and_the_same_data_gives_the_same_rows(added: tuple[int, ...]):
+    site = Site()
+    site.train(range(100))
+    rows = [*range(1, 100), *added]
+    trained = site.train(rows)
+    assert len(trained) == 95 and trained < {*range(1, 100)}
+    assert site.train(reversed(rows)) == trained
+
+
+def test_equal_rows_count_each():
+    site = Site()
+    site.train([0, 1] * 50)
+    site.train([0, 1] * 50 + [1])
+    assert site.sets[0].digest == site.sets[1].digest
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_two_years_of_changes_never_show_a_few_rows(seed: int):
+    draw = random.Random(seed)
+    site = Site()
+    rows = [*range(200)]
+    trained: list[set[int]] = []
+    for month in range(1, 25):
+        rows = draw.sample(rows, len(rows) - draw.randrange(3)) + [1000 * month + n for n in range(draw.randrange(5))]
+        trained.append(site.train(rows))
+        assert len(trained[-1]) > 0.9 * len(rows)
+    assert not any(0 < max(len(one - other), len(other - one)) < 5 for one, other in combinations(trained, 2))
