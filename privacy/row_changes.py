@@ -14,26 +14,32 @@ from murmur.protocol.row_hashes import Rows, surplus
 
 
 def rows_to_leave_out(rows: Rows, earlier_sets: Sequence[Rows], min_people: int) -> list[int]:
-    """Return the places of the rows without which they equal an earlier set, or differ enough from all of them.
-
-    Rows that a close set lacks go first, and then the others. Both go in the order of their hashes, which is fixed and
-    secret. So the same data gives the same rows again.
-    """
+    """Return the places of the rows without which they equal an earlier set, or differ enough from all of them."""
     distances = [_changed_rows(rows, earlier) for earlier in earlier_sets]
     if 0 in distances or min(distances, default=min_people) >= min_people:
         return []
 
-    closest = earlier_sets[int(np.argmin(distances))]
-    is_new = surplus(rows.hashes, closest.hashes)
-    order: list[int] = np.lexsort((rows.hashes, ~is_new)).tolist()
+    # For each of the nearby sets, the rows that it lacks.
+    nearby = [earlier for earlier, far in zip(earlier_sets, distances, strict=True) if far < 2 * min_people]
+    is_lacking = np.array([surplus(rows.hashes, earlier.hashes) for earlier in nearby])
+    of_subsets = [
+        np.flatnonzero(lacks).tolist()
+        for earlier, lacks in zip(nearby, is_lacking, strict=True)
+        if len(earlier.hashes) + lacks.sum() == len(rows.hashes)
+    ]
+    if of_subsets:  # so the same data gives the same rows again
+        return min(of_subsets, key=len)
+
+    # New rows go first. Then go those of the most sets, because each adds to the difference from all of these. The
+    # hashes give a secret order among equals.
+    order: list[int] = np.lexsort((rows.hashes, is_lacking.sum(0), ~is_lacking.all(0))).tolist()
+    count = 0
     for count in range(1, len(order)):
-        # Each row that goes brings an earlier set at most one nearer.
         candidates = (earlier for earlier, far in zip(earlier_sets, distances, strict=True) if far - count < min_people)
         remaining = rows.without(order[:count])
-        nearest = min(_changed_rows(remaining, earlier) for earlier in candidates)
-        if not 0 < nearest < min_people:
-            return sorted(order[:count])
-    return []  # so few rows are refused anyway
+        if not 0 < min(_changed_rows(remaining, earlier) for earlier in candidates) < min_people:
+            break
+    return sorted(order[:count])  # if no choice differs enough, too few rows remain for a round
 
 
 def _changed_rows(rows: Rows, earlier: Rows) -> int:

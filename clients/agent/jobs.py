@@ -10,7 +10,6 @@ from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment
 from murmur.protocol.run_kinds import RunKind
 
-from ..site.policy import hides_rows_in_sum
 from .agent_state import AgentState
 from .work_folders import ResumableWork, training_digest
 
@@ -74,7 +73,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         checkpoint_s=settings.checkpoint_s,
         digest=work.digest,
         secret=site.identity.secret_for(training_digest(assignment, settings)),
-        min_rows=policy.min_people if hides_rows_in_sum(assignment) else 0,
+        min_rows=policy.min_people if assignment.hides_rows_in_sum else 0,
         row_key=site.identity.secret_for("rows"),
         dp=assignment.dp,
         parallel=settings.parallel or assignment.parallel,

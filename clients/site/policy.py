@@ -11,7 +11,6 @@ from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.reasons import Why
-from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.thresholds import holders
 
 from ..settings import SitePolicy
@@ -67,16 +66,10 @@ def withholds_unprotected(assignment: Assignment, policy: SitePolicy) -> bool:
     return assignment.dp.mode == "local" and not policy.share_metrics
 
 
-def hides_rows_in_sum(assignment: Assignment) -> bool:
-    """Return whether it is a training in which only the other rows of a masked sum hide a row, and no noise does."""
-    is_training = assignment.trains_model and assignment.run_kind is RunKind.TRAINING
-    return is_training and assignment.secure is not None and assignment.dp.mode != "local"
-
-
 def require_enough_rows(assignment: Assignment, result: Result, policy: SitePolicy) -> None:
     """Raise PrivacyRefusal if a round's update is from fewer rows than the policy's smallest group."""
     rows = min(result.examples, result.round_rows or result.examples)
-    if hides_rows_in_sum(assignment) and 0 < rows < policy.min_people:
+    if assignment.hides_rows_in_sum and 0 < rows < policy.min_people:
         raise PrivacyRefusal("policy_min_people", Why.ROUND_TOO_SMALL(n=policy.min_people))
 
 

@@ -71,7 +71,7 @@ def _describe_masks(policy: SitePolicy) -> Iterator[str]:
 
 def _describe_studies(policy: SitePolicy) -> Iterator[str]:
     yield _("Each number in a study's result covers at least {n:,} people.", n=policy.min_people)
-    yield _("It refuses to repeat a masked sum if fewer than {n:,} of its rows have changed.", n=policy.min_people)
+    yield _("Its training rows change by at least {n:,} at a time, if Murmur can read them.", n=policy.min_people)
     if policy.require_padding:
         yield _("In every study, a few people are left out if two results would differ by too few.")
     if policy.totals_agreed:

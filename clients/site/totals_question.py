@@ -22,7 +22,7 @@ class Choice(NamedTuple):
 
 
 def question() -> str:
-    return _("Who may learn this site's totals and results, such as its numbers of patients and events?")
+    return _("Who may learn this site's totals and results, such as its numbers of patients and events, or mean age?")
 
 
 def reassurance() -> str:

@@ -9,6 +9,7 @@ from murmur.engine.task.job import Job, Result
 from murmur.engine.task.updates import metrics_of
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.metrics import Totals
+from murmur.protocol.studies import MIN_PEOPLE
 
 from .base import CohortJob
 
@@ -39,6 +40,7 @@ def make_job(
         timetable=assignment.run_timetable,
         pooled_examples=assignment.count.examples if assignment.count else 0,
         client=client,
+        min_rows=MIN_PEOPLE if assignment.hides_rows_in_sum else 0,
         dp=assignment.dp,
         parallel=assignment.parallel,
         own=state_file,

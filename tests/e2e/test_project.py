@@ -7,6 +7,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from murmur import load_shared
@@ -208,6 +209,21 @@ def test_a_run_says_that_a_site_has_lost_most_of_its_data(project: Project):
     second = project.train()
     assert second.shrunk == ("b",)
     assert "half" in shown(project, second.id)
+
+
+def test_an_evaluation_leaves_out_the_training_patients_that_a_new_split_has_moved(project: Project):
+    project.install()
+    run = project.train()
+    continued = project.train("--init", run.id)
+    assert project.client.evaluate(run.id, timeout_s=100).without_trained == []
+
+    for name in NAMES:  # ten training rows become test rows
+        np.savetxt(project.data(name), np.roll(np.loadtxt(project.data(name)), 10, axis=0))
+    evaluation = project.client.evaluate(f"{continued.id}@0", timeout_s=100)
+    assert (evaluation.pooled.examples, evaluation.without_trained) == (90, [*NAMES])
+
+    project.write_data("b", rows=103)
+    assert project.client.evaluate(run.id, timeout_s=100).may_test_trained == ["b"]
 
 
 def test_a_search_tries_the_scripts_arguments_at_the_sites(project: Project):

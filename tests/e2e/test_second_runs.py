@@ -1,7 +1,6 @@
 """Real agents, whose data changes by single patients between runs. No second run may reveal one of them."""
 
 import re
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +9,6 @@ import pytest
 
 from murmur import Client, load_shared
 from murmur.client import find_access
-from murmur.protocol.reasons import Why
 from murmur.protocol.views import RunView
 
 from ..command import Done, murmur
@@ -66,6 +64,12 @@ class Hospitals:
     def newest(self) -> RunView:
         return self.client.runs()[0]
 
+    def examples(self) -> int:
+        """Return the training examples of the newest run."""
+        return round(
+            next(point.count for point in self.client.run(self.newest().id).metrics if point.name == "train_loss")
+        )
+
     def shared_mean(self) -> np.ndarray:
         self.client.pull(self.client.version(self.newest().id).sha256, file := self.sites.folder / "model.safetensors")
         return load_shared(file)["mean"]
@@ -80,7 +84,7 @@ def hospitals(tmp_path: Path) -> Iterator[Hospitals]:
         yield Hospitals(sites, client)
 
 
-def test_one_new_patient_changes_no_shared_value_and_no_sum_from_the_same_model(hospitals: Hospitals):
+def test_one_new_patient_changes_no_shared_value_and_no_sum(hospitals: Hospitals):
     hospitals.join("abc")
     assert hospitals.start().code == 0
     first = hospitals.newest().id
@@ -92,9 +96,59 @@ def test_one_new_patient_changes_no_shared_value_and_no_sum_from_the_same_model(
     assert renewed.code == 0 and "would reveal the few rows that have changed at b" in renewed.err
     assert (hospitals.shared_mean() == first_mean).all()
 
-    clone = hospitals.run("clone", first)
-    assert clone.code and hospitals.newest().why.code is Why.ROWS_CHANGED
-    assert re.search(f"to continue now: murmur run clone .* --init {first}", clone.out + clone.err)
+    assert hospitals.run("clone", first).code == 0
+    assert hospitals.examples() == 120
+    assert "leaves out rows" in (hospitals.sites.folder / "b.log").read_text()
+
+    hospitals.add_patients("b", 4)
+    assert hospitals.run("clone", first).code == 0
+    assert hospitals.examples() == 125
+
+
+@pytest.mark.release
+def test_a_first_model_with_a_sites_rows_stays_there(hospitals: Hospitals):
+    with_rows = "torch.nn.Linear(2, 1).apply(lambda layer: layer.weight.data.add_(np.loadtxt(self.file)[0, 0]))"
+    hospitals.task.write_text(TASK.replace("torch.nn.Linear(2, 1)", with_rows))
+    hospitals.join("abc")
+    started = hospitals.run("start", hospitals.sites.recipe)
+    assert started.code and "differ in the tensor weight" in " ".join(started.out.split())
+    assert not hospitals.client.versions(hospitals.newest().id)
+
+
+@pytest.mark.release
+def test_a_round_of_four_rows_is_refused_and_one_of_five_is_not(hospitals: Hospitals):
+    hospitals.join("abc")
+    refused = hospitals.start("--set", "train.steps=4", "--set", "train.batch_size=1")
+    assert refused.code and "raise train.steps or the batch size" in " ".join(refused.out.split())
+    assert hospitals.start("--set", "train.steps=5", "--set", "train.batch_size=1").code == 0
+
+
+@pytest.mark.release
+def test_after_a_site_has_left_only_a_new_column_is_summed_unless_it_shares_its_totals(hospitals: Hospitals):
+    def edit(columns: str) -> None:
+        old_code = hospitals.client.clients()[0].info["code"]
+        hospitals.task.write_text(TASK.replace("rows[:, :2]", columns).replace("Linear(2,", "Linear(3,"))
+        sites = lambda: hospitals.client.clients()[:3]  # noqa: E731
+        hospitals.sites.until(lambda: all(site.info["code"] != old_code for site in sites()), "the new code")
+
+    hospitals.join("abcd")
+    hospitals.start()
+    first_mean = hospitals.shared_mean()
+    hospitals.client.suspend("d")
+    del hospitals.rows["d"]
+
+    edit("rows * np.float32([12, 1, 1])")
+    assert hospitals.start().code == 0
+    new_mean = np.vstack([*hospitals.rows.values()])[:, 2].mean()
+    assert hospitals.shared_mean() == pytest.approx([12 * first_mean[0], first_mean[1], new_mean], rel=1e-4)
+
+    assert murmur("client", "totals", "yes", "--dir", hospitals.sites.folder / "d").code == 0
+    hospitals.sites.until(
+        lambda: any("totals" in entry.what for entry in hospitals.client.audit(by="d", limit=1)), "the answer"
+    )
+    edit("rows")
+    assert hospitals.start().code == 0
+    assert hospitals.shared_mean()[:2] == pytest.approx(hospitals.pooled_mean())
 
 
 @pytest.mark.release
@@ -109,20 +163,11 @@ def test_each_remedy_for_changed_rows_works(hospitals: Hospitals):
     assert rerun.code == 0 and f"keeps the shared values of {first}.1" in rerun.err and "warning" not in rerun.err
     assert (hospitals.shared_mean() == first_mean).all()
 
-    clone = hospitals.run("clone", first)
-    refused = hospitals.newest().id
-    (command,) = re.findall(r"to continue now: murmur run (.*) --data", clone.out + clone.err)
-    assert hospitals.run(*shlex.split(command)).code == 0
-
     (shared_run,) = (run.id for run in hospitals.client.runs() if run.name == "risk-shared")
     hospitals.client.delete_run(shared_run)
     assert "ask b to undo the change or to change more rows" in " ".join(hospitals.start().out.split())
 
     hospitals.add_patients("b", 4)
-    hospitals.sites.end("b")
-    hospitals.sites.start_agent("b")
-    hospitals.client.resume_run(refused)
-    assert hospitals.run("watch", refused).code == 0
     assert hospitals.start("--renew-shared").code == 0
     assert hospitals.shared_mean() == pytest.approx(hospitals.pooled_mean())
 
@@ -165,11 +210,14 @@ def test_too_many_new_sites_wait_until_one_code_confirms_them(hospitals: Hospita
 
 
 @pytest.mark.release
-def test_scaffold_and_fedavg_from_one_model_are_not_the_two_sums_in_two_runs(hospitals: Hospitals):
+def test_scaffold_and_fedavg_from_one_model_get_different_seeds(hospitals: Hospitals):
     hospitals.join("abc")
     assert hospitals.start("--set", "rounds=3").code == 0
     fedavg = hospitals.newest().id
 
-    assert hospitals.run("clone", fedavg, "--set", "strategy.name=scaffold").code
-    assert hospitals.newest().why.code is Why.OTHER_WEIGHTS
-    assert hospitals.run("clone", fedavg, "--set", "strategy.name=scaffold", "--init", fedavg).code == 0
+    seed = hospitals.newest().recipe.seed
+    assert hospitals.run("clone", fedavg, "--set", "strategy.name=scaffold", "--set", f"seed={seed}").code == 0
+    assert hospitals.newest().recipe.seed != seed
+    manifests = hospitals.sites.folder / "manifests"
+    murmur("audit", "fetch", hospitals.newest().id, "--out", manifests, "--data", hospitals.sites.data)
+    assert murmur("audit", "verify", manifests).code == 0

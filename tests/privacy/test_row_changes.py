@@ -36,6 +36,12 @@ def test_a_row_goes_at_once_with_four_others_and_the_same_data_gives_the_same_ro
     assert site.train(reversed(rows)) == trained
 
 
+def test_a_site_that_is_too_small_to_hide_a_correction_keeps_too_few_rows_for_a_round():
+    site = Site()
+    site.train(range(5))
+    assert len(site.train(range(1, 6))) < 5
+
+
 def test_equal_rows_count_each():
     site = Site()
     site.train([0, 1] * 50)

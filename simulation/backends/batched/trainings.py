@@ -17,6 +17,7 @@ from torch import Tensor
 from murmur.engine.compute.devices import move
 from murmur.engine.data.sampling import order_of
 from murmur.protocol.messages import Assignment
+from murmur.protocol.studies import MIN_PEOPLE
 
 from ..base import Unsuited
 from .examples import Member
@@ -135,7 +136,8 @@ def _epoch_batch_sizes(examples: int, assignment: Assignment, needs_two_examples
     last = min(batch_size, examples - full_batches * batch_size)
     if needs_two_examples and last == 1:
         return (batch_size,) * (full_batches - 1) + (batch_size + 1,)
-    return (batch_size,) * full_batches + (last,)
+    is_filled = full_batches > 0 and last < MIN_PEOPLE and assignment.hides_rows_in_sum
+    return (batch_size,) * full_batches + (batch_size if is_filled else last,)
 
 
 def _draw(client: Member, epoch_sizes: tuple[int, ...], assignment: Assignment) -> Training:
@@ -148,6 +150,8 @@ def _draw(client: Member, epoch_sizes: tuple[int, ...], assignment: Assignment) 
     for epoch, start in enumerate(range(0, total, per_epoch)):
         epoch_order = order_of(assignment.seed, assignment.round, client.name, epoch, client.size, train)
         length = min(per_epoch, total - start)
+        if length > client.size:  # the last batch is filled with rows of the first
+            epoch_order = torch.cat([epoch_order, epoch_order[client.size % train.batch_size : train.batch_size]])
         epoch_orders.append(epoch_order if length == client.size else epoch_order[:length])
     order = epoch_orders[0] if len(epoch_orders) == 1 else torch.cat(epoch_orders)
     if not train.steps or total >= client.size or len(epoch_orders) > 1:

@@ -72,7 +72,7 @@ def test_a_second_run_waits_for_the_absent_site_and_a_new_model_needs_none(world
     service(world).suspend("d", "ada")
     second = start(world, **MASKED, train={"lr": 0.5})
     why = why_waiting(world, second)
-    assert why == Why.EARLIER_CLIENTS_NEEDED(clients="d", run=first, what=Why.END_STRICTNESS(clients="a, b, c"))
+    assert why == Why.EARLIER_CLIENTS_NEEDED(clients="d", run=first, what=Why.END_STRICTNESS(clients="a, b, c, d, e"))
     assert [wait.client for wait in service(world).run(second).waits] == ["d"]
 
     first_round(world, sites[:3], layout=OTHER_MODEL)
@@ -177,7 +177,7 @@ def test_after_a_refusal_by_a_higher_min_clients_the_run_waits_for_the_earlier_s
     second = start(world, **MASKED, train={"lr": 0.5}, cohort={"attempts": 1})
     attempt(world, sites[:3])
     assert any(member.refused for member in sites)
-    remedy = Why.END_STRICTNESS(clients="a, b, c, d, e, f, g")
+    remedy = Why.END_STRICTNESS(clients="a, b, c, d, e, f")
     assert why_waiting(world, second) == Why.EARLIER_CLIENTS_NEEDED(clients="d, e, f", run=first, what=remedy)
 
     for name in "def":

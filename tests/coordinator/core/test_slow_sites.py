@@ -374,7 +374,7 @@ class TestSecrecy:
         world.store.runs.stop(self.run, by="ada")
         newest, before, *_ = world.store.runs.versions(self.run)
         recipe = parse_recipe({"name": "t", "task": "t", "seed": 5})
-        with pytest.raises(OperatorError, match=f"could reveal s, .* the newest version of {self.run}"):
+        with pytest.raises(OperatorError, match=r"could reveal s, .* from new random weights"):
             service(world).start_run(recipe, before.sha256, by="ada")
         service(world).start_run(recipe, newest.sha256, by="ada")
 

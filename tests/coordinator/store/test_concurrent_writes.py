@@ -194,6 +194,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "rounds.start_run_of_values": lambda s: s.rounds.start_run_of_values(NEW, Prepared(), "new.1", FIRST),
     "rounds.begin_with": lambda s: s.rounds.begin_with(NEW, FIRST),
     "rounds.begin_after_count": lambda s: s.rounds.begin_after_count(NEW, PLAIN),
+    "rounds.replace_seed": lambda s: s.rounds.replace_seed(NEW, 1, "why"),
     "runs.start": lambda s: s.runs.start("later", PLAIN, sha256="0" * 64, size=1, by="ada"),
     "runs.complete_recipe": lambda s: s.runs.complete_recipe("new", PLAIN, Provenance(), by="north"),
     "runs.stop ready": lambda s: s.runs.stop("ready", by="ada"),
