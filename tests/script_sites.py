@@ -72,7 +72,7 @@ class ScriptSite:
         self.trainer.close()
 
     def create(self) -> Result:
-        return self._run(replace(self._job, kind="create", update=self._job.model, must_compare=False))
+        return self._run(replace(self._job, kind="create", update=self._job.model, random_only=False))
 
     def train(self, rounds: int = 1) -> Result:
         if not self._job.model.exists():

@@ -63,7 +63,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         rounds=assignment.rounds,
         timetable=assignment.run_timetable,
         pooled_examples=assignment.count.examples if assignment.count else 0,
-        must_compare=settings.policy.create_models is not True and not has_weights,
+        random_only=settings.policy.create_models is not True and not has_weights,
         may_compare=preparation is not None and preparation.may_compare,
         shared=preparation.values if preparation else None,
         may_lack_values=preparation is not None and not preparation.has_model,

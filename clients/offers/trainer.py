@@ -56,7 +56,7 @@ class OfferTrainer:
         """Run a job. Raises NotAllowed unless its code is accepted, and otherwise as `Trainer.run` does."""
         settings = self._settings()
         require_accepted(self._offers, settings, self._task, job.task_sha256)
-        needs_comparison = job.kind == "create" and job.must_compare  # what offered code says of that doesn't count
+        needs_comparison = job.kind == "create" and job.random_only  # what offered code says of that doesn't count
         if needs_comparison:
             job.require_comparison()
 

@@ -164,7 +164,7 @@ class TaskRunner:
             return False
 
         initial_model(self._task, job.seed, job.update)
-        return job.must_compare and getattr(self._task, "public_weights", False) is not True
+        return job.random_only and getattr(self._task, "public_weights", False) is not True
 
     def _with_reports(self, result: Result, job: Job) -> Result:
         """Add the task's own settings, if they are known. All ranks do this, because its code may wait for them."""

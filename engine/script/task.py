@@ -22,6 +22,7 @@ from murmur.protocol.recipes.pace import Pace
 from murmur.protocol.recipes.profile import OwnLoop
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.row_hashes import Rows
+from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.system.memory import peak_bytes_of
 from murmur.protocol.task_references import ARGS_OPTION, FOLDER_OPTION
 
@@ -232,6 +233,10 @@ class Script:
     def hash_rows(self, split: str, key: str) -> Rows:
         examples, content = self._rounds.started().ask("hash_rows", split=split, key=key)
         return Rows(examples, content.numpy().tobytes())
+
+    def sketch_rows(self) -> RowSketch:
+        """Return the sketch of the training rows. Murmur itself uses `hash_rows`."""
+        return RowSketch.of_hashes(self.hash_rows("train", key=""))
 
     def export_onnx(self, model: nn.Module, to: Path, facts: dict[str, str]) -> dict[str, Any]:
         """Write the script's model with these weights as ONNX, and return the figures of `OnnxFile`."""

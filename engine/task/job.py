@@ -75,7 +75,7 @@ class Job:
         round_lr: The assignment's `train.lr`, once a task's own rate may have replaced it; otherwise 0.
         custom: The run's custom algorithm, if it runs at sites.
         code: That algorithm's object, or the path of the site's file for it.
-        must_compare: Whether the model of "create" may only leave the site if the other sites have the same.
+        random_only: Whether the model of "create" may only leave the site if the other sites have the same.
         may_compare: Whether the sites can compare theirs.
         shared: The values of `murmur.shared` for "create" and "count"; None if the coordinator is too old for that.
         may_lack_values: Whether these jobs report missing values instead of failing, because the run can get more.
@@ -124,7 +124,7 @@ class Job:
     round_lr: float = 0.0
     custom: CustomAlgorithm | None = None
     code: Any = None
-    must_compare: bool = True
+    random_only: bool = True
     may_compare: bool = False
     shared: str | None = field(default=None, repr=False)
     may_lack_values: bool = False

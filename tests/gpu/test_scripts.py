@@ -29,7 +29,7 @@ def two_rounds(
     """Create the first model at the site, train it twice, and return it. With auto, an epoch has `parts` rounds."""
     version = folder / "version"
     settings = {"train": Train(), "mu": 0.0, "metrics": ("accuracy",), "seed": 0, "client": "a", "rounds": 2}
-    job = Job(id="first", kind="create", model=version, update=version, round=0, must_compare=False, **settings)
+    job = Job(id="first", kind="create", model=version, update=version, round=0, random_only=False, **settings)
     paced = {"timetable": Timetable(rounds_per_epoch=parts), "pooled_examples": POOLED_EXAMPLES}
     with Trainer(str(file), {"args": arguments}, processes=processes, workdir=folder) as trainer:
         trainer.run(job)

@@ -76,7 +76,7 @@ def test_windows_cover_a_larger_volume_and_the_loss_is_monais():
 
 @pytest.mark.release
 def test_a_site_may_create_the_first_unet(tmp_path):
-    job = replace(job_for("volumes", PLAN, tmp_path), kind="create", must_compare=True)
+    job = replace(job_for("volumes", PLAN, tmp_path), kind="create", random_only=True)
     runner = TaskRunner(Ranks.alone("cpu"), "volumes", PLAN, {})
     assert runner.run(job, report=None, stop=None).update.exists()
 

@@ -103,7 +103,7 @@ class Site:
         files = {"model": self.folder / "model", "update": self.folder / "update"}
         settings = {"train": Train(lr=1.0, batch_size=8, **train), "mu": 0, "metrics": (), "seed": 0, "client": "a"}
         job = Job(id="", kind="train", run=run, round=1, min_rows=5, row_key="ab" * 32, **files, **settings)
-        runner.run(replace(job, kind="create", update=job.model, must_compare=False), None, None)
+        runner.run(replace(job, kind="create", update=job.model, random_only=False), None, None)
 
         self.result = train_on_recorded_rows(job, partial(runner.run, report=None, stop=None), TrainedRows(self.record))
         return load_file(job.update)["counted"]

@@ -36,7 +36,7 @@ def test_a_script_that_reads_an_edited_row_for_its_next_run_reports_it(tmp_path:
 
     model = tmp_path / "model.safetensors"
     settings = {"train": Train(), "mu": 0.0, "metrics": (), "seed": 0, "client": "a", "round": 0}
-    creation = Job(id="", kind="create", model=model, update=model, must_compare=False, **settings)
+    creation = Job(id="", kind="create", model=model, update=model, random_only=False, **settings)
     runner.run(creation, report=None, stop=None)
 
     def rows_in(run: str) -> RowSketch:

@@ -23,7 +23,7 @@ WITH_REPORT = WITH_REPORT.replace("steps += 1", "steps += 1; assert not torch.di
 def test_only_the_first_process_starts_the_script_again(source: str, tmp_path: Path):
     version = tmp_path / "version"
     settings = {"train": Train(), "mu": 0.0, "metrics": (), "seed": 0, "client": "a", "round": 1}
-    create = Job(id="create", kind="create", model=version, update=version, must_compare=False, **settings)
+    create = Job(id="create", kind="create", model=version, update=version, random_only=False, **settings)
     train = replace(create, kind="train", update=tmp_path / "update")
 
     with Trainer(str(write(tmp_path, source)), {}, processes=2, workdir=tmp_path) as trainer:

@@ -67,7 +67,7 @@ def test_a_notebook_gets_the_command_that_converts_it():
 def test_a_site_creates_no_first_model_with_its_own_values(tmp_path: Path):
     runner = TaskRunner(Ranks.alone(), str(write(tmp_path, WHOLE_JOB)), {"args": write_patients(tmp_path)[:1]}, {})
     settings = {"train": Train(), "mu": 0.0, "metrics": (), "seed": 0, "client": "a", "round": 0}
-    job = Job(id="", kind="create", model=tmp_path / "m", update=tmp_path / "m", must_compare=False, **settings)
+    job = Job(id="", kind="create", model=tmp_path / "m", update=tmp_path / "m", random_only=False, **settings)
     with pytest.raises(OperatorError, match="has no value for murmur"):
         runner.run(job, report=None, stop=None)
     assert not job.update.exists()
