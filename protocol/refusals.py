@@ -28,7 +28,7 @@ REASONS: dict[str, str] = {
     "policy_create": "its policy does not let it create first models",
     "policy_ask": "the run was denied there",
     "policy_stopped": "it was stopped by its users until they resume it",
-    "policy_min_people": "its part of the round has too few rows: raise train.steps or the batch size",
+    "policy_min_people": "its policy requires more rows in a round",
     "policy_min_clients": "its policy requires more sites in a sum: raise cohort.min",
     "policy_threshold": "its policy requires more sites to unmask together",
     "policy_degree": "its policy requires more sites to share masks with",

@@ -62,6 +62,6 @@ TASK = """
 import torch
 class Line:
     def model(self): return torch.nn.Linear(1, 1)
-    def data(self, split): return [(torch.ones(1), torch.ones(1))]
+    def data(self, split): return [(torch.ones(1), torch.ones(1))] * 5
     def loss(self, output, target): return ((output - target) ** 2).sum()
 """

@@ -19,7 +19,7 @@ from ..site.trained_rows import Selection, TrainedRows
 log = logging.getLogger(__name__)
 
 MAX_LOOKS = 5  # after which the rows count as different each time
-MAX_LEFT_OUT = 1000  # rows; the earlier sets that a selection could come close to are at most this much smaller
+NEARBY_GROUPS = 20  # of `min_rows`; no selection comes close to a set that is smaller by more
 
 
 def train_on_recorded_rows(job: Job, run_job: Callable[[Job], Result], record: TrainedRows) -> Result:
@@ -37,7 +37,7 @@ def train_on_recorded_rows(job: Job, run_job: Callable[[Job], Result], record: T
             selection = _select(job, found, record)
         elif found == whole:
             log.warning("a few rows have changed, and Murmur can't leave any out of this data", extra={"run": job.run})
-            selection = record.add(job.run, found, left_out=())
+            selection = record.add(job.run, found, left_out=(), is_protected=True)
         else:  # the data has changed during the run
             selection = Selection()
 
@@ -50,14 +50,14 @@ def _select(job: Job, rows: Rows, record: TrainedRows) -> Selection:
 
     left_out: list[int] = []
     if job.min_rows and rows.content:
-        earlier_sets = record.of_size(len(rows.hashes) - MAX_LEFT_OUT, len(rows.hashes) + job.min_rows)
+        earlier_sets = record.of_size(len(rows.hashes) - NEARBY_GROUPS * job.min_rows, len(rows.hashes) + job.min_rows)
         left_out = rows_to_leave_out(rows, earlier_sets, job.min_rows)
     if not left_out:
-        return record.add(job.run, rows, left_out)
+        return record.add(job.run, rows, left_out, is_protected=job.min_rows > 0)
 
     facts = {"run": job.run, "left_out": len(left_out), "examples": rows.examples, "min_people": job.min_rows}
     log.warning("this run leaves out rows, because only a few have changed since an earlier one", extra=facts)
-    return record.add(job.run, rows.without(left_out), left_out)
+    return record.add(job.run, rows.without(left_out), left_out, is_protected=True)
 
 
 def _found_rows(job: Job) -> Rows:

@@ -125,6 +125,7 @@ CREATE TABLE IF NOT EXISTS run_rows (
     run TEXT NOT NULL,
     digest TEXT NOT NULL,               -- of its row in row_set
     left_out TEXT NOT NULL,             -- JSON: the places of the site's other rows
+    is_protected INTEGER NOT NULL,      -- whether later sets must differ from it, or equal it
     PRIMARY KEY (run, digest)
 ) STRICT;
 """

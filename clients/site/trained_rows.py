@@ -29,13 +29,13 @@ class TrainedRows:
     def __init__(self, record: Record) -> None:
         self._file = record.file
 
-    def add(self, run: str, rows: Rows, left_out: Sequence[int]) -> Selection:
-        """Record that a run is about to train on these rows."""
+    def add(self, run: str, rows: Rows, left_out: Sequence[int], *, is_protected: bool) -> Selection:
+        """Record that a run is about to train on these rows. Unless it `is_protected`, only evaluations use them."""
         selection = Selection(rows.digest, tuple(left_out))
         with self._file.write() as sql:
             sql.execute("INSERT OR IGNORE INTO row_set VALUES (?, ?, ?)", (selection.digest, *rows))
-            row = (run, selection.digest, json.dumps(selection.left_out))
-            sql.execute("INSERT OR REPLACE INTO run_rows VALUES (?, ?, ?)", row)
+            row = (run, selection.digest, json.dumps(selection.left_out), is_protected)
+            sql.execute("INSERT OR REPLACE INTO run_rows VALUES (?, ?, ?, ?)", row)
         return selection
 
     def selection_of(self, run: str) -> Selection:
@@ -44,8 +44,11 @@ class TrainedRows:
         return Selection(rows[0][0], tuple(json.loads(rows[0][1]))) if rows else Selection()
 
     def of_size(self, fewest: int, most: int) -> list[Rows]:
-        """Return the sets of all tasks that have so many hashes, the newest first. Two tasks may read one table."""
-        query = "SELECT examples, hashes FROM row_set WHERE length(hashes) BETWEEN ? AND ? ORDER BY rowid DESC"
+        """Return the protected sets with so many hashes, the newest first. Two tasks may read one table."""
+        query = (
+            "SELECT examples, hashes FROM row_set WHERE length(hashes) BETWEEN ? AND ? "
+            "AND digest IN (SELECT digest FROM run_rows WHERE is_protected) ORDER BY rowid DESC"
+        )
         return [Rows(*row) for row in self._file.read(query, 8 * max(fewest, 1), 8 * most)]
 
     def of_runs(self, runs: Iterable[str]) -> Iterator[Rows]:

@@ -119,13 +119,18 @@ class EarlierSums:
         return sorted(former | {site.name for site in sites if _is_strict(site)})
 
     @property
-    def yield_to_new_seed(self) -> bool:
-        """Whether there are any, and none of them would count if the run had another seed."""
+    def allows_new_seed(self) -> bool:
+        """Whether the run can still get another seed, with which no earlier sum would count."""
         attempt = self._attempt
         is_first_training = attempt.key.round == 1 and attempt.kind == Kind.TRAIN and trains_model(attempt)
-        if not is_first_training or not self.all or self.of_this_round:
+        if not is_first_training or self.of_this_round:
             return False
         return not self.strict_sites and not self.awaited.last_sums
+
+    @property
+    def yield_to_new_seed(self) -> bool:
+        """Whether there are any, and none of them would count if the run had another seed."""
+        return bool(self.all) and self.allows_new_seed
 
     def refusal(self, *groups: Collection[str]) -> Refusal | None:
         """Return why the attempt's sums must not be unmasked; None if they may.

@@ -6,9 +6,11 @@ its difference to the earlier one is exactly a site's update. With another seed,
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from murmur.privacy.site_weights import SiteWeights
 from murmur.protocol.encoding import canonical_json, sha256_hex
-from murmur.protocol.reasons import Why
+from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.recipe import SEEDS
 
 from ..store import Store
@@ -34,10 +36,22 @@ def replace_seed(store: Store, attempt: Attempt, candidates: Candidates) -> bool
 
     refusals = (earlier.refusal(sites), *(earlier.refusal_of_weights(sites, size) for size in _SITE_SIZES))
     refusal = next(filter(None, refusals), None)
-    if refusal is None:
-        return False
+    return refusal is not None and _draw_seed(store, attempt, sites, refusal.earlier.attempt.key.run) is not None
 
+
+def replace_refused_seed(store: Store, attempt: Attempt, refusal: Reason) -> Reason | None:
+    """Give a run another seed if that is the remedy for its sites' refusal, and return why; otherwise None.
+
+    Only sites see some conflicts: with another task that reads the same rows, or between SCAFFOLD and FedAvg.
+    """
+    if refusal.code is not Why.OTHER_WEIGHTS or not EarlierSums(store, attempt).allows_new_seed:
+        return None
+    return _draw_seed(store, attempt, sorted(attempt.cohort), refusal.values["run"])
+
+
+def _draw_seed(store: Store, attempt: Attempt, sites: Sequence[str], earlier_run: str) -> Reason | None:
     # The same sites and weights get the same seed again, so that the trials of a search stay comparable.
     inputs = [attempt.recipe.seed, sites, SiteWeights.of(any_assignment(attempt))]
     seed = int(sha256_hex(canonical_json(inputs)), 16) % SEEDS
-    return store.rounds.replace_seed(attempt.key, seed, Why.OTHER_SEED(seed=seed, run=refusal.earlier.attempt.key.run))
+    why = Why.OTHER_SEED(seed=seed, run=earlier_run)
+    return why if store.rounds.replace_seed(attempt.key, attempt.state, seed, why) else None

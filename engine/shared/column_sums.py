@@ -85,23 +85,29 @@ class ColumnSums(Sums):
     def _earlier_results(self, columns: Sequence[Summed], statistic: str, points: int) -> tuple[Any, Integers, Floats]:
         """Return which columns no site knows, and the results of the others, from the sites that know them best."""
         matches = self._columns.find(columns)
-        has_other_statistic = any(match and match.earlier.statistic != statistic for match in matches)
-        if self.anywhere([has_other_statistic])[0]:
-            raise NeedsSameSites
+        has_same_rows = any(match and match.is_exact for match in matches)
+        votes = [number for match in matches for number in _votes(match, statistic, points)]
+        unchanged_sites, *totals = self._exact_totals([has_same_rows, *votes], "the earlier results of its columns")
+        exact, similar, other = np.array(totals, object).reshape(len(columns), 3, -1).transpose(1, 0, 2)
 
-        votes = [number for match in matches for number in _votes(match, points)]
-        summed = np.array(self._exact_totals(votes, "the earlier results of its columns"), object)
-        exact, similar = summed.reshape(len(columns), 2, -1).transpose(1, 0, 2)
-        best = np.where(exact[:, :1] > 0, exact, similar)
+        # At one site, two columns of 0 and 1 may have the same values by chance.
+        is_known_C = 2 * (exact[:, 0] + other[:, 0]) >= max(unchanged_sites, 1)
+        if (is_known_C & (exact[:, 0] == 0)).any():
+            raise NeedsSameSites
+        best = np.where(is_known_C[:, None], exact, similar)
         voters_C = best[:, 0]
         results = (best[:, 1:] / np.maximum(voters_C, 1)[:, None]).astype(np.float64)
         return voters_C == 0, results[:, 0].round().astype(np.int64), results[:, 1:]
 
 
-def _votes(match: Match | None, points: int) -> list[float]:
-    """Return a 1, the pooled count and the points: in the first half for an exact match, or else in the second."""
-    nothing = [0.0] * (2 + points)
-    if match is None:
-        return nothing + nothing
-    result = [1.0, match.earlier.pooled_count, *match.earlier.points]
-    return result + nothing if match.is_exact else nothing + result
+def _votes(match: Match | None, statistic: str, points: int) -> list[float]:
+    """Return three parts, for an exact match, a similar one and one of another statistic. At most one has numbers.
+
+    These are a 1, the pooled count and the points.
+    """
+    parts = np.zeros((3, 2 + points))
+    if match and match.earlier.statistic != statistic:
+        parts[2, 0] = 1
+    elif match:
+        parts[0 if match.is_exact else 1] = [1, match.earlier.pooled_count, *match.earlier.points]
+    return parts.ravel().tolist()

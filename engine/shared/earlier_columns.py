@@ -16,8 +16,8 @@ from .columns import Column, Floats
 
 MOMENTS = "moments"
 MAX_COLUMNS = 20_000  # that a site remembers for a task
-_FREQUENCIES = np.array([1.0, 2.3, 3.7])  # of the waves with which a column's values are multiplied
-_TOLERANCE = 1e-4  # of a signature, which float32 can't exceed
+_FREQUENCIES = np.array([0.5, 1.1, 1.7, 2.3, 3.1])  # of the sines of a column's standardized values
+_TOLERANCE = 1e-5  # of a signature, for the rounding of float32
 _SIMILAR = 0.25  # standard deviations, by which a column's mean and its spread may move with its rows
 
 
@@ -27,7 +27,7 @@ class Summed(NamedTuple):
     Attributes:
         statistic: Such as "moments".
         place: The name of its shared value, and its number in that.
-        signature: The same for the same rows on any scale, apart from its sign. Empty for a constant.
+        signature: The same for the same values in any order and on any scale, but its sign. Empty for a constant.
         pooled_count: The values of all sites.
         points: The result, as its mean and standard deviation, its extremes or its quantiles.
     """
@@ -47,13 +47,14 @@ class Summed(NamedTuple):
         sd = column.variance() ** 0.5
         signature: list[float] = []
         if sd > 1e-9 * abs(mean):
-            waves = np.cos(np.outer(_FREQUENCIES, np.arange(len(column.values))))
-            signature = (waves @ (column.values - mean) / (sd * len(column) ** 0.5)).tolist()
+            standardized = (np.append(column.values, column.repeated) - mean) / sd
+            weights = np.append(np.ones(len(column.values)), column.repeats) / len(column)
+            signature = (np.sin(np.outer(_FREQUENCIES, standardized)) @ weights).tolist()
         return Summed(statistic, place, len(column), mean, sd, signature)
 
     def on_scale_of(self, column: Summed) -> Summed:
         """Return this result for a column that has the same rows on another scale."""
-        sign = np.sign(np.dot(self.signature, column.signature))
+        sign = -1 if np.dot(self.signature, column.signature) < -(_TOLERANCE**2) else 1
         if sign > 0 and (self.mean, self.sd) == (column.mean, column.sd):
             return self
         factor = column.sd / self.sd
@@ -117,6 +118,6 @@ class EarlierColumns:
             own = np.array(column.signature or [np.inf])
             distances = np.minimum(np.abs(signatures - own).max(1), np.abs(signatures + own).max(1))
             same = [candidates[number] for number in np.flatnonzero(distances < _TOLERANCE)]
-            of_statistic = (earlier for earlier in same if earlier.statistic == column.statistic)
-            found.append(next(of_statistic, same[0] if same else None))
+            same.sort(key=lambda earlier: (earlier.statistic != column.statistic, earlier.place != column.place))
+            found.append(same[0] if same else None)
         return found

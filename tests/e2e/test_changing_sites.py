@@ -120,7 +120,7 @@ def week(tmp_path: Path) -> Iterator[Week]:
         yield Week(sites, client)
 
 
-def test_only_actions_that_would_reveal_an_update_are_stopped(week: Week, caplog: pytest.LogCaptureFixture):
+def test_no_action_is_stopped_when_sites_come_and_go(week: Week, caplog: pytest.LogCaptureFixture):
     with_task = ("--task", f"{week.task}:Risk")
     for name in "abc":
         week.add(name)
@@ -133,20 +133,19 @@ def test_only_actions_that_would_reveal_an_update_are_stopped(week: Week, caplog
     week.expect_present("abcd")
     of_four = week.start(*with_task, "--set", "rounds=2", "--set", "seed=7")
     week.evaluate(of_four, "--against", of_three, at="abcd")
-    assert week.trained_by(week.run("clone", of_three)) == "abc"
+    assert week.trained_by(week.run("clone", of_three)) == "abcd"
 
     week.sites.end("d")  # it is away
     week.expect_present("abc")
     without_d = week.start()
     week.evaluate(without_d, at="abc")
     clone = week.run("clone", of_four, "--set", "rounds=1")
-    assert "this run starts from new random weights" in week.output
     assert week.trained_by(clone) == "abc"
     week.start("--init", of_four)
-    assert not week.stopped
     week.start("--init", f"{of_four}@1")
     with_fixed_seed = [week.start(*with_task, "--set", "seed=7") for _ in range(2)]
-    assert len({week.client.version(f"{run}@0").sha256 for run in with_fixed_seed}) == 1
+    assert len({week.client.version(f"{run}@0").sha256 for run in (of_four, *with_fixed_seed)}) == 1
+    assert len({week.client.run(run).run.recipe.seed for run in with_fixed_seed} - {7}) == 1
     assert week.evaluate(of_four, at="abc")["left_out"].keys() == {"d"}
     week.client.resume_run(without_d, rounds=2)
     [*week.client.watch(without_d, timeout_s=120)]
@@ -184,13 +183,10 @@ def test_only_actions_that_would_reveal_an_update_are_stopped(week: Week, caplog
         on_trial=send_e_away,
     )
     assert (search.metric, [trial.state for trial in search.trials]) == ("loss", ["complete", "complete"])
-    assert "trial 2 and later ones start from new random weights" in caplog.text
     assert "trial 2 was measured at a, b, c, and the one before at a, b, c, e" in caplog.text
     assert ["".join(trial.sites) for trial in search.trials] == ["abce", "abc"]
     assert "To continue without waiting" not in caplog.text
-
-    assert len(week.stopped) == 3
-    assert all("subtract" in reason for reason in week.stopped)
+    assert week.stopped == []
 
 
 def test_a_site_changes_its_answer_and_the_others_follow(week: Week, caplog: pytest.LogCaptureFixture):

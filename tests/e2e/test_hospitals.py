@@ -111,14 +111,14 @@ def test_the_last_line_of_the_demo_signs_in_and_opens_the_run(masked: Done):
     assert masked.compared_sites == ("cleveland", "hungarian", "switzerland", "va")
 
 
-def simulated(secure: Any) -> dict[str, np.ndarray[Any, Any]]:
+def simulated(secure: Any, **train: int) -> dict[str, np.ndarray[Any, Any]]:
     """The final model of a simulation with the demo's settings."""
     import torch
 
     from murmur import simulate
 
     torch.set_num_threads(1)  # as in the demo's trainers, because the number of threads affects the order of sums
-    settings: dict[str, Any] = {"options": {"hidden": 0}, "train": {"epochs": 1}, "rounds": ROUNDS, "seed": 0}
+    settings: dict[str, Any] = {"options": {"hidden": 0}, "train": {"epochs": 1, **train}, "rounds": ROUNDS, "seed": 0}
     history = simulate(ROOT / "examples" / "hospitals", **settings, secure=secure, backend="sequential")
     return {name: tensor.numpy() for name, tensor in history.state_dict().items()}
 
@@ -133,10 +133,11 @@ def test_the_simulator_ends_in_the_coordinators_model(secure: Any, request: pyte
 
 
 @pytest.mark.release
-def test_masked_and_plain_runs_end_in_the_same_model(plain: Done):
-    masked = simulated("real")  # bit-identical to the masked demo, as the test above shows
-    assert masked.keys() == plain.model.keys()
-    for name, array in plain.model.items():
+def test_masked_and_plain_runs_end_in_the_same_model():
+    # With masks, a last batch of fewer than five rows is filled up. No hospital has one with this size.
+    masked, plain = (simulated(secure, batch_size=50) for secure in ("real", False))
+    assert masked.keys() == plain.keys()
+    for name, array in plain.items():
         np.testing.assert_allclose(masked[name], array, atol=1e-4, rtol=0, err_msg=name)
         # the rounding proves that the run was masked
         assert not np.array_equal(masked[name], array) or array.size < 2

@@ -25,7 +25,7 @@ class Task:
         return torch.nn.Linear(2, 1)
 
     def data(self, split):
-        dataset = torch.utils.data.TensorDataset(torch.eye(2), torch.ones(2, 1))
+        dataset = torch.utils.data.TensorDataset(torch.eye(6, 2), torch.ones(6, 1))
         dataset.columns = Path(self.file).read_text().split()
         return dataset
 """

@@ -155,7 +155,7 @@ def test_an_admin_with_only_a_browser_gets_from_a_script_to_a_prediction(federat
         page.locator("h1:is([data-state=finished], [data-state=failed])").wait_for()
         assert "Computed from all sites' sums: classes, scaler." in page.inner_text("main")
         page.get_by_text("More rounds…").click()
-        page.get_by_text("The script's loop was long enough for").wait_for()
+        page.get_by_text("The script gets the epochs that these rounds need").wait_for()
         assert f"has had {federation.api.runs()[0].rounds} rounds" in page.inner_text(".extend")
         page.get_by_text("More rounds…").click()
 

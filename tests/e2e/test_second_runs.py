@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -128,7 +129,7 @@ def test_after_a_site_has_left_only_a_new_column_is_summed_unless_it_shares_its_
     def edit(columns: str) -> None:
         old_code = hospitals.client.clients()[0].info["code"]
         hospitals.task.write_text(TASK.replace("rows[:, :2]", columns).replace("Linear(2,", "Linear(3,"))
-        sites = lambda: hospitals.client.clients()[:3]  # noqa: E731
+        sites = hospitals.client.clients
         hospitals.sites.until(lambda: all(site.info["code"] != old_code for site in sites()), "the new code")
 
     hospitals.join("abcd")
@@ -142,10 +143,10 @@ def test_after_a_site_has_left_only_a_new_column_is_summed_unless_it_shares_its_
     new_mean = np.vstack([*hospitals.rows.values()])[:, 2].mean()
     assert hospitals.shared_mean() == pytest.approx([12 * first_mean[0], first_mean[1], new_mean], rel=1e-4)
 
+    answers = partial(hospitals.client.audit, by="d", what="answered about totals")
+    earlier_answers = answers()
     assert murmur("client", "totals", "yes", "--dir", hospitals.sites.folder / "d").code == 0
-    hospitals.sites.until(
-        lambda: any("totals" in entry.what for entry in hospitals.client.audit(by="d", limit=1)), "the answer"
-    )
+    hospitals.sites.until(lambda: answers() != earlier_answers, "the answer")
     edit("rows")
     assert hospitals.start().code == 0
     assert hospitals.shared_mean()[:2] == pytest.approx(hospitals.pooled_mean())

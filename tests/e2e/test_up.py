@@ -92,7 +92,7 @@ class Slope:
         return model
 
     def data(self, split):
-        x = torch.arange(1.0, 11.0)[:, None] / 10
+        x = torch.arange(1.0, 11.0).repeat(3)[:, None] / 10
         return TensorDataset(x, self.slope * x)
 
     def metrics(self, output, target):
@@ -115,7 +115,7 @@ def test_sites_train_on_shares_with_one_warning_and_the_next_up_uses_the_changed
         trained = load_file(tmp_path / folder / "model.safetensors")["weight"]
         torch.testing.assert_close(trained, torch.tensor([[weight]]), atol=1e-4, rtol=0)
 
-    # One step at each site, weighted by its rows, is one step on all ten rows, whose mean square is 0.385.
+    # One step at each site, weighted by its rows, is one step on all rows, whose mean square is 0.385.
     step = 0.1 * 2 * 0.385
     warning = "warning: the contract names its columns and the data doesn't"
 
@@ -123,11 +123,7 @@ def test_sites_train_on_shares_with_one_warning_and_the_next_up_uses_the_changed
     assert_trained(first, "murmur-up", 2 * step)
     assert first.stderr.count(warning) == 1
 
-    # The model is the same, and only two or three rows differ at each site.
-    refused = up(SLOPE, "-o", "slope=-3.0")
-    assert refused.returncode == 1 and "fewer than 5 rows have changed" in refused.stdout
-    assert "choose another folder with --dir" in " ".join(refused.stderr.split())
-    assert_trained(up(SLOPE, "-o", "slope=-3.0", "--dir", "again"), "again", -3 * step)
+    assert_trained(up(SLOPE, "-o", "slope=-3.0"), "murmur-up", -3 * step)
 
     changed = up(SLOPE.replace("zeros_", "ones_"), "-o", "slope=-3.0")
     assert_trained(changed, "murmur-up", 1 + (-3 - 1) * step)
@@ -141,7 +137,7 @@ WITH_ADAM = """
         return optimizer, torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=0.5)
 
     def data(self, split):
-        inputs = torch.full((12, 1), 1.0 if split == "train" else 2.0)
+        inputs = torch.full((18, 1), 1.0 if split == "train" else 2.0)
         return torch.utils.data.DataLoader(torch.utils.data.TensorDataset(inputs, 2 * inputs), batch_size=2)
 """
 
@@ -165,10 +161,10 @@ def test_sites_with_two_processes_use_the_tasks_optimizer_and_loader_and_are_com
     assert len(stored_baselines(tmp_path).by_site) == 3
     assert "processes = 2" in (tmp_path / "murmur-up" / "site-1" / "client.toml").read_text()
 
-    # All sites have the same four examples, so each equals this script.
+    # All sites have the same six examples, so each equals this script.
     weight = torch.zeros(1, 1, requires_grad=True)
     optimizer = torch.optim.Adam([weight])
-    for rate in (0.1, 0.1, 0.05, 0.05):
+    for rate in (0.1, 0.1, 0.1, 0.05, 0.05, 0.05):
         optimizer.param_groups[0]["lr"] = rate
         optimizer.zero_grad()
         (weight - 2).square().sum().backward()

@@ -44,7 +44,7 @@ def test_runs_wait_for_people_and_share_their_sites(tmp_path: Path):
             sites.enroll(name, "--task", f"t={task}:Task", "--option", f"t.file={tmp_path / name}.txt")
             sites.join(name, policy="ask = true" if name == asks else "")
         for name in (asks, stops):
-            (tmp_path / f"{name}.txt").write_text("1 2 3")
+            (tmp_path / f"{name}.txt").write_text("1 2 3 1 2 3")
         runs = [sites.run(f"{task}:Task", "--set", f"seed={seed}")["run"]["id"] for seed in range(4)]
 
         def until_all_wait_for(name: str, code: str) -> None:
@@ -63,7 +63,7 @@ def test_runs_wait_for_people_and_share_their_sites(tmp_path: Path):
         until_all_wait_for(lacks, "file_missing")
         murmur("client", "stop", "--dir", tmp_path / stops)
         sites.until(lambda: "by its staff" in murmur("coordinator", "clients", "--data", sites.data).out, "stop")
-        (tmp_path / f"{lacks}.txt").write_text("1 2 3")
+        (tmp_path / f"{lacks}.txt").write_text("1 2 3 1 2 3")
         murmur("client", "resume", "--dir", tmp_path / stops)
         sites.until(lambda: all(run["finished_at"] for run in sites.told("run", "list")), "the runs")
         assert [run["state"] for run in sites.told("run", "list")] == ["finished"] * 4
@@ -88,7 +88,7 @@ class Gated(Task):
         return super().data(split)
 """
     task.write_text(TASK + wait_at_gate)
-    (tmp_path / "rows.txt").write_text("1 2 3")
+    (tmp_path / "rows.txt").write_text("1 2 3 1 2 3")
     with begun(tmp_path, RECIPE) as sites, ThreadPoolExecutor() as pool:
         for site in NAMES:
             sites.enroll(site, "--task", f"t={task}:Gated", "--option", f"t.file={tmp_path / 'rows.txt'}")

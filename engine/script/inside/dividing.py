@@ -112,6 +112,8 @@ class Dividing:
         rest = [dataset for dataset in datasets if not any(dataset is other for other in planned)]
         if rest and not (_is_complete(loop) and all(map(_can_shorten, rest))):
             return False
+        if self._share is None and not all(_is_in_use(dataset, loop) for dataset in rest):
+            return False
         self._shorten_together(rest)
         return True
 
@@ -183,6 +185,17 @@ def _is_complete(loop: Loop) -> bool:
         arrays = (value for value in variables_of(loop.frame).values() if issubclass(type(value), Tensor | np.ndarray))
         return not any(array is not data and array.shape[:1] == data.shape[:1] for array in arrays)
     return isinstance(data, tuple | Mapping) or _is_dataset(data) or is_tokens(data)
+
+
+def _is_in_use(dataset: Any, loop: Loop) -> bool:
+    """Return False for a copy that only the call of `epochs` has, such as `x[train]`."""
+    if loop.frame is None:
+        return True
+    values = (*variables_of(loop.frame).values(), *(part for part in parts_of(loop.data) if part is not dataset))
+    holders = (inner for value in values for inner in (value if type(value) is tuple else (value,)))
+    return any(
+        holder is dataset or (issubclass(type(holder), DataLoader) and holder.dataset is dataset) for holder in holders
+    )
 
 
 def _is_dataset(value: Any) -> bool:

@@ -36,6 +36,7 @@ from .late_steps import LateSteps
 from .loader_classes import with_other_workers
 from .long_epochs import LongEpochs
 from .long_loaders import LongLoaders, TrainingLoader
+from .masked_batches import MaskedBatches
 from .own_model import OwnModel, synchronize_remedy
 from .parsed_arguments import ParsedArguments
 from .progress import Progress
@@ -80,6 +81,7 @@ class Execution:
         self.torchrun = Torchrun(place, stack, always_sets_variables=command.as_torchrun)
         self.progress = Progress(channel, stack, command.max_examples)
         self.files = SavedFiles(stack, is_rehearsal=command.is_rehearsal, has_shared=lambda: self.values.was_called)
+        self.batches = MaskedBatches(stack)
         self.course = Course()
         self.long_epochs = LongEpochs(self.course, self.progress)
         self.long_loaders = LongLoaders(self.long_epochs, command.pace, lambda: self.torchrun.training_ranks.world)
@@ -244,10 +246,18 @@ class Execution:
             error.add_note(
                 "With auto, the training loader repeats its batches: index by `i % len(loader)`, not by `i`."
             )
+        if isinstance(error, IndexError | RuntimeError | ValueError):
+            self._explain_other_lengths(error)
         run_exit_handlers()
         with suppress(OSError):
             self._channel.send("error", describe_error(error))
         exit_with_children()
+
+    def _explain_other_lengths(self, error: BaseException) -> None:
+        if self.command.left_out:
+            error.add_note("This site has left out a few training rows: let the loop take their number from its data.")
+        if self.batches.has_filled:
+            error.add_note("A short last batch was filled up, so an epoch has had more examples than its data set.")
 
     def _refuse_skipped_batches(self) -> None:
         """Stop a plain loop that has its own idea of an epoch's length. Some sums would lack this site's update."""

@@ -53,7 +53,7 @@ class Patch(Enum):
         "argparse.ArgumentParser", "parse_known_args", "before the loop", "gives the arguments' values", "python"
     )
     NEW_LOADER = Target("torch.utils.data.DataLoader", "__init__", "with a part of the data", "gives it these rows")
-    BATCHES = Target("torch.utils.data.BatchSampler", "__iter__", "in a masked round", "fills a short last batch")
+    BATCHES = Target("torch.utils.data.BatchSampler", "__iter__", "always", "fills and shuffles a masked round's")
     NEXT_BATCH = Target(
         "torch.utils.data.dataloader._BaseDataLoaderIter",
         "__next__",

@@ -164,6 +164,7 @@ class Requests:
         script = self._script
         job = Job.from_json(turn[0])
         script.shared_weights = _weights_of(job)
+        script.batches.follow(job.min_rows, job.seed)
         pace = script.long_loaders.pace
         if pace and script.loop.frame is not None and not script.long_loaders.is_used:
             script.hidden.allow(pace, self._state.schedulers)
@@ -366,10 +367,10 @@ class Requests:
         script.long_loaders.require_named(self._examples)
         self._state = LoopState(loop, script.numbers, script.model, script.ranks.rank)
         self._test = HeldOutData(script, self._words)
-        batch_size = known_batch_size(parts_of(loop.data)[0])
-        self._short_steps = ShortSteps(
-            script.progress, self._examples, batch_size, script.torchrun.training_ranks.world
-        )
+        loader = parts_of(loop.data)[0]
+        processes = script.torchrun.training_ranks.world
+        script.batches.watch(loader, self._examples, processes)
+        self._short_steps = ShortSteps(script.progress, known_batch_size(loader), processes)
         script.own_model.watch(script.model, is_trainer=loop.frame is None)
         if loop.frame is not None:  # a trainer says itself when it has trained
             script.loops.watch(loop.data, self._examples, script.torchrun.training_ranks)

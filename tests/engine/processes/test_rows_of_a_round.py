@@ -74,7 +74,18 @@ arguments = TrainingArguments(sys.argv[-1] + ".out", num_train_epochs=1, {batche
 data = [{{"rows": row, "labels": 0}} for row in read(sys.argv[-1])]
 murmur.join(Trainer(Model(), arguments, train_dataset=data)).train()
 """
+LIGHTNING = """
+import lightning
+
+class Module(Model, lightning.LightningModule):
+    def training_step(self, batch): return self(batch[0])
+    def configure_optimizers(self): return torch.optim.SGD(self.parameters(), 1.0)
+
+trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False)
+murmur.join(trainer).fit(Module(), DataLoader(Own(read(sys.argv[-1])), 8, shuffle=True))
+"""
 WITH_BATCHES = {
+    "lightning": LIGHTNING,
     "task": TASK,
     "tensors in a loader": LOOP.format(data="DataLoader(TensorDataset(x), 8, shuffle=True)", batches="data"),
     "own data set": LOOP.format(data="DataLoader(Own(x), 8)", batches="data"),
@@ -96,13 +107,13 @@ class Site:
         self._reference = f"{file}:Task" if source is TASK else str(file)
         self.result: Result
 
-    def train(self, run: str, rows, **train) -> np.ndarray:
+    def train(self, run: str, rows, *, min_rows: int = 5, seed: int = 0, **train) -> np.ndarray:
         """Return how much each row has counted."""
         np.savetxt(self.folder / "rows.txt", rows, "%d")
         runner = TaskRunner(Ranks.alone("cpu"), self._reference, {"data": str(self.folder / "rows.txt")}, {})
         files = {"model": self.folder / "model", "update": self.folder / "update"}
-        settings = {"train": Train(lr=1.0, batch_size=8, **train), "mu": 0, "metrics": (), "seed": 0, "client": "a"}
-        job = Job(id="", kind="train", run=run, round=1, min_rows=5, row_key="ab" * 32, **files, **settings)
+        settings = {"train": Train(lr=1.0, batch_size=8, **train), "mu": 0, "metrics": (), "seed": seed, "client": "a"}
+        job = Job(id="", kind="train", run=run, round=1, min_rows=min_rows, row_key="ab" * 32, **files, **settings)
         runner.run(replace(job, kind="create", update=job.model, random_only=False), None, None)
 
         self.result = train_on_recorded_rows(job, partial(runner.run, report=None, stop=None), TrainedRows(self.record))
@@ -123,8 +134,26 @@ def test_a_new_row_waits_and_a_withdrawn_one_takes_four_with_it(kind: str, tmp_p
         assert len(trained) == site.result.examples == 35 and trained < {*range(1, 40)}
 
 
-def test_a_script_whose_rows_cannot_be_selected_trains_on_all(tmp_path: Path, caplog):
-    with closing(Site(tmp_path, LOOP.format(data="(x.numpy(),)", batches="[(x,)]"))) as site:
+def test_a_run_with_noise_lets_no_new_row_into_a_masked_one(tmp_path: Path):
+    with closing(Site(tmp_path, TASK)) as site:
+        site.train("masked", range(40))
+        assert np.count_nonzero(site.train("with noise", range(41), min_rows=0)) == 41
+        assert np.count_nonzero(site.train("masked again", range(41))) == 40
+
+
+def test_the_runs_seed_changes_the_batches_of_a_trainer_that_has_its_own(tmp_path: Path):
+    with closing(Site(tmp_path, SOURCES["trainer"])) as site:  # the last batch has six rows, which count more
+        first, again, other = (
+            site.train(run, range(46), seed=seed) for run, seed in zip("abc", (1, 1, 2), strict=True)
+        )
+    assert (first == again).all() and (first != other).any()
+
+
+@pytest.mark.parametrize("data", ["(x.numpy(),)", "(x + 0,)"])
+def test_a_script_whose_rows_cannot_be_selected_trains_on_all(data: str, tmp_path: Path, caplog):
+    with closing(
+        Site(tmp_path, LOOP.format(data="None", batches="[(x,)]").replace("model, data)", f"model, {data})"))
+    ) as site:
         site.train("first", range(40))
         assert np.count_nonzero(site.train("second", range(41))) == 41
         assert "can't leave any out" in caplog.text

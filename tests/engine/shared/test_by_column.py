@@ -64,10 +64,10 @@ def pooled_mean(sites: str) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("before", "after"), [("abc", "abcd"), ("abcd", "abc")])
-def test_a_new_column_is_summed_and_moved_or_rescaled_ones_are_not(before: str, after: str):
+def test_a_new_column_is_summed_and_moved_reordered_or_rescaled_ones_are_not(before: str, after: str):
     federation = Federation()
     federation.share(at(before, lambda table: table[:, :2]))
-    means = federation.share(at(after, lambda table: np.c_[table[:, 2], 5 - 12 * table[:, 1], table[:, 0]]))
+    means = federation.share(at(after, lambda table: np.c_[table[:, 2], 5 - 12 * table[:, 1], table[:, 0]][::-1]))
     old = pooled_mean(before)
     assert means == pytest.approx([pooled_mean(after)[2], 5 - 12 * old[1], old[0]])
 
