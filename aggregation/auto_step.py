@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
 
-from murmur.protocol.controls import CONTROL, POOLED_EXAMPLES, controls_file, read_controls_layout
+from murmur.protocol.controls import (
+    CONTROL,
+    GAINS,
+    POOLED_EXAMPLES,
+    controls_file,
+    is_wide,
+    read_controls_layout,
+    without_controls,
+)
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.pace import rounded_examples
 from murmur.protocol.recipes.rounds import Strategy
@@ -31,36 +39,44 @@ def auto_step(
     out_state: Path,
     *,
     factor: float = 1.0,
+    round: int = 0,
+    resting: Collection[str] = (),
 ) -> None:
     """Write the next version, and the control variates that sites download with it.
 
     `mean` has the tensors that sites send, and `weight` is the number of examples behind it. The parameters
-    move by `factor` times their mean.
+    move by `factor` times their mean. The control variates of `resting` tensors are zero, and are left out.
     """
     method = recipe.method
-    state_layout = read_controls_layout(method, layout, state) if state else controls_file(method, layout)
-    dtypes = {spec.name: spec.dtype for spec in state_layout.tensors}
+    old_layout = read_controls_layout(method, layout, state) if state else controls_file(method, layout)
+    whole_layout = controls_file(method, layout, is_wide=is_wide(old_layout))
+    dtypes = {spec.name: spec.dtype for spec in whole_layout.tensors}
+    zeros = {CONTROL + name for name in resting} if method.derives_controls else {*resting} - {GAINS}
     # The number never falls, so it says nothing about a site that drops out.
-    earlier_examples = int(map_file(state, state_layout)[POOLED_EXAMPLES]) if state else 0
+    earlier_examples = int(map_file(state, old_layout)[POOLED_EXAMPLES]) if state else 0
     examples = max(earlier_examples, rounded_examples(int(weight)))
 
     with ExitStack() as files:
-        new_state = PieceWriter(files, out_state, state_layout)
+        new_state = PieceWriter(files, out_state, without_controls(whole_layout, zeros))
         new_state.write(POOLED_EXAMPLES, 0, np.array(examples, DTYPES[dtypes[POOLED_EXAMPLES]]))
+
+        def write_control(name: str, first: int, values: Array) -> None:
+            if name not in zeros:
+                new_state.write(name, first, _stored_as(values, dtypes[name]))
 
         def model_pieces() -> Iterator[Piece]:
             for piece in mean:
                 if piece.name.startswith(CONTROL):
-                    new_state.write(piece.name, piece.first, _stored_as(piece.values, dtypes[piece.name]))
+                    write_control(*piece)
                     continue
 
                 control = CONTROL + piece.name
                 is_parameter = control in dtypes
                 if is_parameter and method.derives_controls:
-                    new_state.write(control, piece.first, _stored_as(-piece.values, dtypes[control]))
+                    write_control(control, piece.first, -piece.values)
                 yield Piece(piece.name, piece.first, factor * piece.values) if is_parameter and factor != 1 else piece
 
-        server_step(version, layout, model_pieces(), Strategy(), None, out_version, None)
+        server_step(version, layout, model_pieces(), Strategy(), None, out_version, None, round)
 
 
 def _stored_as(values: Array, dtype: str) -> Array:

@@ -6,6 +6,7 @@ import gc
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from math import ceil
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +15,7 @@ from torch.utils.data import Dataset
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.training import Parallel
+from murmur.protocol.tensors import read_layout
 
 from .compute.randomness import RandomState
 from .compute.ranks import Ranks
@@ -130,8 +132,10 @@ class Session:
             self._forget_task()
         self.set_task(task, job.client)
         self._adopt_plan(job.parallel)
+        if isinstance(self._model, ScriptModel) and not self._model.is_for(read_layout(job.model)):
+            self._forget_model()
         if self._model is None:
-            self._model = self._build_model(task, job.parallel)
+            self._model = self._build_model(task, job)
 
     def set_task(self, task: Task, client: str = "") -> None:
         """Set the task of the site with this name. Nothing of another task remains."""
@@ -187,9 +191,10 @@ class Session:
             self._model = None
             gc.collect()  # a distributed model has reference cycles, and there may not be enough memory for two
 
-    def _build_model(self, task: Task, plan: Parallel) -> WholeModel | SplitModel:
+    def _build_model(self, task: Task, job: Job) -> WholeModel | SplitModel:
+        plan = job.parallel
         if not self.mesh.splits_model:
-            model_class = ScriptModel if is_script(task) else WholeModel
+            model_class = partial(ScriptModel, read_layout(job.model)) if is_script(task) else WholeModel
             return model_class(task, plan, self.ranks, self.sample_inputs, self.findings)
         from .parallel.split_model import SplitModel
 

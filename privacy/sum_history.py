@@ -144,7 +144,7 @@ class SumHistory:
     def check_rows(self, assignment: Assignment, rows: RowSketch) -> None:
         """Raise PrivacyRefusal for what only this site's data shows: another weight, or a statistic's rows."""
         self.own_parts.check_weights(assignment, rows, is_strict=self._is_strict)
-        if not assignment.trains_model:
+        if not assignment.trains_model and not sums_by_column(assignment.custom):  # new columns have no earlier sum
             self.own_parts.check_rows(assignment, rows, self._min_people)
 
     def has_summed(self, assignment: Assignment) -> bool:

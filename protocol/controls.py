@@ -6,11 +6,12 @@ versions are ordinary models.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
 from .methods import Method
-from .tensors import FLOATS, LARGE_MODEL, Layout, TensorSpec
+from .tensors import FLOATS, LARGE_MODEL, Layout, TensorSpec, read_layout
 
 CONTROL = "control/"
 # In the separate file. The first two have one value for each control variate.
@@ -69,9 +70,19 @@ def controls_file(method: Method, model: Layout, *, is_wide: bool = False) -> La
 
 
 def read_controls_layout(method: Method, model: Layout, file: Path) -> Layout:
-    """Return the layout that a separate file of this size must have."""
-    wide = controls_file(method, model, is_wide=True)
-    return wide if file.stat().st_size == wide.file_bytes else controls_file(method, model)
+    """Return the layout that a separate file must have, given its width and the control variates that it omits."""
+    stored = read_layout(file)
+    omitted = {spec.name for spec in controls_for(model)} - {spec.name for spec in stored.tensors}
+    return without_controls(controls_file(method, model, is_wide=is_wide(stored)), omitted)
+
+
+def is_wide(file: Layout) -> bool:
+    return not any(spec.dtype == "BF16" for spec in file.tensors)
+
+
+def without_controls(file: Layout, names: Collection[str]) -> Layout:
+    """Return the layout of a separate file that omits these control variates, because they are zero."""
+    return Layout(tuple(spec for spec in file.tensors if spec.name not in names))
 
 
 def download_bytes(method: Method, version: Layout) -> int:

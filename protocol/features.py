@@ -28,7 +28,10 @@ COUNT = "count"  # counts its examples before round 1, follows a timetable, and 
 RUN_CODE = "run_code"
 # Also listed there. Without it, a site compares all sums from one model, and sums no shared values by column.
 SAME_UPDATES = "same_updates"
-LATER_FEATURES = (RUN_CODE, SAME_UPDATES)
+# Also listed there. Without it, a site's rounds send all tensors, its runs' models lack their library's files, and its
+# script ends with the last version.
+FINE_TUNING = "fine_tuning"
+LATER_FEATURES = (RUN_CODE, SAME_UPDATES, FINE_TUNING)
 
 
 class Introduction(NamedTuple):
@@ -67,6 +70,10 @@ MAX_HEADER_CHARS = 200  # coordinators ignore the rest of an agent's list
 
 def has_run_code(info: Mapping[str, Any]) -> bool:
     return RUN_CODE in info.get("features", ())
+
+
+def has_fine_tuning(info: Mapping[str, Any]) -> bool:
+    return FINE_TUNING in info.get("features", ())
 
 
 def lacks(info: Mapping[str, Any], feature: str) -> bool:

@@ -134,6 +134,7 @@ class Why(Enum):
     OFFERS_CLOSED = "its task is not open to offered code"
     AGENT_TOO_OLD = "upgrade needed: its agent can't check the task's code or set its options"
     ARGUMENT_CLOSED = "its staff have not opened the script's argument {name}: ask them to run `{command}`"
+    CODE_OF_RUN_MISSING = "it lacks the code {code} with which this run has trained: start a new run from its model"
     CODE_NOT_KEPT = (
         "it lacks the code {code} that has trained {version}: install that code there once, or measure with today's "
         "code by `murmur model evaluate --any-code`"
@@ -193,6 +194,12 @@ class Why(Enum):
         "murmur.shared, or seed its random generator just before. Or start from a stored model, or ask a site to set "
         "create_models = true in its policy"
     )
+    LABELS_DIFFER = (
+        "the sites' models have different classes in config.id2label: list them in the script, or number "
+        "murmur.shared(sorted(set(labels))), where `labels` has the label of every row"
+    )
+    VOCABULARIES_DIFFER = "the sites' tokenizers have different words: give all of them the same tokenizer"
+    ADAPTERS_DIFFER = "the sites' adapters differ in their rank or lora_alpha: give all of them the same"
     TENSOR = "the tensor {name}"
     TENSOR_NAMES = "the names of their tensors"
     FROZEN_PART = "their frozen part"
@@ -284,6 +291,7 @@ class Why(Enum):
         "each of {n} sites masks with {degree} others and {threshold} shares unmask, so a part of the sum could be "
         "read: remove secure.degree and secure.corrupt from the recipe"
     )
+    TENSORS_WOKEN = "weights have changed that were frozen, so the sites send their updates again, with all tensors"
     SCALE_OUTGROWN = "the model changed more than 16 bits can hold, so the round is repeated with more bits"
     MASKS_OUTDATED = "the round starts again with stronger masks after an upgrade"
     SUMMED_BEFORE = "{what} was already summed with {n} sites; a sum with others could reveal it"

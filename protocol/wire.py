@@ -19,6 +19,8 @@ _BF16_NAN = 0x7FC0  # the bits of a quiet NaN
 
 Array = np.ndarray[Any, Any]
 
+_GOLDEN_RATIO = 0x9E3779B97F4A7C15  # its fraction, in 64 bits
+
 
 def to_bf16(values: Array) -> Array:
     """Round float32 values to bfloat16, and return their bits as uint16.
@@ -29,6 +31,18 @@ def to_bf16(values: Array) -> Array:
     # Add just under half of the last kept bit, and one more if that bit is set: this rounds ties to even.
     rounded = (bits + (0x7FFF + ((bits >> 16) & 1))) >> 16
     return np.where(np.isnan(values), _BF16_NAN, rounded).astype("<u2")
+
+
+def to_dithered_bf16(values: Array, first: int, round: int) -> Array:
+    """Round up or down, so that the mean over the rounds is right. A tenth of a step moves every tenth time.
+
+    `first` is the place of the first value in its tensor. Values that bfloat16 has stay as they are.
+    """
+    bits = np.ascontiguousarray(values, "<f4").view("<u4")
+    places = np.arange(first, first + bits.size, dtype=np.uint64).reshape(bits.shape)
+    # Multiples of the golden ratio spread evenly, over the places and over the rounds.
+    dither = ((places + np.uint64(round)) * np.uint64(_GOLDEN_RATIO) >> np.uint64(48)).astype("<u4")
+    return np.where(np.isnan(values), _BF16_NAN, (bits + dither) >> 16).astype("<u2")
 
 
 def from_bf16(bits: Array) -> Array:

@@ -16,8 +16,8 @@ import pytest
 from .sets import Part, part_of, selected_device
 
 FILE = Path(__file__).with_name("durations.csv")
-# CI has 35 minutes. The installation, the checks and the starts of pytest take 12, and 4 are left for a slow day.
-CI_BUDGET_MINUTES = 19
+# CI has 40 minutes. The installation, the checks and the starts of pytest take 12, and 4 are left for a slow day.
+CI_BUDGET_MINUTES = 24
 
 
 class Duration(NamedTuple):

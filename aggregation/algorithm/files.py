@@ -167,7 +167,7 @@ def write_version(path: Path, version: Version, previous: Layout) -> None:
 
     tensors = {**version.model, **version.buffers, **sent}
     tensors = {name: tensor.to(dtypes.get(name, tensor.dtype)) for name, tensor in tensors.items()}
-    write_tensors(path, tensors, frozenset({*version.buffers, *sent}), previous.base, previous.shared)
+    write_tensors(path, tensors, frozenset({*version.buffers, *sent}), previous.base, previous.shared, previous.library)
 
 
 def read_tensors(path: Path) -> dict[str, Tensor]:
@@ -185,7 +185,12 @@ def as_tensor(array: np.ndarray[Any, Any], dtype: str) -> Tensor:
 
 
 def write_tensors(
-    path: Path, tensors: Mapping[str, Tensor], buffers: frozenset[str] = frozenset(), base: str = "", shared: str = ""
+    path: Path,
+    tensors: Mapping[str, Tensor],
+    buffers: frozenset[str] = frozenset(),
+    base: str = "",
+    shared: str = "",
+    library: str = "",
 ) -> None:
     """Write tensors to a file, with the other arguments in its layout; raise OperatorError for an unknown dtype."""
     unsupported = next((name for name, tensor in tensors.items() if tensor.dtype not in DTYPE_NAMES), None)
@@ -196,7 +201,7 @@ def write_tensors(
     on_cpu = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
     arrays = {name: _as_array(tensor) for name, tensor in on_cpu.items()}
     specs = tuple(TensorSpec(name, DTYPE_NAMES[tensor.dtype], tuple(tensor.shape)) for name, tensor in on_cpu.items())
-    write_file(path, arrays, Layout(specs, buffers, base, shared))
+    write_file(path, arrays, Layout(specs, buffers, base, shared, library=library))
 
 
 def _as_array(tensor: Tensor) -> np.ndarray[Any, Any]:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 from pathlib import Path
 
 from murmur.engine.task.job import Result
 from murmur.privacy.equality import VALUES, EqualityTest
 from murmur.protocol.encoding import b64, canonical_json, sha256_hex, unb64
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.library import DIFFERENCES, Library, library_of, unpack
 from murmur.protocol.messages import Assignment
 from murmur.protocol.preparation import Comparison, Preparation, PreparationAnswer
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipes.profile import TaskReport
-from murmur.protocol.tensors import map_file, read_layout
+from murmur.protocol.tensors import Layout, copy_with_header, map_file, read_layout
 
 from .agent_state import AgentState
 from .own_count import count_share
@@ -22,7 +24,8 @@ from .preparing_sites import checked_keys
 
 # What sites compare, in this order. The other places of a test are for the tensors.
 _REPORT_FIELDS = ("kind", "has_read_data", "metrics", "optimizer", "loader", "loop", "use", "model_code")
-_SUBJECTS = ("model", "names", *_REPORT_FIELDS)
+_NOTES = ("has_notes", *DIFFERENCES, "folder", "frozen")  # an agent before release 0.7.0 differs in the first
+_SUBJECTS = ("model", "names", *_REPORT_FIELDS, *_NOTES)
 _TENSOR_PLACES = VALUES - len(_SUBJECTS)
 
 
@@ -63,17 +66,44 @@ class FirstModel:
         report = TaskReport.model_validate_json(self._result.task_report) if self._result.task_report else None
         comparison = self._preparation.comparison
         if comparison is None:
+            self._keep_notes(Library(problem="the sites have not compared their first models"))
             return report
 
         digests = self._digests()
         verdict = self._test(comparison).verdict([*digests.values()], unb64(comparison.result))
         differing = [subject for subject, is_common in zip(digests, verdict, strict=True) if not is_common]
+        for subject, why in DIFFERENCES.items():
+            if subject in differing and "has_notes" not in differing:
+                raise OperatorError(why()).without_data()
         if self._result.needs_comparison and "model" in differing:
             raise OperatorError(Why.MODELS_DIFFER(what=self._difference(differing))).without_data()
+        self._keep_common_notes(differing)
 
         whole = self._whole_report()
         common = {field: getattr(whole, field) for field in _REPORT_FIELDS if field not in differing}
         return (report or TaskReport()).model_copy(update=common) if self._result.whole_report else report
+
+    def _keep_common_notes(self, differing: list[str | int]) -> None:
+        """Take out of the model's header what only some sites have. It might describe their patients."""
+        layout = read_layout(self._file)
+        if "has_notes" in differing:
+            return self._replace_header(layout.without_notes())
+        if "frozen" in differing:
+            self._replace_header(replace(layout, frozen=frozenset()))
+        if "folder" in differing:
+            problem = "the sites' files for it differ: give all of them the same release of the library"
+            self._keep_notes(Library(meaning=library_of(layout).meaning, problem=problem))
+
+    def _keep_notes(self, library: Library) -> None:
+        layout = read_layout(self._file)
+        if layout.library:
+            self._replace_header(replace(layout, library=str(library)))
+
+    def _replace_header(self, layout: Layout) -> None:
+        if layout != read_layout(self._file):
+            copy = self._file.with_name(f"{self._file.name}.copy")
+            copy_with_header(self._file, copy, layout)
+            copy.replace(self._file)
 
     def _test(self, comparison: Comparison) -> EqualityTest:
         # With other inputs under the same subject, two shares would show which tensors depend on them.
@@ -97,9 +127,10 @@ class FirstModel:
 
         report = self._whole_report().model_dump(mode="json")
         contents = {
-            "model": layout.header() + b"".join(of_tensors),
+            "model": layout.without_notes().header() + b"".join(of_tensors),
             "names": canonical_json([*arrays]),
             **{field: canonical_json([report.get(field)]) for field in _REPORT_FIELDS},
+            **_notes_of(layout),
         }
         of_subjects = {subject: hashlib.sha256(contents[subject]).digest() for subject in _SUBJECTS}
         return {**of_subjects, **dict(enumerate(of_tensors))}
@@ -121,3 +152,18 @@ class FirstModel:
 
     def _whole_report(self) -> TaskReport:
         return TaskReport.model_validate_json(self._result.whole_report or "{}")
+
+
+def _notes_of(layout: Layout) -> dict[str, bytes]:
+    """Return the content of each of `_NOTES`. Files are unpacked, because releases of zlib pack them differently."""
+    library = library_of(layout).model_dump(mode="json")
+    folder = library["folder"]
+    if folder:
+        folder["files"] = {name: sha256_hex(unpack(packed)) for name, packed in folder["files"].items()}
+    notes = {
+        "has_notes": True,
+        **library["meaning"],
+        "folder": [folder, library["problem"]],
+        "frozen": sorted(layout.frozen),
+    }
+    return {name: canonical_json([content]) for name, content in notes.items()}

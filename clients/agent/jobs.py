@@ -74,6 +74,8 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         digest=work.digest,
         secret=site.identity.secret_for(training_digest(assignment, settings)),
         min_rows=policy.min_people if assignment.hides_rows_in_sum else 0,
+        run_code=assignment.run_code,
+        holds_end=assignment.holds_end,
         row_key=site.identity.secret_for("rows"),
         dp=assignment.dp,
         parallel=settings.parallel or assignment.parallel,

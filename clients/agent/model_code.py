@@ -83,9 +83,14 @@ def setup_of_training(job: Job, task: str, installed: Setup, site: AgentState) -
     """Return the `installed` setup, but with the earlier code of a finished run that has got more rounds.
 
     An unfinished run gets an edit, which may mend the error that has stopped it. So does one whose code is withdrawn.
+
+    Raises:
+        NotAllowed: The site is new to such a run, and lacks its code.
     """
     trained = site.kept_code.of_version(task, job.run, job.round)
-    if trained is None or is_same_code(trained.code, task_code(installed.entry.reference)):
+    if trained is None:
+        return _setup_of_new_site(job, task, installed, site)
+    if is_same_code(trained.code, task_code(installed.entry.reference)):
         return installed
     kept = site.kept_code.files_of(task, trained.code)
     if kept is None or kept.state == "denied":
@@ -93,7 +98,17 @@ def setup_of_training(job: Job, task: str, installed: Setup, site: AgentState) -
 
     earlier = site.record.assignments(job.run)
     had_finished = any(entry.about.kind == "evaluate" and entry.state == "delivered" for entry in earlier)
-    return replace(installed, kept_code=trained.code) if had_finished else installed
+    return replace(installed, kept_code=trained.code) if had_finished or job.run_code else installed
+
+
+def _setup_of_new_site(job: Job, task: str, installed: Setup, site: AgentState) -> Setup:
+    reference = installed.entry.reference
+    if reference.startswith(OFFERS) or is_same_code(job.run_code, task_code(reference)):  # also if one is unknown
+        return installed
+    kept = site.kept_code.files_of(task, job.run_code)
+    if kept is None or kept.state == "denied":
+        raise NotAllowed(Why.CODE_OF_RUN_MISSING(code=short_hash(job.run_code))).without_data()
+    return replace(installed, kept_code=job.run_code)
 
 
 def folder_of_kept_code(settings: Settings, task: str) -> Path:

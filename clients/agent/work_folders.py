@@ -93,6 +93,10 @@ class ResumableWork:
     def upload(self, assignment: Assignment) -> Path:
         return self.folder / f"upload.{assignment.attempt}.{assignment.fence}"
 
+    def sent_tensors(self, assignment: Assignment) -> Path:
+        """The update without the attempt's resting tensors."""
+        return self.folder / f"{self.upload(assignment).name}.tensors"
+
     def save_facts(self, *, durable: bool = True) -> None:
         if self.lasting:
             with self._saving:
@@ -284,7 +288,7 @@ def training_digest(assignment: Assignment, settings: Settings) -> str:
 
     If two different trainings had the same digest, they would add the same noise, and their difference would have none.
     """
-    unseen_by_task = {"id", "fence", "attempt", "secure", "max_weight", "patience_s", "late", "waits"}
+    unseen_by_task = {"id", "fence", "attempt", "secure", "max_weight", "patience_s", "late", "waits", "resting"}
     inputs = assignment.model_dump(mode="json", exclude=unseen_by_task)
     return _digest({"assignment": inputs, **_installed_task(assignment, settings)})
 

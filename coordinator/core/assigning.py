@@ -6,14 +6,20 @@ import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
+from murmur.protocol.controls import sent_layout
 from murmur.protocol.encoding import b64
 from murmur.protocol.features import PREPARES, has_run_code
 from murmur.protocol.messages import CREATE, Kind
 from murmur.protocol.preparation import Comparison
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.inputs import InputKind
+from murmur.protocol.resting import first_mask
+from murmur.protocol.tensors import read_layout
 from murmur.rounds.masked_format import UNKNOWN_SUM, MaskedFormat, PreviousSum, choose_format
+from murmur.rounds.resting_mean import may_rest
 
+from ..blobs import Blobs
 from ..store import Store
 from ..store.attempts import Attempt
 from ..store.preparations import Progress
@@ -29,13 +35,16 @@ from .wakeups import Hub
 log = logging.getLogger(__name__)
 
 
-def assign_cohort(store: Store, hub: Hub, attempt: Attempt, cohort: Cohort) -> bool:
+def assign_cohort(store: Store, blobs: Blobs, hub: Hub, attempt: Attempt, cohort: Cohort) -> bool:
     """Store an attempt's cohort with the terms of its masks, and wake the clients; False if it has moved on."""
     key = attempt.key
     attempt = replace(attempt, late=cohort.late)
     clients = list(cohort.asked)
     is_masked = attempt.recipe.secure.on
     event = SecureCohortChosen() if is_masked else PlainCohortChosen()
+    resting = _resting(store, blobs, attempt, clients)
+    if resting != attempt.suggested_resting:  # the shifts are for other tensors
+        attempt = replace(attempt, shifts=())
     masked_format = _masked_format(store, attempt, clients) if is_masked else MaskedFormat()
     next_state = advance(attempt.state, event)
 
@@ -49,6 +58,7 @@ def assign_cohort(store: Store, hub: Hub, attempt: Attempt, cohort: Cohort) -> b
         long_block=masked_format.long_block,
         scaled=bool(masked_format.shifts),
         late=cohort.late,
+        resting=resting,
         note=cohort.note,
     )
     if not is_chosen:
@@ -126,6 +136,23 @@ def _sites_to_compare(store: Store, attempt: Attempt, cohort: Cohort, judge: str
         if judge in sites and may_compare(store, attempt.recipe, sites):
             return tuple(sites)
     return ()
+
+
+def _resting(store: Store, blobs: Blobs, attempt: Attempt, asked: Sequence[str]) -> str | None:
+    """Return the mask of an attempt's resting tensors. It is None without a script, or with an old agent."""
+    if attempt.kind != Kind.TRAIN:
+        return None
+    mask = attempt.suggested_resting
+    if attempt.key.round == 1 and may_rest(attempt.recipe) and _trains_script(store, attempt):
+        mask = first_mask(sent_layout(attempt.recipe.method, read_layout(blobs.path(attempt.base))))
+    if mask is None or not store.clients.with_fine_tuning().issuperset(asked):
+        return None
+    return "" if store.rounds.has_failed_for(attempt.key, Why.TENSORS_WOKEN()) else mask
+
+
+def _trains_script(store: Store, attempt: Attempt) -> bool:
+    provenance = store.runs.view(attempt.key.run).provenance
+    return provenance is not None and provenance.profile.kind is InputKind.SCRIPT
 
 
 def _masked_format(store: Store, attempt: Attempt, asked: Sequence[str]) -> MaskedFormat:

@@ -38,4 +38,5 @@ def with_protected_findings(store: Store, attempt: Attempt, outcome: Outcome) ->
         agreed=known_to_readers(answers, listed_by_all),
     )
     findings = protect(Findings.model_validate(outcome.findings), question, published)
-    return replace(outcome, findings=findings.model_dump(mode="json"))
+    classes = outcome.findings.get("classes", [])
+    return replace(outcome, findings=findings.model_dump(mode="json") | {"classes": classes})

@@ -16,11 +16,12 @@ from murmur.privacy.dp.plan import check_run
 from murmur.privacy.terms import may_widen, terms_of
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.library import library_of
 from murmur.protocol.messages import Assignment
 from murmur.protocol.preparation import Preparation
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.shared_values import require_public_sample
-from murmur.protocol.tensors import FLOATS, Layout, copy_with_values, read_layout
+from murmur.protocol.tensors import FLOATS, Layout, copy_with_header, copy_with_values, read_layout
 
 from ..blobs import Blobs, Mark
 from ..store.attempts import Attempt, Outcome
@@ -68,6 +69,16 @@ def with_values(blobs: Blobs, sha256: str, values: str) -> str:
         return blobs.adopt(path)
 
 
+def without_notes(blobs: Blobs, sha256: str) -> str:
+    """Return the blob of this model in the form that agents before release 0.7.0 read."""
+    layout = read_layout(blobs.keep(sha256))
+    if layout == layout.without_notes():
+        return sha256
+    with blobs.new() as path:
+        copy_with_header(blobs.path(sha256), path, layout.without_notes())
+        return blobs.adopt(path)
+
+
 def prepare(
     recipe: Recipe,
     sha256: str,
@@ -90,6 +101,7 @@ def prepare(
     """
     path = blobs.keep(sha256)
     layout = read_layout(path)
+    library_of(layout)  # it must be valid
     if recipe.rounds:
         _check_trainable(recipe, layout)
     check_run(recipe, without_extras(layout))  # the settings of differential privacy

@@ -46,7 +46,7 @@ def replace_refused_seed(store: Store, attempt: Attempt, refusal: Reason) -> Rea
     """
     if refusal.code is not Why.OTHER_WEIGHTS or not EarlierSums(store, attempt).allows_new_seed:
         return None
-    return _draw_seed(store, attempt, sorted(attempt.cohort), refusal.values["run"])
+    return _draw_seed(store, attempt, sorted(attempt.cohort), str(refusal.values["run"]))
 
 
 def _draw_seed(store: Store, attempt: Attempt, sites: Sequence[str], earlier_run: str) -> Reason | None:

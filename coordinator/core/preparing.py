@@ -149,7 +149,7 @@ class Preparer:
         sites = sorted([*candidates.ready, *candidates.later])
         given = progress.request.given
         earlier = None
-        if why := shared_values.why_no_sums(self._store, attempt.recipe, sites):
+        if why := shared_values.why_no_sums(self._store, attempt.recipe, sites) or progress.why_by_column:
             earlier = shared_values.earlier_values(self._store, self._blobs, attempt.recipe, given)
             needs_none = earlier is not None and earlier.is_current and progress.request.renew
             if needs_none or not earlier or not shared_values.may_sum_by_column(self._store, attempt.recipe, sites):
@@ -189,6 +189,9 @@ class Preparer:
         progress = progress.with_changes(stage=Stage.NEEDED)  # for a resumed run
         self._store.rounds.store_progress(attempt.key, progress)
         if run is None or _has_ended_before(run, attempt):  # the prepared run was resumed since
+            return True
+        if run.why.code is Why.ROWS_CHANGED and not progress.why_by_column:  # new columns can still be summed
+            self._store.rounds.store_progress(attempt.key, progress.with_changes(why_by_column=run.why))
             return True
         if run.why.code in (Why.ROWS_CHANGED, Why.NO_STATISTIC_ACCEPTED):
             return self._keep_earlier_values(attempt, progress, run.why)

@@ -1,7 +1,7 @@
 """Which values of `murmur.shared` a run may get: those of an earlier run of values, or new ones.
 
 Two such runs could be subtracted, and would show the rows that have changed in between. So a task keeps its values.
-If its sites have changed, edited code only gets sums of its new columns: see `engine.shared.earlier_columns`.
+If its sites or a few rows have changed, edited code only gets sums of new columns: see `engine.shared.earlier_columns`.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def without_values(why_no_sums: str) -> str:
     if why.code is Why.ROWS_CHANGED:
         clients = why.values["clients"]
         why_no_sums = f"fewer than {why.values['n']} rows have changed at {clients} since run {why.values['run']}"
-        remedy = f"Write the values into the code, or ask {clients} to undo the change or to change more rows"
+        remedy = f"Write the values into the code, or wait until more rows have changed at {clients}"
     elif why_no_sums == NOT_IN_BUDGET:
         remedy = "Write the values into the code, or start the run with a public sample and dp.public_sample = true"
     return f"the sites can't compute the shared values, because {why_no_sums}. No earlier run has them all. {remedy}"

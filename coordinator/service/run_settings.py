@@ -122,12 +122,12 @@ def check_train_optimizer(recipe: Recipe) -> None:
 
 
 def _choices_of(recipe: Recipe, provenance: Provenance) -> Choices:
-    """Return the choices of a run that has started. Only its rounds, its metrics and [train] may still be open."""
+    """Return the choices of a run that has started. Only its rounds, metrics, [train] and [stop] may still be open."""
     chosen: dict[str, object] = {}
     stored: dict[str, object] = {}
     for key, value in settings_of(recipe.without_timetable()).items():
         source = provenance.sources.get(key)
-        is_open = key in ("rounds", "metrics") or key.startswith("train.")
+        is_open = key in ("rounds", "metrics") or key.startswith(("train.", "stop."))
         if source is Source.USER:
             chosen[key] = value
         elif source is Source.TASK or not is_open or value != DEFAULTS[key]:

@@ -38,6 +38,12 @@ class SharedAttempt:
         return masked_round.assignment(self.attempt, "", 1)
 
     @cached_property
+    def earlier_code(self) -> str:
+        """The code with which the run had finished, if it has got more rounds since; otherwise empty."""
+        run = self.attempt.key.run
+        return self._store.runs.view(run).code if self._store.reopening.finished_versions(run) else ""
+
+    @cached_property
     def small_model(self) -> str:
         """The model in base64; empty if it is too large for a message."""
         if self.attempt.base_bytes > INLINE_BYTES:

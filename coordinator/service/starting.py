@@ -12,6 +12,7 @@ from murmur.aggregation.flower.installed import require_flwr
 from murmur.privacy.dp.plan import check_run
 from murmur.protocol.algorithms import header_entry
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.features import has_fine_tuning
 from murmur.protocol.optimizers import check_optimizer, suggest_names
 from murmur.protocol.preparation import ValuesRequest
 from murmur.protocol.reasons import Why
@@ -34,7 +35,7 @@ from ..blobs import Blobs
 from ..core.aggregation_worker import Installed, check_flower_in_new_process
 from ..core.assigning import able_creators, may_compare
 from ..core.endless_waits import refuse_endless_run
-from ..core.first_model import Start, algorithm_file, prepare
+from ..core.first_model import Start, algorithm_file, prepare, without_notes
 from ..core.wakeups import Hub
 from ..store import Store
 from ..store.preparations import Progress, Stage
@@ -242,6 +243,10 @@ class Starting(Studies):
             values = self._values_of_sample(original, recipe)
         progress = Progress(request=values or ValuesRequest(), compares=is_script or is_offer)
         require_public_sample(progress.request.given, recipe.dp)
+        connected = [site for site in sites_with_task(recipe, self._store.clients.all()) if site.info.get("version")]
+        if sha256 and is_script and not all(has_fine_tuning(site.info) for site in connected):
+            model_registry.require_not_withheld(self._store, sha256)
+            sha256 = without_notes(self._blobs, sha256)
         if sha256 and progress.request.is_needed:  # these weights become version 0 once they have their values
             model_registry.require_not_withheld(self._store, sha256)
             self._blobs.keep(sha256)

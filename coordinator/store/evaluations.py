@@ -130,7 +130,7 @@ def _evaluation_of(row: Row[Any]) -> Evaluation:
     task_options = row.recipe.get("task_options", {})
     test_rows: dict[str, str] = (row.task_code or {}).get("test_rows", {})
     of_task = {
-        "classes": class_names(task_options),
+        "classes": class_names(task_options) or findings.get("classes", []),
         "task_options": task_options,
         "code": task_fields(row.task_code)["code"],
         "other_code": _sites_with_other_code(Question.model_validate(question), row.task_code),

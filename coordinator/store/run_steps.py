@@ -147,6 +147,7 @@ def open_round(
     plan: RoundPlan | None = None,
     shifts: tuple[int, ...] = (),
     change: ModelChange | None = None,
+    resting: str | None = None,
 ) -> None:
     """Open round `n` with its first attempt, in the transaction that closes the previous one.
 
@@ -157,6 +158,7 @@ def open_round(
         "plan": plan.model_dump(mode="json") if plan else None,
         "shifts": list(shifts) or None,
         "change": change.model_dump() if change else None,
+        "resting": resting,
     }
     transaction.execute(
         insert(round_).values(run=run_id, n=n, kind=kind, attempt=1, opened_at=transaction.now, **settings)
@@ -164,7 +166,7 @@ def open_round(
     open_attempt(transaction, run_id, n, 1)
 
 
-def open_attempt(transaction: Transaction, run_id: str, round_n: int, n: int) -> None:
+def open_attempt(transaction: Transaction, run_id: str, round_n: int, n: int, ends_with: int | None = None) -> None:
     """Open attempt `n` of a round, which begins by selecting clients, and make it the round's current one.
 
     Attempts that a restore has lost are stored as failed, and the next free number is taken instead.
@@ -177,7 +179,7 @@ def open_attempt(transaction: Transaction, run_id: str, round_n: int, n: int) ->
         transaction.execute(insert(attempt).values(**values, **lost))
         n += 1
 
-    values |= {"n": n, "state": "selecting"}
+    values |= {"n": n, "state": "selecting", "ends_with": ends_with}
     transaction.execute(insert(attempt).values(**values))
     this_round = (round_.c.run == run_id, round_.c.n == round_n)
     transaction.execute(update(round_).where(*this_round).values(attempt=n))

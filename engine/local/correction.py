@@ -20,7 +20,9 @@ Source: Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for 
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Mapping, Sequence
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -86,13 +88,15 @@ class Correction(LocalRule):
             for name, parameter in parameters.items()
             if CONTROL + name in self._places and parameter.is_floating_point()
         }
-        self._offsets = {name: self._offset(name).to(parameter.device) for parameter, name in self._names.items()}
-        summed = {} if job.method.derives_controls else self._offsets
-        self._sums = {name: torch.zeros_like(offset) for name, offset in summed.items()}
+        self._offsets: dict[str, Tensor] = {}
+        self._sums: dict[str, Tensor] = {}
+        for parameter in self._names:
+            if parameter.requires_grad or self._names[parameter] in self._stored:
+                self._offset_of(parameter)
         self._steps = np.zeros(len(self._places))
         self._distances = np.zeros(len(self._places))  # how far SGD moves each parameter for a gradient of 1
         counters = {"steps": torch.from_numpy(self._steps), "distances": torch.from_numpy(self._distances)}
-        devices = {name: offset.device for name, offset in self._offsets.items()}
+        devices = {name: parameter.device for parameter, name in self._names.items()}
         self._spikes = SpikeLimit(devices, self._stored)
         self.state = self._sums | counters | self._spikes.largest
 
@@ -112,7 +116,7 @@ class Correction(LocalRule):
         if self._job.method.derives_controls:  # L-BFGS is not corrected then
             return 0.0
         corrected = (parameter for parameter in parameters if parameter in self._names)
-        return sum((parameter * self._offsets[self._names[parameter]]).sum() for parameter in corrected)
+        return sum((parameter * self._offset_of(parameter)).sum() for parameter in corrected)
 
     def finish(self, steps: int) -> LocalOutcome:
         version = TensorFile(self._job.model, self._layout)
@@ -149,12 +153,13 @@ class Correction(LocalRule):
                 continue
 
             self.was_applied = True
+            offset = self._offset_of(parameter)
             if distance is None:
-                add_offset(gradient, self._offsets[name], loss_scale, total=self._sums[name])
+                add_offset(gradient, offset, loss_scale, total=self._sums[name])
                 self._steps[self._places[name]] += 1
             else:
                 self._spikes.apply(name, gradient, loss_scale)
-                add_offset(gradient, self._offsets[name], loss_scale)
+                add_offset(gradient, offset, loss_scale)
                 self._distances[self._places[name]] += distance
 
     def _sent(self, own: Mapping[str, Tensor], distances: NDArray[np.float64]) -> dict[str, Tensor]:
@@ -173,6 +178,15 @@ class Correction(LocalRule):
             place = self._places[name]
             sent[GAINS][place] = float(distances[place]) or 1.0
         return sent
+
+    def _offset_of(self, parameter: nn.Parameter) -> Tensor:
+        """Return a parameter's offset. A frozen one only gets that, and its sum, if it trains after all."""
+        name = self._names[parameter]
+        if name not in self._offsets:
+            self._offsets[name] = self._offset(name).to(parameter.device)
+            if not self._job.method.derives_controls:
+                self._sums[name] = torch.zeros_like(self._offsets[name])
+        return self._offsets[name]
 
     def _offset(self, name: str) -> Tensor:
         if name not in self._stored:
@@ -194,16 +208,16 @@ class Correction(LocalRule):
 
 
 def read_controls_file(job: Job) -> Mapping[str, Tensor]:
-    """Return the tensors of the file that came with the job's version, or zeros in round 1."""
+    """Return the tensors of the file that came with the job's version, with zeros for those that it lacks."""
     model = read_layout(job.model)
-    if job.controls is None:
-        layout = controls_file(job.method, model)
-        zero = {dtype: torch.zeros((), dtype=torch_dtype, device=CPU) for dtype, torch_dtype in TORCH_DTYPES.items()}
-        return {spec.name: zero[spec.dtype].expand(spec.shape) for spec in layout.tensors}
+    zero = {dtype: torch.zeros((), dtype=torch_dtype, device=CPU) for dtype, torch_dtype in TORCH_DTYPES.items()}
+    zeros = {spec.name: zero[spec.dtype].expand(spec.shape) for spec in controls_file(job.method, model).tensors}
+    if job.controls is None:  # in round 1
+        return zeros
 
     layout = read_controls_layout(job.method, model, job.controls)
     check_file(job.controls, layout)
-    return TensorFile(job.controls, layout)
+    return ChainMap(cast(Any, TensorFile(job.controls, layout)), zeros)
 
 
 def stored_controls(job: Job) -> Mapping[str, Tensor]:

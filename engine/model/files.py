@@ -33,7 +33,7 @@ from ..shared.tasks import values_of
 from ..task.kind import TaskKind, kind_of
 from ..task.task import Task, optional, task_imports
 from .tensor_file import TensorFile
-from .tensor_roles import TensorRoles, assign_roles, is_extra, local_of, set_extra_state
+from .tensor_roles import KnownRoles, TensorRoles, assign_roles, is_extra, local_of, set_extra_state
 
 log = logging.getLogger(__name__)
 
@@ -136,6 +136,8 @@ def roles_of(module: nn.Module, local: Iterable[str] = ()) -> TensorRoles:
     Raises:
         OperatorError: A model's file can't hold the module's state, or the patterns do not fit the module.
     """
+    if isinstance(module, KnownRoles) and module.roles:
+        return module.roles
     return assign_roles(module, named_tensors(module), local)
 
 
@@ -143,7 +145,8 @@ def layout_of(module: nn.Module, parts: TensorRoles | None = None) -> Layout:
     """Return the layout of this model's file, with the tensors that are sent and the names of its buffers."""
     tensors = named_tensors(module)
     parts = parts or roles_of(module)
-    return _layout_of({name: tensors[name] for name in parts.travels}, parts.buffers, parts.base)
+    layout = _layout_of({name: tensors[name] for name in parts.travels}, parts.buffers, parts.base)
+    return replace(layout, frozen=frozenset(parts.resting), library=parts.library)
 
 
 def _layout_of(tensors: Mapping[str, Tensor], buffers: frozenset[str], base: str = "") -> Layout:
@@ -220,7 +223,7 @@ def check_model(layout: Layout, path: Path) -> Layout:
     stored = read_layout(path)
     # Extras are tensors that an algorithm adds to a version, such as SCAFFOLD's control variates. A layout's `base` is
     # the SHA-256 of the frozen tensors, which are not in the file.
-    expected = replace(with_extras(layout, stored), shared=stored.shared)
+    expected = replace(with_extras(layout, stored), shared=stored.shared, frozen=stored.frozen, library=stored.library)
     only_base_differs = stored.base != layout.base and replace(stored, base=layout.base) == expected
     if only_base_differs:
         raise OperatorError(

@@ -40,6 +40,7 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
     from murmur.engine.model.files import build_model, named_tensors, roles_of, tied_names, write_model, write_tensors
     from murmur.engine.model.tensor_roles import local_of
     from murmur.engine.shared.tasks import values_of
+    from murmur.engine.task.kind import is_script
 
     try:
         weights = load_file(given)
@@ -52,10 +53,12 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
     # Load the weights into the task's model, which then writes them with the right roles.
     module = build_model(task)
     roles = roles_of(module, local_of(task))
+    if is_script(task) and not weights.keys().isdisjoint(roles.frozen):
+        module = task.model_for(None, with_base=True)
     tensors = named_tensors(module)  # these share the model's memory
     first_names = tied_names(module)
     weights = {first_names.get(name, name): tensor for name, tensor in weights.items()}
-    if missing := [name for name in roles.travels if name not in weights]:
+    if missing := [name for name in roles.travels if name not in weights and name not in roles.resting]:
         raise OperatorError(f"{given.name} has no tensor {missing[0]!r}, which the task's model needs")
 
     for name, tensor in weights.items():

@@ -17,6 +17,7 @@ from murmur.protocol.tensors import read_layout
 
 from ..shared.tasks import use_values_in
 from ..task.job import Job
+from ..task.kind import is_script
 from ..task.task import Task
 from .files import assign, build_model, is_finite, map_tensors, named_tensors, read_model, roles_of, write_tensors
 from .tensor_file import TensorFile
@@ -96,7 +97,7 @@ def load_model(task: Task, version: Path | str, own: Path | str | None = None) -
         OperatorError: The version belongs to another model.
     """
     use_values_in(Path(version), task)
-    module = build_model(task)
+    module = task.model_for(read_layout(Path(version)), with_base=True) if is_script(task) else build_model(task)
     parts = roles_of(module, local_of(task))
     read_model(module, Path(version), parts)
     if own is not None:

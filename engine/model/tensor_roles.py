@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from fnmatch import fnmatchcase
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -32,6 +33,8 @@ class TensorRoles:
         frozen: All others that are not local. The task creates them, the same at every site.
         local: The names in `task.local`, without local parameters that are not trained, which are not needed.
         base: The SHA-256 of the frozen tensors, or "" if there are none.
+        resting: The parameters that a script has frozen, and that are sent nevertheless.
+        library: As in `Layout`.
     """
 
     travels: tuple[str, ...]
@@ -39,6 +42,16 @@ class TensorRoles:
     frozen: tuple[str, ...] = ()
     local: tuple[str, ...] = ()
     base: str = ""
+    resting: tuple[str, ...] = ()
+    library: str = ""
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> TensorRoles:
+        names = {key: tuple(fields[key]) for key in ("travels", "frozen", "local", "resting")}
+        return cls(**names, buffers=frozenset(fields["buffers"]), base=fields["base"], library=fields["library"])
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self) | {"buffers": sorted(self.buffers)}
 
     def fitting(self, version: Layout) -> TensorRoles:
         """Return these roles adapted to a version's file, which an earlier release may have written.
@@ -54,6 +67,12 @@ class TensorRoles:
         if not names_in_file.issuperset(self.frozen):
             return roles
         return replace(roles, travels=self.travels + self.frozen, frozen=(), base="")
+
+
+class KnownRoles(nn.Module):
+    """A module that may bring its `roles`, because another process has its frozen base."""
+
+    roles: TensorRoles | None = None
 
 
 def local_of(task: Task) -> tuple[str, ...]:

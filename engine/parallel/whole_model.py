@@ -75,7 +75,7 @@ class WholeModel:
         self._ranks = ranks
         self._sample_inputs = inputs
         self._findings = findings
-        self.module = build_model(task, ranks.device)
+        self.module = self._build(task)
         self._loan = lend(self.module, ranks.device)
         if plan.activation_checkpoint:
             for block in blocks(task, self.module):
@@ -106,6 +106,9 @@ class WholeModel:
 
         # For noticing what training adds to the model.
         self._initial_names = {*self.module.state_dict()}
+
+    def _build(self, task: Task) -> nn.Module:
+        return build_model(task, self._ranks.device)
 
     @property
     def held(self) -> nn.Module:

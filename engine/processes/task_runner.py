@@ -81,7 +81,8 @@ class TaskRunner:
         if not is_script(self._task):
             return result
         self._task.end_if_idle()
-        is_paused = bool(prepared_run(job.run)) or (job.kind != "evaluate" and job.run_kind is RunKind.TRAINING)
+        has_ended = job.kind == "evaluate" and not job.holds_end
+        is_paused = bool(prepared_run(job.run)) or (not has_ended and job.run_kind is RunKind.TRAINING)
         result = replace(result, arguments=self._task.parsed_arguments())
         return replace(result, has_paused_script=is_paused, script_peak_bytes=self._task.peak_bytes())
 

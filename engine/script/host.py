@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ..task.check_result import Report
 
 if TYPE_CHECKING:  # imports torch
+    from murmur.protocol.recipes.profile import OwnBest
+
     from .inside.long_epochs import LongEpochs
     from .inside.long_loaders import LongLoaders
 
@@ -24,6 +26,9 @@ class Loop:
         unit: What the numbers count.
         whole_epochs: Whether no round can end within a trainer's epoch.
         examples_per_step: Those of a trainer that counts steps, in all its processes.
+        sums_losses: As in `Progress`.
+        processor: A trainer's tokenizer or image processor.
+        best: How a trainer chooses its best model.
     """
 
     numbers: Iterable[Any]
@@ -36,6 +41,9 @@ class Loop:
     unit: str = "epoch"
     whole_epochs: bool = False
     examples_per_step: int = 0
+    sums_losses: bool = False
+    processor: Any = None
+    best: OwnBest | None = None
 
 
 class Host(Protocol):

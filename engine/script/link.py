@@ -127,6 +127,7 @@ class Trained(NamedTuple):
         effective_steps: As in `LocalOutcome`.
         unsent: The buffers that its update lacks. The engine checks that they have not changed.
         rows: As `Result.round_rows`.
+        has_zero_rate: Whether it has taken steps, and all at the learning rate 0.
     """
 
     steps: int
@@ -136,6 +137,7 @@ class Trained(NamedTuple):
     effective_steps: float
     unsent: dict[str, torch.Tensor]
     rows: int
+    has_zero_rate: bool
 
 
 def pace_fields(pace: Pace | None) -> tuple[Any, ...] | None:

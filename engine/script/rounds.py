@@ -43,6 +43,12 @@ STOPPED_EARLY = yellow(
     "can't end a run, so Murmur starts the script again for the other rounds",
     "to stop all sites together, use the recipe's [stop] instead",
 )
+ENDS_WITH_LAST = yellow(
+    "training",
+    "the script ends with the last version, because load_best_model_at_end is off in a simulation, with differential "
+    "privacy, and if the sites' trainers differ",
+    "take the best version from the run",
+)
 
 
 class Rounds:
@@ -135,6 +141,9 @@ class Rounds:
         """Run the code after the loop with the final model, if this site has trained it."""
         if not self.loop.is_idle and self._prepare(context):
             self._ended_after = self.started().round
+            best = self.loop.traits["best"]
+            if best and best["is_kept"] and not _job_of(context).only_ends:
+                context.findings.add(ENDS_WITH_LAST)
             self._run_rest(context)
         _wait_for_ranks(context)
 
@@ -204,6 +213,7 @@ class Rounds:
             context.model.get_buffer(name).copy_(values)
         context.controls = LocalOutcome(effective_steps=trained.effective_steps)
         context.round_rows = trained.rows
+        context.has_zero_rate = trained.has_zero_rate
         reporter.steps = max(1, trained.steps)
         context.report(trained.steps, trained.mean_loss, examples=round(trained.losses / trained.passes))
 

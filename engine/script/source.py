@@ -14,6 +14,7 @@ from murmur.protocol.system.syntax import parse_source
 from ..shared.pipelines import MODULES
 from ..task.check_result import CheckResult
 from ..task.task_code import code_files
+from .unfreezing import may_unfreeze
 from .unshared import unshared_values
 
 ANY_NAME = "**"  # stands for those of `murmur.report(**metrics)`
@@ -32,6 +33,7 @@ class Source(NamedTuple):
         project: The folder from which `python -m` would start it, if it imports its own package.
         words: The names of its variables, attributes and modules.
         calls_synchronize: Whether it says itself where its rounds end.
+        unfreezes: Whether it may unfreeze parameters once its loop has begun.
         large_imports: Those that may be done before it starts, as pairs of a module and a member.
     """
 
@@ -39,6 +41,7 @@ class Source(NamedTuple):
     project: Path | None
     words: frozenset[str]
     calls_synchronize: bool
+    unfreezes: bool
     large_imports: tuple[tuple[str, str], ...]
     warnings: tuple[CheckResult, ...]
 
@@ -80,6 +83,7 @@ def read_script(file: Path) -> Source:
         project=project,
         words=words,
         calls_synchronize=any(name == "synchronize" for name, _ in calls),
+        unfreezes=any(map(may_unfreeze, trees)),
         large_imports=() if words & {"environ", "load_dotenv"} else tuple(imports),  # imports read such variables
         warnings=tuple(warning for path, tree in tree_by_file.items() for warning in unshared_values(path.name, tree)),
     )

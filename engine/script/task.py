@@ -25,6 +25,7 @@ from murmur.protocol.row_hashes import Rows
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.system.memory import peak_bytes_of
 from murmur.protocol.task_references import ARGS_OPTION, FOLDER_OPTION
+from murmur.protocol.tensors import Layout
 
 from ..shared.name_table import Integers
 from ..shared.summands import NO_HISTORY, History, Summand
@@ -79,10 +80,8 @@ class Script:
     # The members of a task
 
     def model(self) -> nn.Module:
-        """Return the weights with which the script reaches its loop."""
-        if self._rounds.started().has_loaded_weights:
-            self.close()
-        return weights_from(self._rounds.started().ask("parts"))
+        """Return the weights with which the script reaches its loop, without a frozen base that stays at the site."""
+        return self.model_for(None)
 
     def data(self, split: str) -> Any:
         """Return a stand-in for a split, because the script loads its data itself."""
@@ -108,6 +107,13 @@ class Script:
         return (*measured, *dict.fromkeys(local))
 
     # For the code that runs scripts
+
+    def model_for(self, version: Layout | None, *, with_base: bool = False) -> nn.Module:
+        """Return the same, divided into sent tensors and a base as this version is, or else as a new run would."""
+        if self._rounds.started().has_loaded_weights:
+            self.close()
+        sent = [spec.name for spec in version.tensors] if version else None
+        return weights_from(*self._rounds.started().ask("parts", sent=sent, with_base=with_base))
 
     def with_options(self, options: Mapping[str, Any]) -> Script:
         """Return the same site's script with further options, such as a run's arguments."""

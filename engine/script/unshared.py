@@ -19,7 +19,7 @@ _CATEGORIES = (
 )
 _VOCABULARY = (
     "numbers its own vocabulary or classes",
-    "number murmur.shared(Counter(words)) or murmur.shared(sorted(set(labels))) instead",
+    "number murmur.shared(Counter(words)) or murmur.shared(sorted(set(labels))) instead, with the label of every row",
 )
 _SCALE = (
     "scales by its own statistics",

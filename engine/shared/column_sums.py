@@ -23,7 +23,7 @@ class NeedsSameSites(Exception):
 
 
 class ColumnSums(Sums):
-    """One site's part in the statistics for the value `name`. With `by_column`, the sites are not the earlier ones."""
+    """One site's part in the statistics for the value `name`. With `by_column`, it only sums new columns."""
 
     def __init__(self, add: Add, min_people: int, name: str, columns: EarlierColumns, *, by_column: bool) -> None:
         super().__init__(add, min_people)
@@ -78,7 +78,7 @@ class ColumnSums(Sums):
                 count_C[is_new_C], points_CP[is_new_C] = compute(table_NC[:, is_new_C])
             if not is_new_C.all():
                 kept = f"{(~is_new_C).sum()} of its {len(columns)} columns"
-                self.notes.add(f"{kept} keep the statistics of the earlier sites, which new sums would reveal")
+                self.notes.add(f"{kept} keep their earlier statistics, because new sums would reveal what has changed")
         self._columns.add(columns, count_C.tolist(), points_CP)
         return count_C, points_CP
 

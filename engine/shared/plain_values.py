@@ -19,6 +19,11 @@ def pool_names(names: Any, occurrences: Any, sums: Sums) -> Any:
     """Return all sites' names, sorted. `occurrences` has this site's, once for each row."""
     counts = count_names(occurrences)
     (pooled,) = sums.names([{name: counts[name] for name in count_names(names)}])
+    if not pooled and len(counts) > 1 and max(counts.values()) == 1:
+        raise OperatorError(
+            "each name for murmur.shared occurs only once, so it might be one person's: instead of the distinct names, "
+            "give it the label of every row, as in murmur.shared(sorted(set(labels_of_all_rows)))"
+        ).without_data()
     sums.require_rows(has_rows=bool(pooled), some_are_withheld=False)
     if isinstance(names, list | tuple | set | frozenset):
         return type(names)(pooled)

@@ -86,6 +86,8 @@ class Job:
         only_predicts: Whether an evaluation only writes to `update` what its second model predicts.
         predictions: The file of such a job, if that model needs other code than the first.
         min_rows: In a masked training, the fewest rows that may have a step or a round to themselves; otherwise 0.
+        run_code: The code that had finished the run, if that has got more rounds since.
+        holds_end: Whether a script waits in the final evaluation, because it will end with the run's best version.
         row_key: At a real site, the key of its rows' hashes, in hex.
         left_out: The places of the training rows that the run does without.
         rows_digest: That of the other rows. If the job finds different ones, it lists them instead of training.
@@ -135,6 +137,8 @@ class Job:
     only_predicts: bool = False
     predictions: Path | None = None
     min_rows: int = 0
+    run_code: str = ""
+    holds_end: bool = False
     row_key: str = field(default="", repr=False)
     left_out: tuple[int, ...] = ()
     rows_digest: str = ""
@@ -142,6 +146,11 @@ class Job:
     trained_rows_against: Path | None = None
     disclosure: Mapping[str, int] = field(default_factory=dict[str, int])
     secret: str = field(default="", repr=False)
+
+    @property
+    def only_ends(self) -> bool:
+        """Whether it only gives a script the version to end with, after the final evaluation."""
+        return self.kind == "evaluate" and not self.metrics
 
     @property
     def method(self) -> Method:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Protocol, TypeGuard
+from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
 
 from murmur.protocol.arguments import Value
 from murmur.protocol.recipes.inputs import InputKind
@@ -17,6 +17,11 @@ from murmur.protocol.task_references import GROUP
 
 from .check_result import CheckResult
 from .task import Task, optional
+
+if TYPE_CHECKING:  # an agent imports neither torch nor numpy
+    from torch import nn
+
+    from murmur.protocol.tensors import Layout
 
 
 class TaskKind(StrEnum):
@@ -40,6 +45,7 @@ class ScriptTask(Task, Protocol):
     def has_pace(self) -> bool: ...
 
     def with_options(self, options: Mapping[str, Any]) -> ScriptTask: ...
+    def model_for(self, version: Layout | None, *, with_base: bool = False) -> nn.Module: ...
     def loop(self) -> OwnLoop: ...
     def prepare(self, *, min_people: int, waits_for_count: bool, columns: str = "") -> int: ...
     def use_pace(self, pace: Pace | None) -> None: ...

@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.messages import TRAIN_LOSS
+from murmur.protocol.messages import TRAIN_LOSS, ZERO_RATE
 from murmur.protocol.metrics import VALIDATION, Totals, on_validation
 from murmur.protocol.recipes.training import Train
 
@@ -73,6 +73,7 @@ class TrainContext:
         mu: The strength of FedProx's proximal term, which only a script's loop gets.
         controls: What the run's method has left after a script's training.
         round_rows: As in `Result`, after a script's training.
+        has_zero_rate: Whether all of a script's steps have had the learning rate 0.
     """
 
     model: nn.Module
@@ -95,6 +96,7 @@ class TrainContext:
     job: Job | None = field(default=None, repr=False)
     controls: LocalOutcome | None = field(default=None, repr=False)
     round_rows: int = field(default=0, repr=False)
+    has_zero_rate: bool = field(default=False, repr=False)
 
     @property
     def lr(self) -> float:
@@ -187,12 +189,13 @@ def run_custom_loop(
         variables = {"RANK": ranks.rank, "LOCAL_RANK": ranks.local, "WORLD_SIZE": ranks.world}
         os.environ.update({name: str(value) for name, value in variables.items()})
 
-    totals = run_custom_evaluate(session, job, reporter) if session.data("test") is not None else {}
+    has_test = session.data("test") is not None and not (is_script(task) and job.only_ends)
+    totals = run_custom_evaluate(session, job, reporter) if has_test else {}
     if custom_evaluate_of(task) is None and _has_loss(task):
         totals = metrics()
     totals |= validate(session, job, Watch(ranks, 0, report, stop), reporter)
     if job.kind != "train":
-        if is_script(task):
+        if is_script(task) and not job.holds_end:
             task.end(_make_context(session, job, "test", reporter))
         return Result(update=None, examples=examples, steps=0, metrics=totals, seconds=monotonic() - started)
 
@@ -201,6 +204,8 @@ def run_custom_loop(
     loss_sum, loss_count = ranks.sum([reporter.loss_sum, reporter.examples])
     if loss_count:
         totals = {**totals, TRAIN_LOSS: (loss_sum, loss_count)}
+    if context.has_zero_rate:
+        totals = {**totals, ZERO_RATE: (1.0, 1.0)}
 
     if isinstance(session.model, ScriptModel):  # the script's own process has written the outputs
         session.model.check_unsent(job)

@@ -45,6 +45,9 @@ def find_version(registry: Registry, wanted: str) -> VersionView:
     if not run_versions and number in ("", "0") and _has_waited_for_first_model(registry, name):
         run_versions = registry.versions(name)
     run_versions = run_versions or _versions_of_model(registry, name, number)
+    if run_versions and not number:
+        run = registry.run(run_versions[0].run, rounds=1).run
+        number = str(run.result_version) if run.recipe.stop.keep_best else ""
     for version in run_versions:
         if not number or str(version.n) == number:
             return version

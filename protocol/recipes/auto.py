@@ -66,7 +66,10 @@ def fitted_to_data(recipe: Recipe, pooled_examples: int, sites: int) -> Recipe:
         return recipe
     epochs = recipe.run_timetable.epochs_in(recipe.rounds)
     per_epoch = min(recipe.rounds_per_epoch, affordable_rounds_per_epoch(pooled_examples, sites))
-    return recipe.model_copy(update={"rounds": epochs * per_epoch, "timetable": Timetable(rounds_per_epoch=per_epoch)})
+    recipe = recipe.model_copy(
+        update={"rounds": epochs * per_epoch, "timetable": Timetable(rounds_per_epoch=per_epoch)}
+    )
+    return recipe.with_patience_of_script(pooled_examples)
 
 
 def mean_passes(recipe: Recipe, examples: int, pooled_examples: int, batch_size: int) -> float:

@@ -20,7 +20,8 @@ Settings = Mapping[str, Any]
 S = TypeVar("S", bound=Section)
 
 TABLES = tuple(name for name, table in Recipe.model_fields.items() if isinstance(table.default, Section))
-SET_BY_MURMUR = ("timetable", "strategy.variant", "train.first_passes")  # `resolve` ignores what a recipe has there
+# `resolve` ignores what a recipe has there.
+SET_BY_MURMUR = ("timetable", "strategy.variant", "train.first_passes", "stop.of_script")
 # In these tables, naming a default means something: `lr = 0.01` replaces a task's rate.
 _TABLES_WITH_CHOSEN_DEFAULTS = ("train", "dp", "secure")
 

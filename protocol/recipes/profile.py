@@ -8,9 +8,11 @@ from typing import Any, Literal
 from pydantic import Field
 
 from ..flower_apps import AppRun
+from ..metrics import Direction
 from .base import Name, Section
 from .inputs import InputKind
 from .model_use import MAX_CODE_CHARS, ModelUse
+from .patience import Patience
 
 MAX_REPORTED_METRICS = 100
 
@@ -40,6 +42,20 @@ class OwnLoader(Section):
     drop_last: bool = False
 
 
+class OwnBest(Section):
+    """How a trainer chooses its best model.
+
+    Attributes:
+        is_kept: Whether it ends with that model.
+        patience: How long it goes on without a better one; None if it never stops early.
+    """
+
+    metric: Name
+    direction: Direction
+    is_kept: bool
+    patience: Patience | None = None
+
+
 class OwnLoop(Section):
     """A script's loop.
 
@@ -50,6 +66,7 @@ class OwnLoop(Section):
         whole_epochs: Whether no round can end within an epoch.
         is_repeated: False if `auto` can't repeat its batches.
         place: The file and the line of the loop over batches that prevents one of the two, if it is known.
+        is_trainer: Whether it is that of a library's trainer.
     """
 
     length: int | None = Field(ge=0)
@@ -59,6 +76,13 @@ class OwnLoop(Section):
     whole_epochs: bool = Field(default=False, exclude_if=lambda whole_epochs: not whole_epochs)
     is_repeated: bool = Field(default=True, exclude_if=lambda is_repeated: is_repeated)
     place: str = Field(default="", pattern=r"^([\w .-]{1,100}, line \d{1,7})?$", exclude_if=lambda place: not place)
+    is_trainer: bool = Field(default=False, exclude_if=lambda is_trainer: not is_trainer)
+    best: OwnBest | None = Field(default=None, exclude_if=lambda best: best is None)
+
+    @property
+    def how_to_measure(self) -> str:
+        """The remedy for a script without test data."""
+        return "give the trainer validation data" if self.is_trainer else "give murmur.epochs `test` or `evaluate`"
 
 
 class TaskReport(Section):

@@ -186,6 +186,15 @@ class Recipe(Section):
         epochs = self.run_timetable.epochs_in(rounds)
         return self.model_copy(update={"rounds": epochs, "train": train, "timetable": None})
 
+    def with_patience_of_script(self, pooled_examples: int = 0) -> Recipe:
+        """Return the recipe with a trainer's patience in its rounds, if the run has taken that over."""
+        if self.stop.of_script is None:
+            return self
+        patience = self.stop.of_script.in_rounds(
+            per_round=self.train.epochs, rounds_per_epoch=self.rounds_per_epoch, pooled_examples=pooled_examples
+        )
+        return self.model_copy(update={"stop": self.stop.model_copy(update={"patience": patience})})
+
     def without_timetable(self) -> Recipe:
         """Return the recipe as a user would write it, so that `auto` divides the same epochs anew."""
         if self.timetable is None:

@@ -17,7 +17,7 @@ from .flower import adopt, adopt_from_sites
 from .inputs import InputKind
 from .own_settings import fit_loop, names_another, with_loader, with_optimizer
 from .privacy import SMALLEST_SUM
-from .profile import OwnLoop, TaskProfile
+from .profile import OwnBest, OwnLoop, TaskProfile
 from .provenance import Provenance, Source
 from .recipe import Recipe, parse_recipe
 from .resolve_auto import decide_auto, ignores_total_epochs, limits_of_auto, with_a_round_for_each_epoch
@@ -101,7 +101,7 @@ def resolve(
     values = recipe.model_dump() | {"train": _with_own_settings(recipe, choices, profile).model_dump()}
     if profile.is_loaded:
         values.pop("fallback", None)  # it has been used or is not needed
-    completed = parse_recipe(values)
+    completed = parse_recipe(values).with_patience_of_script()
 
     filled_in = _filled_in_keys(recipe, completed)
     sources = dict.fromkeys((*adoption.defaults, *filled_in), Source.TASK)
@@ -174,6 +174,8 @@ def _adopt(choices: Choices, profile: TaskProfile, sites: int, site_apps: Mappin
     adoption.add(_adopt_app(choices, profile, sites, site_apps))
     if profile.loop:
         adoption.defaults |= _rounds_of_script(choices, profile.loop)
+    if profile.loop and profile.loop.best:
+        adoption.add(_adopt_best(choices, profile.loop.best, profile))
     if profile.metrics and "metrics" not in choices.decided:
         adoption.defaults["metrics"] = _metrics(choices, profile)
     if profile.defaults and choices.value("rounds"):
@@ -208,6 +210,22 @@ def _adopt_app(choices: Choices, profile: TaskProfile, sites: int, site_apps: Ma
 def _rounds_of_script(choices: Choices, loop: OwnLoop) -> dict[str, int]:
     rounds, epochs = fit_loop(loop, choices.decided.get("rounds"), choices.decided.get("train.epochs"))
     return {"train.epochs": epochs} if rounds is None else {"rounds": rounds, "train.epochs": epochs}
+
+
+def _adopt_best(choices: Choices, best: OwnBest, profile: TaskProfile) -> Adoption:
+    """Return a trainer's best model and early stopping as the run's [stop], which uses the metric of all sites."""
+    adoption = Adoption()
+    if best.metric not in choices.decided.get("metrics", ("loss", *profile.metrics)):
+        adoption.differences.append(
+            f"the run has no metric {best.metric}, so it does without load_best_model_at_end and early stopping"
+        )
+        return adoption
+
+    settings: dict[str, Any] = {"stop.metric": f"{best.metric}:{best.direction}", "stop.keep_best": best.is_kept}
+    if best.patience and "stop.patience" not in choices.decided:
+        settings |= {"stop.patience": best.patience.evaluations, "stop.of_script": best.patience.model_dump()}
+    adoption.defaults |= {key: value for key, value in settings.items() if key not in choices.decided}
+    return adoption
 
 
 def _metrics(choices: Choices, profile: TaskProfile) -> tuple[str, ...]:

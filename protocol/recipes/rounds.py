@@ -18,6 +18,7 @@ from pydantic import (
 
 from ..methods import METHODS, Algorithm, Method, Variant, algorithm_named
 from .base import MetricName, Name, OptimizerOptions, Section, without_defaults
+from .patience import Patience
 
 log = logging.getLogger("murmur.protocol.recipe_sections")  # named after the sections' public import path
 
@@ -288,6 +289,14 @@ class Stop(Section):
         default="off",
         exclude_if=lambda target: target == "off",  # programs of earlier releases reject it
         description="The run ends once the metric has this value or a better one",
+    )
+    keep_best: bool = Field(
+        default=False,
+        exclude_if=lambda keeps: not keeps,
+        description="Scripts end with the best version by this metric, as load_best_model_at_end asks",
+    )
+    of_script: Patience | None = Field(
+        default=None, exclude_if=lambda patience: patience is None, description="Set by Murmur: a trainer's patience"
     )
 
     @property

@@ -216,7 +216,8 @@ class RunView(Explained):
         """
         if validation_metric := self.recipe.selects_by:
             return validation_metric if validation_metric in self.best else ""
-        if self.recipe.stop.on and self.recipe.stop.metric in self.best:
+        stop = self.recipe.stop
+        if (stop.on or stop.keep_best) and stop.metric in self.best:
             return self.recipe.stop.metric
         candidates = ("accuracy", *self.recipe.metrics, *sorted(self.best))
         return next((name for name in candidates if name in self.best), "")
@@ -231,6 +232,12 @@ class RunView(Explained):
     def has_failed_extension(self) -> bool:
         """Whether it has finished again because its further rounds have failed."""
         return self.state == "finished" and self.why.code is Why.MORE_ROUNDS_FAILED
+
+    @property
+    def result_version(self) -> int:
+        """The number of the run's model: the newest, or the best if the run has finished with that."""
+        best = self.best.get(self.recipe.stop_metric)
+        return best.version if best and self.recipe.stop.keep_best and self.state == "finished" else self.version
 
     def trained_best(self, metric: str) -> Best | None:
         """Return a metric's best value, unless it is that of version 0.

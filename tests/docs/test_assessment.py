@@ -16,7 +16,7 @@ OVERVIEWS = (
     "| Party | Learns | Does not learn |",
     "| Data | Who can read it | How long it is kept |",
     "| Subject | Risk |",
-    "| Between two sums | Must be the same, or differ by | If not, ordinary work |",
+    "| Limit | Answer |",
 )
 
 

@@ -150,6 +150,25 @@ def test_three_files_of_answers_lead_to_an_adapter(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.release
+def test_a_script_with_lora_leads_to_a_pipeline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a tiny model in the hub's cache. To it, all words of the last step are one unknown word."""
+    shutil.copytree(ROOT / "examples" / "scripts", tmp_path / "examples" / "scripts")
+    cached = tmp_path / "hub" / "models--sentence-transformers--all-MiniLM-L6-v2"
+    make_base(cached / "snapshots" / ("0" * 40), "bert")
+    (cached / "refs").mkdir()
+    (cached / "refs" / "main").write_text("0" * 40)
+    monkeypatch.setenv("HF_HUB_CACHE", str(cached.parent))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+
+    Path("sites").mkdir()
+    words = {"causes": "hot", "symptoms": "wet", "treatment": "unknown"}
+    for site in ("north", "south", "west"):
+        rows = [f"{word} {word} {word} {n},{label}" for label, word in words.items() for n in range(40)]
+        Path("sites", f"{site}.csv").write_text("\n".join(["text,label", *rows]))
+    follow("fine-tuning", ANY_NUMBERS)
+
+
+@pytest.mark.release
 def test_three_folders_of_scans_lead_to_masks() -> None:
     """Each site stores its axes in another order."""
     for number, (site, stored) in enumerate({"north": "SRP", "south": "RAS", "west": "LPS"}.items()):

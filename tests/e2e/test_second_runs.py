@@ -51,6 +51,12 @@ class Hospitals:
         self.rows[name] = np.vstack([self.rows.get(name, np.zeros((0, 3))), np.random.rand(number, 3).round(2)])
         np.savetxt(self._file(name), self.rows[name])
 
+    def edit(self, columns: str) -> None:
+        """Give the task these three columns."""
+        old_code = self.client.clients()[0].info["code"]
+        self.task.write_text(TASK.replace("rows[:, :2]", columns).replace("Linear(2,", "Linear(3,"))
+        self.sites.until(lambda: all(site.info["code"] != old_code for site in self.client.clients()), "the new code")
+
     def pooled_mean(self) -> np.ndarray:
         return np.vstack([*self.rows.values()])[:, :2].mean(0)
 
@@ -126,19 +132,13 @@ def test_a_round_of_four_rows_is_refused_and_one_of_five_is_not(hospitals: Hospi
 
 @pytest.mark.release
 def test_after_a_site_has_left_only_a_new_column_is_summed_unless_it_shares_its_totals(hospitals: Hospitals):
-    def edit(columns: str) -> None:
-        old_code = hospitals.client.clients()[0].info["code"]
-        hospitals.task.write_text(TASK.replace("rows[:, :2]", columns).replace("Linear(2,", "Linear(3,"))
-        sites = hospitals.client.clients
-        hospitals.sites.until(lambda: all(site.info["code"] != old_code for site in sites()), "the new code")
-
     hospitals.join("abcd")
     hospitals.start()
     first_mean = hospitals.shared_mean()
     hospitals.client.suspend("d")
     del hospitals.rows["d"]
 
-    edit("rows * np.float32([12, 1, 1])")
+    hospitals.edit("rows * np.float32([12, 1, 1])")
     assert hospitals.start().code == 0
     new_mean = np.vstack([*hospitals.rows.values()])[:, 2].mean()
     assert hospitals.shared_mean() == pytest.approx([12 * first_mean[0], first_mean[1], new_mean], rel=1e-4)
@@ -147,9 +147,35 @@ def test_after_a_site_has_left_only_a_new_column_is_summed_unless_it_shares_its_
     earlier_answers = answers()
     assert murmur("client", "totals", "yes", "--dir", hospitals.sites.folder / "d").code == 0
     hospitals.sites.until(lambda: answers() != earlier_answers, "the answer")
-    edit("rows")
+    hospitals.edit("rows")
     assert hospitals.start().code == 0
     assert hospitals.shared_mean()[:2] == pytest.approx(hospitals.pooled_mean())
+
+
+@pytest.mark.release
+def test_a_new_column_is_summed_although_one_row_has_changed(hospitals: Hospitals):
+    hospitals.join("abc")
+    assert hospitals.start().code == 0
+    first_mean = hospitals.shared_mean()
+
+    hospitals.add_patients("b", 1)
+    hospitals.edit("rows")
+    done = hospitals.start()
+    assert done.code == 0, done
+    assert hospitals.shared_mean() == pytest.approx([*first_mean, np.vstack([*hospitals.rows.values()])[:, 2].mean()])
+
+
+@pytest.mark.release
+def test_a_site_without_a_runs_code_has_no_part_in_its_further_rounds(hospitals: Hospitals):
+    hospitals.join("abc")
+    assert hospitals.start().code == 0
+    run = hospitals.newest().id
+    hospitals.edit("rows")
+    hospitals.join("d")
+    hospitals.client.resume_run(run, rounds=2)
+    done = hospitals.run("watch", run)
+    assert done.code == 0 and "d: it lacks the code" in done.out.replace("failed: ", "")
+    assert hospitals.client.version(run).who == ("a", "b", "c")
 
 
 @pytest.mark.release
@@ -166,7 +192,7 @@ def test_each_remedy_for_changed_rows_works(hospitals: Hospitals):
 
     (shared_run,) = (run.id for run in hospitals.client.runs() if run.name == "risk-shared")
     hospitals.client.delete_run(shared_run)
-    assert "ask b to undo the change or to change more rows" in " ".join(hospitals.start().out.split())
+    assert "wait until more rows have changed at b" in " ".join(hospitals.start().out.split())
 
     hospitals.add_patients("b", 4)
     assert hospitals.start("--renew-shared").code == 0

@@ -48,7 +48,9 @@ def producers() -> Iterator[tuple[Path, ast.AST]]:
 
 def test_the_code_gives_every_reason_from_the_table_with_its_values() -> None:
     shapes = {re.sub(r"\{.+?\}", "{}", code.value) for code in Why if code is not Why.SITE_FAILED}
-    used, wrong = {Why.SITE_FAILED.name}, list[str]()  # only read from the messages of agents
+    # These are only read, from the messages of agents or from what earlier releases have stored.
+    used = {"SITE_FAILED", "NEW_FIRST_MODEL", "NEW_MODEL_FOR_WEIGHTS", "USE_NEW_MODEL", "USE_OTHER_MODEL"}
+    wrong = list[str]()
     for path, tree in producers():
         for node in ast.walk(tree):
             match node:

@@ -30,6 +30,7 @@ from ..run.model_card import FIGURES
 from ..run.site_warnings import omitted_warnings
 from ..text.language import _
 from .differences import differences_between
+from .downloads import download_version, has_folder
 from .start_run import Fields
 
 ALIAS: TypeAdapter[str] = TypeAdapter(Alias)
@@ -52,6 +53,7 @@ def routes(console: Console, html: Callable[..., Response]) -> Iterator[tuple[st
     pages = Registry(console, html)
     yield "/runs/{id}/versions/{n:int}", pages.version, "GET"
     yield "/runs/{id}/versions/{n:int}/card.md", pages.card, "GET"
+    yield "/runs/{id}/versions/{n:int}/model", pages.download, "GET"
     yield "/runs/{id}/versions/{n:int}/promote", pages.promote, "POST"
     yield "/code/{sha256}", pages.code, "GET"
     yield "/models/retention", pages.retention, "GET"
@@ -93,12 +95,16 @@ class Registry:
             "ancestors": ancestors,
             "more": ancestors[-1].n if ancestors else 0,  # the number of ancestors that are not shown
             "card": card_text,
+            "has_folder": has_folder(self._console, lineage.version),
             "may_delete": is_allowed(self._console, request.state.account, Right.DELETE, id=id),
             "names": sorted({*USUAL_ALIASES, *(alias.alias for alias in aliases)}),
             # The model's aliases that point to another version.
             "others": [alias for alias in aliases if (alias.version.run, alias.version.n) != (id, n)],
         }
         return self._html(request, "version.html", **values)
+
+    def download(self, id: str, n: int) -> Response:
+        return download_version(self._console, self._console.lineage(id, _check_version_number(id, n)).version)
 
     def card(self, id: str, n: int) -> Response:
         """The version's model card, in Markdown."""

@@ -39,6 +39,7 @@ from ..text.language_button import address, choose, language_of
 from ..text.reasons import translate_reason
 from . import content, models, recipe_form, run_table, study_results
 from .audit import AuditPage
+from .downloads import download_version
 from .live import Live
 from .notifications import NotificationsPage
 from .rendering import Renderer
@@ -424,14 +425,11 @@ class Pages:
         )
 
     def newest_model(self, id: str) -> Response:
-        """The file of a run's newest version at the time of the request."""
-        versions = self.console.versions(id, most=1)
-        if not versions:
+        """A run's model at the time of the request."""
+        if not self.console.versions(id, most=1):
             raise NotFound(_("No versions yet."))
-
-        newest = versions[0]
-        filename = f"{newest.run_name}-v{newest.n}.safetensors"
-        return FileResponse(self.console.version_file(newest.sha256), filename=filename)
+        (run,) = self.console.runs_by_ids([id])
+        return download_version(self.console, self.console.lineage(id, run.result_version).version)
 
     def models(self, request: Request, run: str = "", page: PageNumber = 1, name: Search = "") -> Response:
         if run or page > 1:  # these addresses are those of lists of versions

@@ -142,6 +142,7 @@ class Starting:
         upload_errors = self._offer(draft, values, form.files, account) if values and form.files else {}
         action = form.fields.get("action", "check")  # the button that was pressed: check, start, text or fields
         if action == "task":  # another one was chosen, which may have other fields
+            draft.fields = {key: text for key, text in draft.fields.items() if not key.startswith(ARGUMENTS)}
             return self._render(request, draft)
 
         # Any values can be shown as text, but only a valid recipe can be shown as fields.

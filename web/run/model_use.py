@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from murmur.protocol.library import library_of
 from murmur.protocol.recipes.model_use import ModelInput, ModelUse
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.shared_values import SharedValue, parse_values
@@ -16,6 +17,10 @@ MOST_LISTED = 200  # names of one value; the model's file has all
 
 def use_section(file: str, profile: TaskProfile, layout: Layout | None) -> Iterator[str]:
     """Yield the section for a version's file of this name. `layout` is None if the file was deleted."""
+    if layout and library_of(layout).folder:
+        yield from library_section(layout)
+        return
+
     values = parse_values(layout.shared) if layout else {}
     use = profile.use
     if layout is None or not (use or values):
@@ -40,6 +45,22 @@ def use_section(file: str, profile: TaskProfile, layout: Layout | None) -> Itera
     elif values:
         yield f"`murmur.load_shared({file!r})` returns them by name."
         yield ""
+
+
+def library_section(layout: Layout) -> Iterator[str]:
+    """Yield the same for a version that has the folder of its library."""
+    library = library_of(layout)
+    assert library.folder is not None
+    yield from ("## How to use it", "")
+    if library.folder.base:
+        yield f"- Base model: {_as_code(library.folder.base)}."
+    if library.meaning.labels:
+        yield f"- Classes, in the order of the outputs: {_listed(library.meaning.labels)}."
+    for name, value in parse_values(layout.shared).items():
+        yield f"- Shared value {_as_code(name)}, which `murmur.load_shared` reads: {_describe_value(value)}."
+
+    yield from ("", "In the folder from the dashboard, or from `murmur model pull VERSION --out FOLDER`:", "")
+    yield from ("```python", *library.folder.loading_code("."), "```", "")
 
 
 def _has_values_of(use: ModelUse, values: dict[str, SharedValue]) -> bool:

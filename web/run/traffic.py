@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from murmur.protocol.controls import download_bytes, sent_layout
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.resting import first_mask, without_resting
 from murmur.protocol.tensors import Layout
 
 from ..text.labels import size
@@ -15,6 +16,8 @@ def traffic_notes(recipe: Recipe, model: Layout) -> tuple[str, ...]:
     if not method.repeats_data:
         return ()
     wire = "fp32" if recipe.secure.on else recipe.train.wire
-    uploaded = recipe.rounds * sent_layout(method, model).update(wire).file_bytes
-    downloaded = recipe.rounds * download_bytes(method, model)
-    return (f"Traffic for {recipe.rounds} rounds: a site uploads {size(uploaded)}, and downloads {size(downloaded)}.",)
+    changing = without_resting(first_mask(model), model.without_notes())
+    uploaded = recipe.rounds * sent_layout(method, changing).update(wire).file_bytes
+    downloaded = recipe.rounds * download_bytes(method, changing) + model.file_bytes - changing.file_bytes
+    line = f"Traffic for {recipe.rounds} rounds: a site uploads {size(uploaded)}, and downloads {size(downloaded)}"
+    return (f"{line}, unless it unfreezes weights." if first_mask(model) else f"{line}.",)

@@ -24,7 +24,6 @@ from ...task.check_result import Report, yellow
 from ..host import Loop
 from ..link import MAX_NUMBERS, Command, describe_error, pace_from
 from ..source import Source
-from ..weights import ModelTensors, as_module
 from .channel import Channel
 from .course import Course, Event, Position
 from .dividing import Dividing, Plan
@@ -37,6 +36,7 @@ from .loader_classes import with_other_workers
 from .long_epochs import LongEpochs
 from .long_loaders import LongLoaders, TrainingLoader
 from .masked_batches import MaskedBatches
+from .model_tensors import ModelTensors, as_module
 from .own_model import OwnModel, synchronize_remedy
 from .parsed_arguments import ParsedArguments
 from .progress import Progress
@@ -73,6 +73,7 @@ class Execution:
         """Prepare the process. What this replaces in libraries stays replaced until `stack` closes."""
         self.command = command
         self._channel = channel
+        self.source = source
         self._calls_synchronize = source.calls_synchronize
         self.ranks = place.ranks
         self.findings = Report(lambda finding: channel.send("finding", finding.to_json()))
@@ -277,8 +278,8 @@ class Execution:
         self.tensors = ModelTensors(self.model)
         self.numbers = _as_sequence(loop.numbers)
         self.late_steps = LateSteps(self.tensors, self.progress, self.own_model)
-        if loop.frame is not None:
-            self.progress.on_step = self._note_step
+        self.progress.on_step = self._note_step
+        self.progress.sums_losses = loop.sums_losses
 
     def _pause(self) -> None:
         self.repeats.end_epoch()
@@ -301,6 +302,10 @@ class Execution:
             self.synchronize()
 
     def _note_step(self, optimizer: Optimizer) -> None:
+        self.tensors.modes.note_step(optimizer)
+        if self.loop.frame is None:  # a trainer says itself when it has trained
+            return
+
         self.own_model.note_step()
         is_late = self.course.position is Position.AFTER_TRAINING and not self._is_paused
         if not is_late or self.late_steps.hold(optimizer):

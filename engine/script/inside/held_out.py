@@ -80,7 +80,10 @@ class HeldOutData:
 
     def predict(self) -> Predictions:
         if self._data is None:
-            raise OperatorError("the script names no test data: add test=test_loader to murmur.epochs").without_data()
+            remedy = "add test=test_loader to murmur.epochs"
+            if self._script.loop.frame is None:
+                remedy = "give the trainer one validation set with an index"
+            raise OperatorError(f"the script names no test data: {remedy}").without_data()
         parts: list[Predictions] = []
         for inputs, target in self.batches(self._data):
             output = self.call(inputs)

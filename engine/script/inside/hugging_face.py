@@ -14,17 +14,18 @@ from torch.utils.data import DataLoader
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.auto import wanted_rounds_per_epoch
+from murmur.protocol.recipes.profile import OwnBest
 
 from ...data.sources import is_map_style
 from ..host import Host, Loop
 from .long_epochs import Cursor
 from .patches import Patch
+from .trainer_best import METRIC_PREFIX, hand_over_best
 from .trainer_schedule import KeptSteps, TrainerSchedule
 
 if TYPE_CHECKING:
     from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-METRIC_PREFIX = "eval_"
 TIMINGS = ("_runtime", "_per_second", "_time")  # endings of results that are not metrics of the model
 OWN_SCHEDULE = "let the Trainer create it, or take its steps from trainer.get_train_dataloader() after murmur.join"
 STARTED_AGAIN = (
@@ -81,6 +82,7 @@ class _Rounds:
         self._epoch = 0  # the trainer's own count starts anew after a restart
         self._schedule = TrainerSchedule(())
         self._has_own_scheduler = False
+        self._best: OwnBest | None = None
         self._has_begun = False
         self._run_has_ended = False
         self._stops_after_epoch = False
@@ -135,9 +137,9 @@ class _Rounds:
             raise OperatorError(STARTED_AGAIN).without_data()
         self._has_begun = True
 
-    def on_epoch_begin(self, args: TrainingArguments, *_: object, train_dataloader: Any, **__: object) -> None:
+    def on_epoch_begin(self, *_: object, train_dataloader: Any, **__: object) -> None:
         if self._numbers is None:
-            args.load_best_model_at_end = False  # it would replace the last round's result by an older model
+            self._best = hand_over_best(self._trainer, self._host.findings)
             if self._host.long_loaders.is_used:
                 self._follow_schedule()
             self._numbers = self._host.enter(self._describe(train_dataloader))
@@ -232,6 +234,9 @@ class _Rounds:
             unit="step" if self._counts_steps else "epoch",
             whole_epochs=has_partial_epoch,
             examples_per_step=examples_per_step if self._counts_steps else 0,
+            sums_losses=True,
+            processor=getattr(trainer, "processing_class", None) or getattr(trainer.data_collator, "tokenizer", None),
+            best=self._best,
         )
 
     def _evaluate(self) -> dict[str, object]:

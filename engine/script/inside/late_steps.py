@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ..weights import ModelTensors
+from .model_tensors import ModelTensors
 from .own_model import OwnModel
 from .progress import Progress
 

@@ -197,6 +197,7 @@ class _Rounds:
             unit="step" if self._counts_steps else "epoch",
             whole_epochs=_has_limit(trainer) or not has_one_loader,
             examples_per_step=examples_per_step if self._counts_steps else 0,
+            sums_losses=trainer.accumulate_grad_batches > 1,
         )
 
 

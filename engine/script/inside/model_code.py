@@ -32,7 +32,7 @@ from murmur.protocol.recipes.model_use import MAX_CODE_CHARS
 from murmur.protocol.system.syntax import parse_source
 
 from ...task.error_text import is_task_file
-from ..weights import as_module
+from .model_tensors import as_module
 
 MAX_BUILT_VALUES = 400_000_000  # a second copy of a larger model may not fit into memory
 MAX_LITERAL_CHARS = 200

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
@@ -10,6 +10,7 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
+from ...compute.raw_bytes import have_same_bytes
 from ...shared.call_site import place_of
 from ...task.check_result import Report, yellow
 from .course import Course, Position
@@ -45,6 +46,7 @@ class OwnModel:
         self._findings = findings
         self._patches = stack
         self._layer_ids = set[int]()
+        self._parameters: list[nn.Parameter] = []
         self._is_paused = False
         self._training_when_shared = 0
         self._has_copied_own_weights = False
@@ -55,6 +57,7 @@ class OwnModel:
     def watch(self, model: nn.Module, *, is_trainer: bool) -> None:
         """Begin at the script's loop."""
         self._layer_ids = {*map(id, model.modules())}
+        self._parameters = [*model.parameters()]
         self._patches.enter_context(Patch.STATE_DICT.replaced_by(self._copy))
         self._patches.enter_context(Patch.COPY.replaced_by(self._copy))
         self._patches.enter_context(Patch.LOAD.replaced_by(self._load))
@@ -123,8 +126,7 @@ class OwnModel:
     def _copy(self, read: Callable[..., object], layer: nn.Module, *arguments: object, **options: object) -> object:
         if id(layer) not in self._layer_ids or not self._is_watching:
             return read(layer, *arguments, **options)
-        has_own_weights = self._progress.training != self._training_when_shared
-        self._has_copied_own_weights |= self._files.are_replaced and has_own_weights
+        self._has_copied_own_weights |= self._files.are_replaced and self._has_own_weights
         with self.paused():  # it calls itself for each layer
             return read(layer, *arguments, **options)
 
@@ -137,7 +139,23 @@ class OwnModel:
         self._files.save(f, lambda file: save(obj, file, *arguments, **options))
         if self._is_watching:
             self._note_use()
-            self._warn_of_own_weights("saves")
+            if self._has_copied_own_weights and (self._has_own_weights or self._has_copies(obj)):
+                self._warn_of_own_weights("saves")
+
+    @property
+    def _has_own_weights(self) -> bool:
+        return self._progress.training != self._training_when_shared
+
+    def _has_copies(self, saved: object) -> bool:
+        """Return whether an object has other weights than the model has now."""
+        if isinstance(saved, nn.Module):
+            return id(saved) not in self._layer_ids
+        if isinstance(saved, Mapping):
+            return "param_groups" not in saved and any(map(self._has_copies, saved.values()))  # not an optimizer's
+        if not isinstance(saved, torch.Tensor):
+            return False
+        alike = [parameter for parameter in self._parameters if parameter.shape == saved.shape]
+        return bool(alike) and not any(have_same_bytes(parameter, saved) for parameter in alike)
 
     def _warn_of_own_weights(self, action: str) -> None:
         if not self._has_copied_own_weights:

@@ -31,6 +31,9 @@ class Patch(Enum):
     BACKWARD = Target("torch.autograd", "backward", "always", "gives the training loss")
     LOSS_SCALE = Target("torch.amp.GradScaler", "scale", "always", "gives that loss before fp16 scales it")
     SAVE = Target("torch", "save", "always", "keeps a trial from replacing checkpoints")
+    SAVE_TENSORS = Target(
+        "safetensors.torch", "save_file", "for a first model", "shows what save_pretrained writes", "safetensors"
+    )
     INIT_GROUP = Target("torch.distributed", "init_process_group", "always", "joins the site's processes")
     INIT_MESH = Target("torch.distributed.device_mesh", "init_process_group", "always", "the same for a device mesh")
     DESTROY_GROUP = Target("torch.distributed", "destroy_process_group", "always", "keeps the group for later rounds")

@@ -7,13 +7,14 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from numbers import Real
 from time import monotonic
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ...task.task import reporting_progress
 from .channel import Channel
@@ -30,7 +31,9 @@ class Progress:
         backward_passes: Those since the script has started.
         training: It grows with each backward pass and each step, and so shows whether the script has trained.
         unused_gradients: The backward passes since the last step.
+        has_had_rate: Whether a step of this round has had a learning rate above 0.
         on_step: Gets the optimizer after each step.
+        sums_losses: Whether a step's loss is the sum of its batches', because a trainer has divided them.
     """
 
     def __init__(self, channel: Channel, stack: ExitStack, max_examples: int) -> None:
@@ -43,12 +46,14 @@ class Progress:
         self.training = 0
         self.unused_gradients = 0
         self.on_step: Callable[[Optimizer], None] = lambda _: None
+        self.sums_losses = False
         self.begin_round(expected_steps=0)
 
         if max_examples:
             stack.enter_context(Patch.NEXT_BATCH.replaced_by(self._next_batch_of_trial))
         stack.enter_context(Patch.LOSS_SCALE.replaced_by(self._scale))
         stack.enter_context(Patch.BACKWARD.replaced_by(self._backward))
+        stack.enter_context(register_optimizer_step_pre_hook(self._before_step))
         stack.enter_context(register_optimizer_step_post_hook(self._after_step))
         stack.enter_context(reporting_progress(self._report))
 
@@ -64,6 +69,8 @@ class Progress:
 
     def begin_round(self, expected_steps: int) -> None:
         self.steps = 0
+        self.has_had_rate = False
+        self._earlier_passes = self.backward_passes
         self._expected_steps = expected_steps
         self._next_report = 0.0
         self._loss_sum: Any = 0.0  # a tensor once there are losses on a GPU
@@ -74,7 +81,10 @@ class Progress:
         """Return the mean and the number of the finite losses. fp16 skips a step that overflows."""
         self._add_held_losses()
         count = int(self._loss_count)
-        return float(self._loss_sum) / max(1, count), count
+        mean = float(self._loss_sum) / max(1, count)
+        if self.sums_losses and self.steps:
+            mean *= (self.backward_passes - self._earlier_passes) / self.steps
+        return mean, count
 
     def _next_batch_of_trial(self, load: Callable[[object], object], batches: object) -> object:
         if _examples_so_far(batches) >= self._max_examples:
@@ -110,6 +120,11 @@ class Progress:
             self._held_losses.clear()
             self._loss_sum += losses.nan_to_num(0.0, 0.0, 0.0).sum()
             self._loss_count += losses.isfinite().sum()
+
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        if not self.has_had_rate:  # a rate that is a tensor might be on the GPU, and None is an optimizer's own
+            rates = (group.get("lr") for group in optimizer.param_groups)
+            self.has_had_rate = any(not isinstance(rate, Real) or rate != 0 for rate in rates)
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         self.steps += 1

@@ -41,6 +41,7 @@ from .batch_loops import LoopShape, shape_of_loop
 from .course import Position
 from .dividing import NOT_DIVIDED
 from .execution import Execution
+from .first_model import ModelDescription
 from .held_out import HeldOutData
 from .loop_state import LoopState
 from .model_use import describe_use
@@ -88,16 +89,17 @@ ENDED_BEFORE_ROUNDS = (
     "the script has ended an epoch that auto has planned for several rounds, because it doesn't train in one loop over "
     "all batches of its DataLoader: let it do that, or set train.epochs = 1"
 )
+_UNSHARED = "the script trains parameters that are not in its model, so they stay at each site"
 UNSHARED_PARAMETERS = yellow(
-    "model",
-    "the script trains parameters that are not in its model, so they stay at each site",
-    "give murmur.epochs a list of all modules, or name the others in `keep` if they should stay",
+    "model", _UNSHARED, "give murmur.epochs a list of all modules, or name the others in `keep` if they should stay"
 )
+UNSHARED_IN_TRAINER = yellow("model", _UNSHARED, "make them a part of the trainer's model")
 
 
 class Requests:
     """What the engine can ask of a script that has reached its loop."""
 
+    _model: ModelDescription
     _state: LoopState
     _test: HeldOutData
     _short_steps: ShortSteps
@@ -120,8 +122,9 @@ class Requests:
             result = getattr(self, request)(**arguments)
             script.answer((yield from result) if inspect.isgenerator(result) else result)
 
-    def parts(self) -> list[Any]:
-        return self._script.tensors.parts()
+    def parts(self, sent: list[str] | None, with_base: bool) -> tuple[list[Any], dict[str, Any]]:
+        with self._fixed_seed():
+            return self._model.of_version(sent, with_base=with_base)
 
     def example(self, row: int) -> Any:
         return example_at(self._script.loop.data, row)
@@ -164,6 +167,7 @@ class Requests:
         script = self._script
         job = Job.from_json(turn[0])
         script.shared_weights = _weights_of(job)
+        script.tensors.follow(script.shared_weights)
         script.batches.follow(job.min_rows, job.seed)
         pace = script.long_loaders.pace
         if pace and script.loop.frame is not None and not script.long_loaders.is_used:
@@ -220,6 +224,7 @@ class Requests:
         script.repeats.begin_round(job.place.part, is_out_of_time, continues_epoch=continues_epoch)
         script.progress.begin_round(expected_steps=len(numbers) * planned_batches)
 
+        script.tensors.require_same_base()
         rule = rule_for(job, script.tensors.parameters(), own_steps=True)
         earlier_batches = script.progress.backward_passes
         with (
@@ -232,6 +237,7 @@ class Requests:
             if numbers:
                 yield
         script.course.begin_round(())
+        script.tensors.require_same_base()
         if not job.place.ends_epoch and not script.repeats.is_open and not script.command.max_examples:
             raise OperatorError(ENDED_BEFORE_ROUNDS).without_data()  # the other sites' sums would lack this one
 
@@ -249,7 +255,9 @@ class Requests:
         self._write_outputs(job, outcome, passes)
         unsent = script.tensors.unsent_buffers(read_layout(job.model).update())
         rows = (script.progress.backward_passes - earlier_batches) * self._short_steps.batch_size
-        return Trained(script.progress.steps, mean_loss, losses, passes, outcome.effective_steps, unsent, rows)
+        steps = script.progress.steps
+        has_zero_rate = steps > 0 and not script.progress.has_had_rate
+        return Trained(steps, mean_loss, losses, passes, outcome.effective_steps, unsent, rows, has_zero_rate)
 
     def state(self) -> dict[str, Any]:
         """Return what a new start needs in order to continue from here."""
@@ -280,17 +288,18 @@ class Requests:
         return predictions.kind, torch.from_numpy(predictions.predicted), torch.from_numpy(predictions.actual)
 
     def export(self, weights: Tensors, to: str, facts: dict[str, str]) -> dict[str, Any]:
+        self._script.tensors.follow(weights)
         self._script.tensors.load(weights)
         exported = export_module(*self._test.for_onnx(), Path(to), facts)
         return {name: value for name, value in asdict(exported).items() if name != "file"}
 
     def _write_outputs(self, job: Job, outcome: LocalOutcome, passes: float) -> None:
         script = self._script
-        trained = script.tensors.current()
-        count_batches_once(trained.items(), job, passes)
+        count_batches_once(script.tensors.all().items(), job, passes)
         state = self.state()  # all processes that train add to it
         if script.ranks.rank == 0:
-            write_trained(trained, job, outcome, kept_state([state], job.round))
+            with script.tensors.modes.as_sent():
+                write_trained(script.tensors.current(), job, outcome, kept_state([state], job.round))
 
     def _epochs_of_round(self, job: Job) -> tuple[int, Sequence[Any]]:
         """Return the place of a round's first epoch in the script's loop, and the numbers of the round's epochs."""
@@ -367,6 +376,7 @@ class Requests:
         script.long_loaders.require_named(self._examples)
         self._state = LoopState(loop, script.numbers, script.model, script.ranks.rank)
         self._test = HeldOutData(script, self._words)
+        self._model = ModelDescription(script)
         loader = parts_of(loop.data)[0]
         processes = script.torchrun.training_ranks.world
         script.batches.watch(loader, self._examples, processes)
@@ -405,12 +415,14 @@ class Requests:
         return shape._asdict() | {
             "has_only_sgd": self._state.has_only_sgd(),
             "examples_per_step": loop.examples_per_step,
+            "is_trainer": loop.frame is None,
+            "best": loop.best and loop.best.model_dump(),
         }
 
     def _warnings(self) -> Iterator[CheckResult]:
         yield from self._script.torchrun.warnings()
         if self._state.trains_other_parameters():
-            yield UNSHARED_PARAMETERS
+            yield UNSHARED_PARAMETERS if self._script.loop.frame else UNSHARED_IN_TRAINER
         numbers = self._script.numbers
         if isinstance(numbers, range) and numbers.start > 1 and numbers.step == 1:
             problem = f"the script's loop starts at {self._script.loop.unit} {numbers.start}"
@@ -472,12 +484,10 @@ class Requests:
     def _evaluating(self, weights: Mapping[str, Tensor] | None = None) -> Generator[None]:
         """Give the block the model in evaluation mode with these weights, and restore it afterwards."""
         script = self._script
-        modes = [(layer, layer.training) for layer in script.model.modules()]
-        script.model.eval()
-        with script.tensors.replaced_by(weights or {}), torch.no_grad():
+        if weights:
+            script.tensors.follow(weights)
+        with script.tensors.replaced_by(weights or {}), script.tensors.modes.evaluating(), torch.no_grad():
             yield
-        for layer, mode in modes:
-            layer.training = mode
 
     @contextmanager
     def _random_numbers(self, turn: Turn, purpose: str) -> Generator[None]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import operator
 import re
+import shutil
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -144,7 +145,6 @@ def _train(
     from murmur.commands.local.federation import local_federation, open_in_browser
     from murmur.commands.run.watch import watch
     from murmur.protocol.system.threads import processors
-    from murmur.protocol.tensors import read_layout
 
     if (earlier_sites := _enrolled_sites(folder)) and earlier_sites.keys() != shares.keys():
         raise OperatorError(f"{folder} has other sites ({', '.join(earlier_sites)}): choose another folder with --dir")
@@ -174,10 +174,7 @@ def _train(
         if exit_code != 0:
             fail(f"the run did not finish. {_next_step(federation, run_id, folder)}", FAILED)
         model_file = folder / "model.safetensors"
-        federation.client.pull(federation.client.versions(run_id)[0].sha256, model_file)
-        out.print(f"The model is in [bold]{plain(model_file)}[/].", soft_wrap=True)
-        if read_layout(model_file).shared:
-            out.print("murmur.load_shared reads its shared values from that file.")
+        _deliver(federation, run_id, model_file)
         if is_script:
             out.print(f"What the script has printed is in {plain(federation.logs)}.", soft_wrap=True)
         if baselines:
@@ -191,6 +188,28 @@ def _train(
         if stay:
             out.print("The dashboard stays up until you press Ctrl-C.")
             federation.serve_until_interrupted()
+
+
+def _deliver(federation: LocalFederation, run_id: str, model_file: Path) -> None:
+    """Download the run's model, also as its library's folder. Both replace those of an earlier run."""
+    from murmur.commands.model import library_folder
+    from murmur.protocol.library_files import CARD
+    from murmur.protocol.tensors import read_layout
+
+    client = federation.client
+    version = client.version(run_id)
+    client.pull(version.sha256, model_file)
+    out.print(f"The model is in [bold]{plain(model_file)}[/].", soft_wrap=True)
+    if read_layout(model_file).shared:
+        out.print("murmur.load_shared reads its shared values from that file.")
+
+    folder = model_file.with_name("model")
+    if (folder / CARD).exists():  # a site with this name has none
+        shutil.rmtree(folder)
+    library_folder.print_why_no_folder(model_file)
+    if library_folder.has_library_folder(model_file):
+        library_folder.deliver_folder(model_file, client.card(run_id, version.n), folder)
+        library_folder.print_loading(model_file, folder)
 
 
 def _start_run(

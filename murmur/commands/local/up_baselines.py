@@ -52,8 +52,9 @@ class ScriptBaselines:
         assert is_script(script), "the caller has looked at its reference"
         with closing(script):
             self._metrics = [name for name in script.metric_names() if not name.startswith(LOCAL_PREFIX)]
+            remedy = script.loop().how_to_measure
         if not self._metrics:
-            raise OperatorError("--baselines compares the script's metrics: give murmur.epochs `test` or `evaluate`")
+            raise OperatorError(f"--baselines compares the script's metrics: {remedy}")
 
     def show(self, run: RunView, model: Path, folder: Path) -> BaselineValues:
         """Do the same as `SiteBaselines.show`."""

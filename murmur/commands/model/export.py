@@ -107,8 +107,8 @@ def _export_folder(
 ) -> None:
     """Write a version as a folder for model hubs, and print where it is.
 
-    A task with `save_pretrained` writes its library's format. Otherwise, the folder gets the plain weights and a
-    config. That needs the lineage of a coordinator's version, and can't merge adapters.
+    A script's version may have its library's folder, and a task's `save_pretrained` writes one. Otherwise, the folder
+    gets the plain weights and a config. That needs the lineage of a coordinator's version, and can't merge adapters.
 
     Args:
         tuned: The version. It has no lineage if it was given as a file.
@@ -118,38 +118,58 @@ def _export_folder(
         data: The data folder of the coordinator, which writes the model card.
         as_json: Whether to print JSON.
     """
-    from murmur.commands.model.hub_folder import CARD, check_empty, write_folder
+    from murmur.commands.model import library_folder
+
+    card = ""
+    if lineage := tuned.lineage:
+        with connected(data) as client:
+            card = client.card(lineage.version.run, lineage.version.n, license=licence)
+
+    has_folder = library_folder.has_library_folder(tuned.file)
+    if has_folder and merged:
+        fail("--merged is not for a script's model: load the folder, and call merge_and_unload()", USAGE)
+    if has_folder:
+        library_folder.deliver_folder(tuned.file, card, to)
+        contents = "the model in its library's format"
+    else:
+        library_folder.print_why_no_folder(tuned.file)
+        contents = _write_by_task(tuned, card, to, merged)
+
+    if as_json:
+        return print_json({"folder": str(to), "version": tuned.name, "sha256": tuned.sha256})
+    out.print(f"{plain(tuned.name)} is in [bold]{plain(to)}[/]: {contents}")
+    if has_folder:
+        library_folder.print_loading(tuned.file, to)
+
+
+def _write_by_task(tuned: OpenedVersion, card: str, to: Path, merged: bool) -> str:
+    """Write the folder of a version that doesn't describe one, and return what it has."""
+    from murmur.commands.model.hub_folder import write_folder
     from murmur.engine.model.local_state import load_model
     from murmur.engine.task.task import load_task, optional
+    from murmur.protocol.library_files import CARD, require_empty
 
     task = load_task(tuned.reference, tuned.options) if tuned.reference else None
     lineage = tuned.lineage
-    card = ""
-    if lineage:
-        with connected(data) as client:
-            card = client.card(lineage.version.run, lineage.version.n, license=licence)
 
     # A method of this name without the parameter `merged` is not the hook.
     save_pretrained = optional(task, "save_pretrained", "merged") if task is not None else None
     if task is not None and save_pretrained:
-        check_empty(to)
+        require_empty(to)
         model = load_model(task, tuned.file)
-        contents = "the model in its library's format"
         to.mkdir(parents=True, exist_ok=True)
         usage = save_pretrained(model, to, merged)  # may return instructions for the card
         card = card or f"Exported by Murmur from {tuned.file.name}.\n"
         if isinstance(usage, str):
             card = f"{card}\n{usage}"
         (to / CARD).write_text(card, encoding="utf-8")
-    elif lineage is None or merged:
-        fail("--merged, and --hf for a file, need a task with save_pretrained(): add --task and --recipe", USAGE)
-    else:
-        write_folder(tuned.file, lineage, card, to, task=task)
-        contents = "weights that load back equal, card and config"
+        return "the model in its library's format"
 
-    if as_json:
-        return print_json({"folder": str(to), "version": tuned.name, "sha256": tuned.sha256})
-    out.print(f"{plain(tuned.name)} is in [bold]{plain(to)}[/]: {contents}")
+    if lineage is None or merged:
+        remedy = "this one has none" if task is not None else "add --task and --recipe"
+        fail(f"--merged, and --hf for a file, need a task with save_pretrained(): {remedy}", USAGE)
+    write_folder(tuned.file, lineage, card, to, task=task)
+    return "weights that load back equal, card and config. from_pretrained can't load it: build the model with its code"
 
 
 def _export_onnx(version: str, original: Path, to: Path, task: str, options: dict[str, Any], as_json: bool) -> None:

@@ -103,23 +103,33 @@ def show_model(
 @model.command()
 def pull(
     version: Version,
-    to: Annotated[Path, typer.Option("--out", help="file to write")] = Path("model.safetensors"),
+    to: Annotated[
+        Path, typer.Option("--out", help="file to write; for a Hugging Face model, a name without a suffix is a folder")
+    ] = Path("model.safetensors"),
     data: Data = None,
     json_: Json = False,
 ) -> None:
-    """Download a version as a safetensors file and check its hash."""
+    """Download a version as a safetensors file or as its library's folder, and check its hash."""
     from murmur.aggregation.control_variates import extras
+    from murmur.commands.model import library_folder
     from murmur.commands.run.report import find_version
     from murmur.protocol.tensors import read_layout
 
     with exit_on_error(), connected(data) as client:
         view = find_version(client, version)
-        client.pull(view.sha256, to)
+        library_folder.pull(client, view, to)
         _warn_if_outdated(client, client.lineage(view.run, view.n))
 
+    if to.is_dir() and json_:
+        return print_json({"folder": str(to), "sha256": view.sha256, "run": view.run, "version": view.n})
+    if to.is_dir():
+        return out.print(f"{view.run}@{view.n} is in [bold]{plain(to)}[/]. Its README.md says how to load it.")
     if json_:
         return print_json({"file": str(to), "sha256": view.sha256, "run": view.run, "version": view.n})
     out.print(f"{view.run}@{view.n} is in [bold]{plain(to)}[/] ({view.bytes} bytes)")
+    library_folder.print_why_no_folder(to)
+    if library_folder.has_library_folder(to):
+        out.print("To get the folder for from_pretrained, give --out a name without a suffix.")
     # SCAFFOLD stores its control variates in the model's file.
     if extra_tensors := extras(read_layout(to)):
         out.print(

@@ -17,12 +17,12 @@ from murmur.engine.model.files import map_tensors, named_tensors
 from murmur.engine.model.local_state import load_model
 from murmur.engine.task.task import Task
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.library_files import CARD, require_empty
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views.registry import LineageView
 
 WEIGHTS = "model.safetensors"
 CONFIG = "config.json"
-CARD = "README.md"
 
 
 def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, task: Task | None = None) -> Path:
@@ -39,7 +39,7 @@ def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, ta
     Raises:
         OperatorError: The folder is not empty, the version needs a task, or the weights were not written correctly.
     """
-    check_empty(to)
+    require_empty(to)
     layout = read_layout(version)
     if task is None and layout.base:  # the file lacks the frozen base model
         raise OperatorError("this version needs the frozen base that the task builds: add --task")
@@ -58,12 +58,6 @@ def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, ta
     (to / CARD).write_text(card)
     shutil.copymode(to / CARD, to / WEIGHTS)  # safetensors creates files that only their owner can read
     return to
-
-
-def check_empty(to: Path) -> None:
-    """Raise OperatorError if the folder exists and is not empty."""
-    if to.exists() and any(to.iterdir()):
-        raise OperatorError(f"{to} is not empty: choose another folder")
 
 
 def _verify_weights(tensors: dict[str, Tensor], file: Path) -> None:

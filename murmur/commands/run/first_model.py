@@ -218,6 +218,6 @@ def _profile(task: Task, reference: str, options: dict[str, Any], recipe: Recipe
     may_have_metrics = profile.kind is InputKind.FLOWER or not profile.has_read_data
     if may_have_metrics and not profile.metrics and "metrics" not in choices.decided:
         err.print("The code measured nothing on this machine. For more than loss and accuracy, set `metrics`.")
-    if profile.kind is InputKind.SCRIPT and not profile.metrics:
-        err.print("The run can't show how good the shared model is: give murmur.epochs `test` or `evaluate`.")
+    if profile.loop and not profile.metrics:
+        err.print(f"The run can't show how good the shared model is: {profile.loop.how_to_measure}.")
     return for_all_sites(profile, reference, [*options.values(), *recipe.task_options.values()])

@@ -1,6 +1,7 @@
-"""A line for each round of a run, with the metrics of the model that this round has made.
+"""A line for each round of a run, as soon as it commits.
 
-The sites measure that model in the next round, so a line waits for that round, or for the end of the run.
+The sites measure a round's model in the next round, so the next line has those metrics. The last line waits for the
+final evaluation instead.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ class RoundLines:
         """`fetch_before(n)` returns the run with its round before round n, and the metrics that it has measured."""
         self._fetch_before = fetch_before
         self._snapshot: RunDetail | None = None
-        self._waiting: int | None = 0  # the version whose line is due next; 0 is the first model
+        self._waiting = 0  # the last round, while its line waits
 
     def after(self, event: EventView) -> Iterator[str]:
         """Yield the lines that are complete after this event."""
         if event.kind == "run" and event.data.get("state") in OVER:
-            yield from self._waiting_line()
+            yield from self._last_line()
 
         n = event.data.get("round")
         is_commit = event.kind == "phase" and event.data["state"] == "committed"
@@ -38,31 +39,50 @@ class RoundLines:
             yield f"round {n} committed"
             return
 
-        yield from self._waiting_line()
+        if (best := event.data.get("ends_with")) is not None:
+            yield f"the sites' scripts have ended with version {best}, which has the best {recipe.stop_metric}"
+            return
+
         # "final" marks the final evaluation of a run that was extended later.
         has_stopped_early = recipe.stop.on and n > self._snapshot.run.version  # the round has made no version
         if n > recipe.total_rounds or "final" in event.data or has_stopped_early:
+            yield from self._last_line() if self._waiting else self._measured_line(n - 1)
             yield "final evaluation done"
             return
-        self._waiting = n
-        if not recipe.metrics:  # there is nothing to wait for
-            yield from self._waiting_line()
 
-    def _waiting_line(self) -> Iterator[str]:
-        version = self._waiting
-        self._waiting = None
-        if version is None or self._snapshot is None:
+        is_last = n == recipe.total_rounds and bool(recipe.metrics)
+        if n == 1 or is_last:
+            yield from self._measured_line(n - 1)
+        if is_last:
+            self._waiting = n
             return
+        line = self._round_line(n, self._metrics(n, of_training=True))
+        measured = self._metrics(n - 1, of_training=False) if n > 1 else ""
+        yield f"{line}; after round {n - 1}: {measured}" if measured else line
 
+    def _last_line(self) -> Iterator[str]:
+        n = self._waiting
+        self._waiting = 0
+        if n:
+            metrics = (self._metrics(n, of_training=of_training) for of_training in (True, False))
+            yield self._round_line(n, ", ".join(filter(None, metrics)))
+
+    def _measured_line(self, version: int) -> Iterator[str]:
+        if metrics := self._metrics(version, of_training=False):
+            yield f"after round {version}: {metrics}" if version else f"before training  {metrics}"
+
+    def _round_line(self, n: int, metrics: str) -> str:
+        assert self._snapshot is not None
         recipe = self._snapshot.run.recipe
-        points = [point for point in self._snapshot.metrics if point.version == version and recipe.metrics]
-        points.sort(key=lambda point: point.name not in OF_TRAINING)
-        metrics = ", ".join(f"{point.name} {point.value:.4g}" for point in points)
-        if version:
-            total = f"at most {recipe.total_rounds}" if recipe.stop.on else recipe.total_rounds
-            yield f"round {version} of {total} committed  {metrics}".rstrip()
-        elif metrics:
-            yield f"before training  {metrics}"
+        total = f"at most {recipe.total_rounds}" if recipe.stop.on else recipe.total_rounds
+        return f"round {n} of {total} committed  {metrics}".rstrip()
+
+    def _metrics(self, version: int, *, of_training: bool) -> str:
+        if self._snapshot is None or not self._snapshot.run.recipe.metrics:
+            return ""
+        points = (point for point in self._snapshot.metrics if point.version == version)
+        wanted = (point for point in points if (point.name in OF_TRAINING) == of_training)
+        return ", ".join(f"{point.name} {point.value:.4g}" for point in wanted)
 
 
 def _is_past_round(detail: RunDetail, n: int) -> bool:

@@ -18,7 +18,9 @@ from murmur import Script, simulate
 from murmur.engine.data.loader_state import pack_state
 from murmur.engine.local.proximal import Proximal
 from murmur.engine.model.files import initial_model
-from murmur.engine.script import process, weights
+from murmur.engine.script import process
+from murmur.engine.script.inside import frozen_base
+from murmur.engine.script.inside.model_tensors import ModelTensors
 from murmur.engine.script.inside.own_steps import applying
 from murmur.engine.session import Session
 from murmur.engine.task.job import Cancelled, Job
@@ -208,7 +210,7 @@ def test_only_a_large_frozen_part_stays_at_the_sites(tmp_path: Path):
     unfreezing = frozen + "    model.requires_grad_()\n"
     assert "base.weight" in alone(tmp_path, unfreezing).state_dict()
 
-    frozen = f"import {weights.__name__} as weights; weights.LARGEST_SENT_BASE = 10{frozen}"
+    frozen = f"import {frozen_base.__name__} as base; base.LARGEST_SENT_BASE = base.LARGEST_NEEDED_BASE = 10{frozen}"
     unfreezing = frozen + "    model.requires_grad_()\n"
     assert alone(tmp_path, frozen).state_dict() == {"weight": 4}
     with pytest.raises(OperatorError, match="freeze it inside the loop"):
@@ -437,7 +439,8 @@ def test_a_changed_buffer_that_no_update_has_is_refused(tmp_path: Path):
 def test_an_evaluation_gives_the_model_its_own_weights_back():
     model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
     model[1].weight = model[0].weight
-    tensors = weights.ModelTensors(model)
+    tensors = ModelTensors(model)
+    tensors.follow(model.state_dict())
     own = tensors.copy()
     version = {"0.weight": torch.tensor([[7.0]]), "0.bias": own["0.bias"], "control/0.bias": torch.zeros(1)}
 

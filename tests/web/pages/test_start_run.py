@@ -11,6 +11,7 @@ from fastapi.testclient import TestClient
 from murmur.coordinator.service.service import Service
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.base import Section
+from murmur.protocol.recipes.choices import SET_BY_MURMUR
 from murmur.protocol.views import RunView
 from murmur.web.pages import recipe_form
 from murmur.web.pages.offered_script import offer_of_upload
@@ -26,7 +27,7 @@ def keys(model: type[Section] = Recipe, table: str = "") -> list[str]:
         kind = field.annotation
         if isinstance(kind, type) and issubclass(kind, Section):
             found += keys(kind, f"{table}{name}.")
-        elif table + name not in ("timetable", "strategy.variant", "train.first_passes"):  # Murmur sets them
+        elif table + name not in SET_BY_MURMUR:
             found.append(table + name)
     return found
 

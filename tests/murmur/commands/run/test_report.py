@@ -120,11 +120,13 @@ def test_a_lost_stream_is_taken_up_again_where_it_broke_after_a_moment(
     assert coordinator.asked == [0, 4, 4] and waited == [client_module.AGAIN_S] * 2
 
 
-def test_a_stopped_run_prints_its_last_round_without_waiting():
+def test_a_round_is_printed_when_it_commits():
     screen = Console(file=io.StringIO(), width=60, highlight=False)
     script = Scripted(event(1, "phase", round=1, attempt=1, state="committed"), event(2, "run", state="stopped"))
-    list(watching.follow(script, RunDetail(run=view(), current=None), screen))
-    assert screen.file.getvalue().splitlines()[-1] == "round 1 of 2 committed  train_loss 0.6123, loss 0.5"
+    events = watching.follow(script, RunDetail(run=view(), current=None), screen)
+    next(events)
+    assert screen.file.getvalue().splitlines()[-1] == "round 1 of 2 committed  train_loss 0.6123"
+    events.close()
 
 
 def test_pauses_and_waiting_are_printed():
@@ -139,8 +141,9 @@ def test_pauses_and_waiting_are_printed():
         "resumed by the coordinator",
         "va: no contact for 60 s",
         "before training  loss 0.7",
+        "round 1 of 2 committed  train_loss 0.6123",
         "final evaluation waits: 2 sites are online, 3 are needed",
-        "round 1 of 2 committed  train_loss 0.6123, loss 0.5",
+        "after round 2: loss 0.4",
         "final evaluation done",
     ]
 
