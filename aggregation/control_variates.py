@@ -42,8 +42,8 @@ def without_extras(layout: Layout) -> Layout:
 
 
 def sha256_without_extras(version: Path, layout: Layout) -> str:
-    """Return the SHA-256 that a file with only the version's model would have."""
-    model_layout = without_extras(layout)
+    """Return the SHA-256 that a file with only the version's model, and without notes in its header, would have."""
+    model_layout = without_extras(layout).without_notes()
     arrays = map_file(version, layout)
     digest = hashlib.sha256(model_layout.header())
     for spec in model_layout.tensors:

@@ -11,6 +11,7 @@ from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.reasons import Why
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.shared_values import sums_by_column
 
 from .site_weights import SiteWeights
 
@@ -26,6 +27,7 @@ class SumFacts(NamedTuple):
         round: 0 for a statistic, whose rounds are alike.
         rows: The key of the site's rows in `OwnParts.sketches`; empty if they are unknown.
         seed: None for a statistic, and in the entries of earlier releases.
+        by_column: Whether only new columns were summed, so that the others have not had these rows.
     """
 
     task: str
@@ -34,6 +36,7 @@ class SumFacts(NamedTuple):
     weights: SiteWeights
     rows: str
     seed: int | None = None
+    by_column: bool = False
 
     @staticmethod
     def from_json(fields: Iterable[Any]) -> SumFacts:
@@ -61,6 +64,7 @@ def entries_of_part(assignment: Assignment, rows: RowSketch | None) -> dict[str,
         weights=SiteWeights.of(assignment),
         rows=sha256_hex(rows.model_dump_json().encode())[:32] if rows else "",
         seed=assignment.seed if is_training else None,
+        by_column=sums_by_column(assignment.custom),
     )
     entries: dict[str, Any] = {"from_model" if is_training else "of_statistic": {subject: [facts]}}
     if rows:
@@ -118,7 +122,7 @@ class OwnParts:
         """Raise PrivacyRefusal if a statistic's rows differ from those of an earlier sum by fewer than `min_people`."""
         sums = [facts for facts in self._comparable_sums(assignment) if facts.rows in self.sketches]
         earlier = {facts: self.sketches[facts.rows] for facts in reversed(sums)}
-        if any(map(rows.has_rows_of, earlier.values())):
+        if any(rows.has_rows_of(sketch) for facts, sketch in earlier.items() if not facts.by_column):
             return  # these very rows were in a sum before
 
         # An edit of the code may have renamed the value, and changed all its rows' hashes.

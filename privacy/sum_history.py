@@ -51,6 +51,9 @@ MAX_NAMED_CLIENTS = 200  # a larger first round is not remembered by its clients
 
 def entries_of_sum(assignment: Assignment, clients: Iterable[str], rows: RowSketch | None = None) -> dict[str, Any]:
     """Return what a site remembers of a sum over these clients, with its own `rows`, as JSON for `SumHistory.add`."""
+    if assignment.only_ends:
+        return {"summed": {}, "computed": {}}
+
     names = sorted(clients)
     cohort_digest = _cohort_digest(update_names(names, assignment.late))
     entries: dict[str, Any] = {
@@ -135,6 +138,9 @@ class SumHistory:
             clients: The clients in the sum.
             answers: The sites' verified answers about their totals.
         """
+        if assignment.only_ends:
+            return
+
         names = [*clients]
         self._check_same_update(assignment, _cohort_digest(update_names(names, assignment.late)))
         self._check_statistic(assignment, names, answers or {})

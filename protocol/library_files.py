@@ -12,6 +12,7 @@ from .tensors import Layout, TensorSpec, read_layout
 
 CARD = "README.md"
 _CHUNK_BYTES = 1 << 20
+_MOST_COPIES = 4  # of a model's tensors in its folder, which may repeat tied ones
 
 
 def library_files(version: Path, card: str) -> dict[str, Iterator[bytes]]:
@@ -28,10 +29,11 @@ def library_files(version: Path, card: str) -> dict[str, Iterator[bytes]]:
         raise OperatorError(f"this version has no folder for from_pretrained, because {cause}")
 
     files = {name: _unpacked(packed) for name, packed in library.folder.files.items()}
-    tensor_names = {spec.name for spec in layout.tensors}
+    sizes = {spec.name: spec.nbytes for spec in layout.tensors}
+    saved = [name for names in library.folder.weights.values() for name in names.values()]
+    if not sizes.keys() >= {*saved} or sum(sizes[name] for name in saved) > _MOST_COPIES * layout.nbytes:
+        raise BadUpdate("the model's header describes a folder with other tensors than it has")
     for file_name, names in library.folder.weights.items():
-        if not tensor_names.issuperset(names.values()):
-            raise BadUpdate(f"the model lacks tensors of its {file_name}")
         files[file_name] = _weights_file(version, layout, names)
     return files | {CARD: iter([card.encode()])}
 

@@ -215,6 +215,7 @@ class Why(Enum):
         "restore from a backup. Resume the run when exactly the sites of the earlier sum are ready, or {what}"
     )
     NOT_MEASURED = "the last version has no metrics, because with an earlier sum they could reveal those of {clients}"
+    SCRIPTS_NOT_ENDED = "the sites' scripts may not have saved the best version, because {why}"
     MORE_ROUNDS = "the run got more rounds after this evaluation"
     MORE_ROUNDS_FAILED = "its further rounds have failed, so it ends with version {n}: {why}"
     NO_EXAMPLES = "the cohort trained on no example"

@@ -59,8 +59,8 @@ class MaskedPart:
             memory: The journal of earlier rounds.
             read_answers: Returns the sites' verified answers about their totals, once their keys are known.
             read_partners: Returns the keys of all sites that the run may select, or none if they are unknown.
-            weights_sha256: That of the model alone, if its version has further tensors. The journal then compares the
-                sum with those of other methods from the same weights.
+            weights_sha256: That of the model alone, if its version has further tensors or notes. The journal then
+                compares the sum with all others from the same weights.
         """
         self._assignment = assignment
         self._in_journal = assignment.model_copy(update={"model": weights_sha256 or assignment.model})

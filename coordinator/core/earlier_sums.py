@@ -99,7 +99,7 @@ class EarlierSums:
         self._attempt = attempt
         self.all: list[UnmaskedSum] = []
 
-        is_masked = attempt.recipe.secure.on and attempt.kind != Kind.CREATE
+        is_masked = attempt.recipe.secure.on and attempt.kind != Kind.CREATE and attempt.ends_with is None
         is_analysis = attempt.recipe.run_kind is RunKind.ANALYSIS
         if is_masked and not is_analysis and not sums_by_column(attempt.plan.custom):
             self.all = store.rounds.unmasked_sums.like(attempt)

@@ -77,7 +77,10 @@ class Reopening:
             details = {"rounds": str(recipe.rounds)}
             old_rounds = row.recipe["rounds"]
             reached_final_evaluation = last_round.n > 0 and last_round.kind == "evaluate"
+            last_attempt = select(attempt.c.ends_with).filter_by(run=run_id, round=last_round.n, n=last_round.attempt)
+            ends_with = transaction.scalar(last_attempt)
             if recipe.rounds > old_rounds and reached_final_evaluation:
+                ends_with = None
                 if last_round.n <= old_rounds:  # without early stopping, it would be round `old_rounds + 1`
                     raise no_more_rounds(STOPPED_EARLY, run_id, last_version)
                 details |= _train_instead(transaction, run_id, last_round.n)
@@ -90,7 +93,7 @@ class Reopening:
             at_end = {"version": last_version} | {name: values for name, values in arguments.items() if values}
             _mark_as_earlier_end(transaction, run_id, at_end)
             transaction.append_event("run", run_id, state="running", by=by, rounds=recipe.rounds)
-            open_attempt(transaction, run_id, last_round.n, last_round.attempt + 1)
+            open_attempt(transaction, run_id, last_round.n, last_round.attempt + 1, ends_with)
             append_audit_entry(transaction, "run resumed", run_id, by=by, **details)
 
     def finished_versions(self, run_id: str) -> list[int]:

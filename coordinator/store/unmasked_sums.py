@@ -143,6 +143,7 @@ _ATTEMPTS = (  # those of masked runs at real sites that may have reached the un
     select(attempt.c.run, attempt.c.round, attempt.c.n, attempt.c.state)
     .join(run, run.c.id == attempt.c.run)
     .where(run.c.masked_seed.is_not(None), run.c.simulation.is_(None), attempt.c.round > 0)
+    .where(attempt.c.ends_with.is_(None))  # such a sum has no data
     .where(attempt.c.state.in_((State.REVEALING, State.AGGREGATING, State.COMMITTED, State.FAILED)))
     .order_by(attempt.c.opened_at.desc(), attempt.c.run.desc(), attempt.c.n.desc())
 )

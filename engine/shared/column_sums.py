@@ -64,10 +64,14 @@ class ColumnSums(Sums):
             raise NeedsSameSites
         return super().add_counts(counts)
 
+    @property
+    def _table(self) -> str:
+        return f"{self._name} {self._tables} "
+
     def _results(self, table_NC: Any, statistic: str, points: int, compute: Callable[[Any], Results]) -> Results:
         self._tables += 1
         columns = [
-            Summed.of(column, statistic, place=f"{self._name} {self._tables} {number}")
+            Summed.of(column, statistic, place=f"{self._table}{number}")
             for number, column in enumerate(columns_in(table_NC))
         ]
         if not self._by_column:
@@ -87,7 +91,9 @@ class ColumnSums(Sums):
         matches = self._columns.find(columns)
         has_same_rows = any(match and match.is_exact for match in matches)
         votes = [number for match in matches for number in _votes(match, statistic, points)]
-        unchanged_sites, *totals = self._exact_totals([has_same_rows, *votes], "the earlier results of its columns")
+        has_all = self._columns.are_all_found(self._table, matches)
+        numbers = [has_same_rows, has_all, *votes]
+        unchanged_sites, complete_sites, *totals = self._exact_totals(numbers, "the earlier results of its columns")
         exact, similar, other = np.array(totals, object).reshape(len(columns), 3, -1).transpose(1, 0, 2)
 
         # At one site, two columns of 0 and 1 may have the same values by chance.
@@ -96,6 +102,8 @@ class ColumnSums(Sums):
             raise NeedsSameSites
         best = np.where(is_known_C[:, None], exact, similar)
         voters_C = best[:, 0]
+        if (voters_C == 0).any() and not unchanged_sites and not complete_sites:  # an old column may have moved
+            raise NeedsSameSites
         results = (best[:, 1:] / np.maximum(voters_C, 1)[:, None]).astype(np.float64)
         return voters_C == 0, results[:, 0].round().astype(np.int64), results[:, 1:]
 

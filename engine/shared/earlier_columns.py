@@ -108,6 +108,12 @@ class EarlierColumns:
                 matches.append(None)
         return matches
 
+    def are_all_found(self, table: str, matches: Sequence[Match | None]) -> bool:
+        """Return whether a table, whose places start so, still has all its earlier columns. Then the others are new."""
+        places = {earlier.place for earlier in self._earlier if earlier.place.startswith(table)}
+        found = {match.earlier.place for match in matches if match}
+        return places <= found if places else not self._earlier
+
     def _with_same_rows(self, columns: Sequence[Summed]) -> list[Summed | None]:
         counts = {column.rows for column in columns}
         candidates = [earlier for earlier in self._earlier if earlier.signature and earlier.rows in counts]

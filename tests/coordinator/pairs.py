@@ -54,6 +54,9 @@ def downgrade_to_0_3_0(transaction: Transaction) -> None:
     transaction.execute(text("ALTER TABLE run DROP COLUMN provenance"))
     transaction.execute(text("DROP TABLE preparation"))
     transaction.execute(text("ALTER TABLE run DROP COLUMN counted"))
+    transaction.execute(text('ALTER TABLE "round" DROP COLUMN resting'))
+    transaction.execute(text("ALTER TABLE attempt DROP COLUMN resting"))
+    transaction.execute(text("ALTER TABLE attempt DROP COLUMN ends_with"))
     transaction.execute(text("UPDATE alembic_version SET version_num = '0028'"))
 
 

@@ -5,6 +5,7 @@ import json
 import re
 import zipfile
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,10 +13,13 @@ import torch
 from safetensors.torch import load_file
 
 from murmur import Client
+from murmur.aggregation.control_variates import sha256_without_extras
 from murmur.client import find_access
+from murmur.engine.model.files import write_tensors
 from murmur.protocol.library import library_of
 from murmur.protocol.reasons import Why
-from murmur.protocol.tensors import read_layout
+from murmur.protocol.system.files import file_sha256
+from murmur.protocol.tensors import copy_with_header, read_layout
 from murmur.web.pages.downloads import _zipped
 
 from ..command import Done, murmur
@@ -145,6 +149,13 @@ def test_files_that_differ_between_the_sites_stay_there(federation: Federation):
     assert federation.train("--set", "rounds=1").code == 0
     pulled = federation.murmur("model", "pull", "t", "--out", file := federation.folder / "model.safetensors")
     assert library_of(read_layout(file)).folder is None and "the sites' files for it differ" in pulled.err
+
+
+def test_other_notes_in_its_header_dont_make_it_another_model(tmp_path: Path):
+    plain, with_notes = tmp_path / "plain", tmp_path / "notes"
+    layout = write_tensors({"weight": torch.ones(2)}, plain)
+    copy_with_header(plain, with_notes, replace(layout, frozen=frozenset({"weight"}), library="{}"))
+    assert sha256_without_extras(with_notes, read_layout(with_notes)) == file_sha256(plain)
 
 
 @pytest.mark.parametrize("strategy", ["auto", pytest.param("fedavg", marks=pytest.mark.release)])

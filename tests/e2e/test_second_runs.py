@@ -164,6 +164,9 @@ def test_a_new_column_is_summed_although_one_row_has_changed(hospitals: Hospital
     assert done.code == 0, done
     assert hospitals.shared_mean() == pytest.approx([*first_mean, np.vstack([*hospitals.rows.values()])[:, 2].mean()])
 
+    assert hospitals.start("--renew-shared").code == 0
+    assert hospitals.shared_mean()[:2] == pytest.approx(first_mean)
+
 
 @pytest.mark.release
 def test_a_site_without_a_runs_code_has_no_part_in_its_further_rounds(hospitals: Hospitals):

@@ -78,6 +78,13 @@ def test_a_column_keeps_its_result_if_all_sites_have_other_rows_too():
     assert federation.share(at("abc", lambda table: table)) == pytest.approx([*old, pooled_mean("abc")[2]])
 
 
+def test_moved_columns_are_not_summed_again_if_no_site_can_recognize_them():
+    federation = Federation()
+    federation.share(at("abc", lambda table: table[:199, :2]))
+    with pytest.raises(ValuesMissing):
+        federation.share(at("abc", lambda table: 12 * table[:, ::-1] + 100))
+
+
 @pytest.mark.parametrize("scaler", [StandardScaler, MinMaxScaler, RobustScaler])
 def test_a_scaler_transforms_a_rescaled_column_as_before(scaler: type):
     federation = Federation()
