@@ -105,8 +105,9 @@ class Reader:
                 return screen(command)
             case ["study", "try", *_]:
                 return screen(command, terminal=True)
-            case ["up", *_]:  # needs a process of its own
-                return _output_of([sys.executable, "-m", "murmur", *command, "--exit", "--port", str(_free_port())])
+            case ["up", *arguments]:  # needs a process of its own
+                options = ["--exit", "--port", str(_free_port())]
+                return _output_of([sys.executable, "-m", "murmur", "up", *options, *arguments])
             case _:
                 return screen(command)
 
