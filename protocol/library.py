@@ -90,6 +90,9 @@ class Folder(Section):
             processor = "image_processor" if "image" in self.task or "object" in self.task else "tokenizer"
             source = f"model, {processor}={path!r}" if self.package == "peft" else repr(path)
             steps.append(f"predict = pipeline({self.task!r}, {source})")
+        elif "tokenizer_config.json" in self.files and self.package != "sentence_transformers":
+            imports.append("from transformers import AutoTokenizer")
+            steps.append(f"tokenizer = AutoTokenizer.from_pretrained({path!r})")
         return [*imports, "", *steps]
 
 

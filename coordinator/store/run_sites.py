@@ -178,6 +178,11 @@ def note_other_seed(transaction: Transaction, run_id: str, why: str) -> None:
     transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
 
 
+def note_result(transaction: Transaction, run_id: str, version: int) -> None:
+    task_code = _lock_task_code(transaction, run_id) | {"ends_with": version}
+    transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+
+
 def task_fields(task_code: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the fields of a `RunView` that come from the run's column `task_code`."""
     recorded = task_code or _NOTHING_RECORDED
@@ -198,6 +203,7 @@ def task_fields(task_code: Mapping[str, Any] | None) -> dict[str, Any]:
         "site_columns": recorded.get("site_columns", {}),
         "model_is_random": recorded.get("model_is_random", False),
         "why_model_replaced": recorded.get("why_model_replaced", ""),
+        "ends_with": recorded.get("ends_with"),
         "model_is_from_code": recorded.get("model_is_from_code", False),
         **argument_fields(recorded),
     }

@@ -103,7 +103,10 @@ def join(trainer: T) -> T:
     elif libraries & {"lightning", "pytorch_lightning"}:
         from .inside.lightning import join_trainer
     else:
-        raise TypeError(f"murmur.join takes a Trainer of Lightning or Hugging Face, not a {type(trainer).__name__}")
+        raise TypeError(
+            f"murmur.join takes a Trainer of Lightning or Hugging Face, not a {type(trainer).__name__}. Instead of "
+            "the fit() of sentence-transformers, use its SentenceTransformerTrainer"
+        )
     join_trainer(cast("Any", trainer), script_host)
     return trainer
 

@@ -47,7 +47,7 @@ def find_version(registry: Registry, wanted: str) -> VersionView:
     run_versions = run_versions or _versions_of_model(registry, name, number)
     if run_versions and not number:
         run = registry.run(run_versions[0].run, rounds=1).run
-        number = str(run.result_version) if run.recipe.stop.keep_best else ""
+        number = str(run.result_version) if run.ends_with else ""
     for version in run_versions:
         if not number or str(version.n) == number:
             return version

@@ -68,7 +68,8 @@ def _with_timetable(recipe: Recipe, choices: Choices, profile: TaskProfile, site
 
 
 def _gains_from_more_rounds(recipe: Recipe, sites: int) -> bool:
-    counts_rounds = recipe.stop.patience or recipe.train.lr_decay != 1 or recipe.train.steps
+    has_own_patience = recipe.stop.patience and recipe.stop.of_script is None
+    counts_rounds = has_own_patience or recipe.train.lr_decay != 1 or recipe.train.steps
     has_one_site = sites == recipe.cohort.min == 1  # it has no drift, and would only repeat its data
     return recipe.rounds > 0 and not counts_rounds and not has_one_site
 

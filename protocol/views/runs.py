@@ -8,6 +8,8 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any, Literal
 
+from pydantic import Field
+
 from ..reasons import Reason, Why, read
 from ..recipes.inputs import InputKind
 from ..recipes.provenance import Provenance
@@ -154,6 +156,7 @@ class RunView(Explained):
         model_is_random: Whether the first model is known to be drawn from the recipe's seed.
         model_is_from_code: Whether the starter's code has built it, without weights that the user has given.
         why_model_replaced: Why the run has another first model or seed than the user asked for; empty if it has not.
+        ends_with: The best trained version, once a run with `stop.keep_best` has given it to its scripts.
         without_offer: The sites that the newest round could not ask to run its offered code or its arguments, each with
             the reason.
         arguments: The numbers and choices with which all sites have run the script; None if they don't show one.
@@ -192,6 +195,7 @@ class RunView(Explained):
     model_is_random: bool = False
     model_is_from_code: bool = False
     why_model_replaced: str = ""
+    ends_with: int | None = Field(default=None, exclude_if=lambda version: version is None)
     without_offer: dict[str, str] = {}
     arguments: dict[str, int | float | str | None] = {}
     other_arguments: dict[str, dict[str, int | float | str | None]] = {}
@@ -236,8 +240,7 @@ class RunView(Explained):
     @property
     def result_version(self) -> int:
         """The number of the run's model: the newest, or the best if the run has finished with that."""
-        best = self.best.get(self.recipe.stop_metric)
-        return best.version if best and self.recipe.stop.keep_best and self.state == "finished" else self.version
+        return self.ends_with if self.ends_with and self.state == "finished" else self.version
 
     def trained_best(self, metric: str) -> Best | None:
         """Return a metric's best value, unless it is that of version 0.

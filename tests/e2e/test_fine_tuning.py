@@ -40,7 +40,7 @@ hf.set_seed(0)
 model = hf.AutoModelForSequenceClassification.from_pretrained(base, id2label=dict(enumerate(classes)))
 model.distilbert.embeddings.requires_grad_(False)
 settings = hf.TrainingArguments(
-    folder + "/out", num_train_epochs=12, learning_rate=0.02, report_to=[], eval_strategy="epoch",
+    folder + "/out", num_train_epochs=6, learning_rate=0.02, report_to=[], eval_strategy="epoch",
     save_strategy="epoch", load_best_model_at_end=True,
 )
 # The validation has other labels, so its loss soon rises.
@@ -108,10 +108,11 @@ def test_the_best_version_ends_each_script_and_loads_in_a_pipeline(federation: F
     assert "different classes in config.id2label" in federation.train().out
 
     classes.write_text("hot wet loud")
-    done = federation.train()
+    done = federation.train("--set", "strategy.name=auto")
     run = federation.client.runs()[0]
     assert done.code == 0 and run.why.code is Why.NO_BETTER_ROUND, done.out
-    assert run.result_version == run.best["loss"].version < run.version < 12
+    assert 0 < run.result_version < run.version < run.rounds
+    assert run.recipe.stop.patience == 2 * run.recipe.rounds_per_epoch > 2
     assert "warning" not in done.err + done.out
     assert "downloading the whole model" not in (federation.folder / f"{NAMES[0]}.log").read_text()
 
@@ -135,7 +136,7 @@ def test_the_best_version_ends_each_script_and_loads_in_a_pipeline(federation: F
 
 @pytest.mark.release
 def test_more_rounds_follow_a_run_that_has_ended_with_its_best_version(federation: Federation):
-    federation.install(TRAINER.replace("epochs=12", "epochs=2"))
+    federation.install(TRAINER.replace("epochs=6", "epochs=2"))
     assert federation.train().code == 0
     federation.client.resume_run(run_id := federation.client.runs()[0].id, rounds=3)
     done = federation.murmur("run", "watch", run_id)

@@ -38,14 +38,22 @@ class FrozenBase:
                 )
 
     def _has_moved(self, name: str, tensor: Tensor) -> bool:
-        if not tensor.is_floating_point() or not tensor.numel() or _is_quantized(tensor):
+        if not tensor.numel() or hasattr(tensor, "SCB"):  # 8-bit layers convert their weights in their first step
             return False
         stride = max(1, tensor.numel() // SAMPLED_VALUES) | 1
         sample = tensor.detach().reshape(-1)[::stride].to("cpu", torch.float64, copy=True)
         earlier = self._samples.get(name, sample)
         self._samples[name] = sample
-        tolerance = ROUNDING_STEPS * torch.finfo(tensor.dtype).eps * earlier.abs().max()
+        step = torch.finfo(tensor.dtype).eps if tensor.is_floating_point() else 0.0
+        tolerance = ROUNDING_STEPS * step * earlier.abs().max()
         return bool(((sample - earlier).abs() > tolerance).any())
+
+
+def keep_packing(model: nn.Module) -> None:
+    """Keep bitsandbytes from repacking 4-bit weights in an evaluation on a CPU. `state_dict` would then ruin them."""
+    for layer in model.modules():
+        if "support_avx512bf16_for_cpu" in vars(layer):
+            vars(layer)["support_avx512bf16_for_cpu"] = False
 
 
 def frozen_parameters(model: nn.Module, tensors: Mapping[str, Tensor]) -> list[list[str]]:

@@ -26,7 +26,7 @@ from .trainer_schedule import KeptSteps, TrainerSchedule
 if TYPE_CHECKING:
     from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-TIMINGS = ("_runtime", "_per_second", "_time")  # endings of results that are not metrics of the model
+TIMINGS = ("_runtime", "_per_second", "_time", "_num_tokens")  # endings of results that are no metrics
 OWN_SCHEDULE = "let the Trainer create it, or take its steps from trainer.get_train_dataloader() after murmur.join"
 STARTED_AGAIN = (
     "auto_find_batch_size has started the training again, which a round can't follow: remove it, and set a "

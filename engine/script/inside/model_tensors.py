@@ -19,7 +19,7 @@ from ...compute.raw_bytes import have_same_bytes
 from ...model.files import roles_of
 from ...model.tensor_roles import TensorRoles, is_extra
 from ..weights import Part, weights_from
-from .frozen_base import FrozenBase, frozen_parameters
+from .frozen_base import FrozenBase, frozen_parameters, keep_packing
 from .modes import Modes
 
 COMPILED = "_orig_mod."  # what torch.compile's wrapper adds to names
@@ -52,6 +52,7 @@ class ModelTensors:
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self.modes = Modes(model)
+        keep_packing(model)
         tensors = self.all()
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         self.frozen = {name for name, tensor in tensors.items() if _is_parameter(tensor) and not tensor.requires_grad}

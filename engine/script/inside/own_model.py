@@ -46,6 +46,7 @@ class OwnModel:
         self._findings = findings
         self._patches = stack
         self._layer_ids = set[int]()
+        self._is_trainer = False
         self._parameters: list[nn.Parameter] = []
         self._is_paused = False
         self._training_when_shared = 0
@@ -58,6 +59,7 @@ class OwnModel:
         """Begin at the script's loop."""
         self._layer_ids = {*map(id, model.modules())}
         self._parameters = [*model.parameters()]
+        self._is_trainer = is_trainer
         self._patches.enter_context(Patch.STATE_DICT.replaced_by(self._copy))
         self._patches.enter_context(Patch.COPY.replaced_by(self._copy))
         self._patches.enter_context(Patch.LOAD.replaced_by(self._load))
@@ -163,6 +165,8 @@ class OwnModel:
         place = next(map(place_of, script_frames()), "the script")
         problem = f"{place} {action} weights that may be one site's own, from the middle of a round"
         remedy = "save only after an epoch's training, with train.epochs = 1, or use the run's model"
+        if self._is_trainer:
+            remedy = 'save only when an epoch ends, as with save_strategy="epoch", or use the run\'s model'
         self._findings.add(yellow("model", problem, remedy))
 
 

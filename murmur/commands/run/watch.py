@@ -91,8 +91,7 @@ def watch(
             out.print(plain(cause), soft_wrap=True)
         latest_metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(detail.run.latest.items()))
         if (result := detail.run.result_version) != detail.run.version:
-            metric = detail.run.recipe.stop_metric
-            latest_metrics = f"its model is version {result}, with {metric} {detail.run.best[metric].value:.4g}"
+            latest_metrics = f"its model is version {result}"
         out.print(f"{plain(describe_state(detail.run))}  {latest_metrics}".rstrip(), soft_wrap=True)
         if suggestion := instead_of_waiting(detail, data):
             out.print(plain(suggestion), soft_wrap=True)

@@ -137,6 +137,11 @@ def test_a_base_stays_in_the_scripts_process_until_a_caller_wants_it(tmp_path: P
     script.close()
 
 
+def test_an_evaluation_does_not_repack_a_quantized_base(tmp_path: Path):
+    quantized = BACKBONE + "model[0].support_avx512bf16_for_cpu = True\n"
+    assert train(tmp_path, script_with(quantized, after="assert not model[0].support_avx512bf16_for_cpu")).rounds
+
+
 def test_a_large_frozen_part_is_sent_if_the_script_unfreezes_it(tmp_path: Path):
     history = train(tmp_path, script_with(BACKBONE, before="model.requires_grad_(True) if epoch else None"))
     assert read_layout(history.model).frozen == {"0.weight", "0.bias"} < {*history.state_dict()}
