@@ -36,7 +36,7 @@ rows = [{"input_ids": row, "labels": row} for row in tokens]
 hf.set_seed(0)
 model = get_peft_model(hf.AutoModelForCausalLM.from_pretrained(base), LoraConfig(task_type="CAUSAL_LM"))
 settings = hf.TrainingArguments(
-    base + ".out", num_train_epochs=1, per_device_train_batch_size=4, save_strategy="no", report_to=[]
+    base + ".out", num_train_epochs=2, per_device_train_batch_size=4, save_strategy="no", report_to=[]
 )
 murmur.join(hf.Trainer(model, settings, train_dataset=rows)).train()
 """
@@ -101,7 +101,7 @@ def federated(folder: Path, script: Path, base: Path, examples: int) -> Usage:
                     agents.append(subprocess.Popen(command, stdout=log, stderr=log, env=ONE_THREAD))
 
             recipe = folder / "recipe.toml"
-            recipe.write_text('name = "lora"\ntask = "lora"\nstrategy.name = "auto"')
+            recipe.write_text('name = "lora"\ntask = "lora"\nrounds = 2\nstrategy.name = "auto"')
             start = [sys.executable, "-m", "murmur", "run", "start", str(recipe), "--watch"]
             with Usage(agents[0].pid) as usage:
                 subprocess.run([*start, "--data", str(coordinator.data)], check=True, stdout=sys.stderr)
@@ -113,7 +113,7 @@ def federated(folder: Path, script: Path, base: Path, examples: int) -> Usage:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--layers", type=int, nargs="+", default=[4, 16])
-    parser.add_argument("--examples", type=int, default=240)
+    parser.add_argument("--examples", type=int, default=120)
     options = parser.parse_args()
 
     for layers in options.layers:

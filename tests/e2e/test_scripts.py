@@ -48,7 +48,7 @@ def final_model(sites: Sites) -> dict:
 def test_a_site_creates_the_first_model_and_a_killed_agent_continues(tmp_path: Path):
     files = data_files(tmp_path)
     clients = {name: Script(write(tmp_path), data=file) for name, file in zip(NAMES, files, strict=True)}
-    expected = simulate(clients, strategy={"name": "auto"}, rounds=4).state_dict()
+    expected = simulate(clients, strategy={"name": "auto"}, rounds=4, secure="ideal").state_dict()
     script = write(tmp_path, "import time\n" + TRAIN.replace("\n        anchors = ", WAIT))
 
     with begun(tmp_path, RECIPE + 'strategy = {name = "auto"}') as sites:
@@ -66,7 +66,7 @@ def test_a_site_creates_the_first_model_and_a_killed_agent_continues(tmp_path: P
 @needs_bubblewrap
 def test_an_offered_script_gets_the_sites_data_as_an_argument(tmp_path: Path):
     files = data_files(tmp_path)
-    script = write(tmp_path)
+    script = write(tmp_path, TRAIN.replace("shuffle=True, ", ""))  # masks change a random order
     expected = plain_fedavg(script, [["--data", str(file), "--mu", "0.5"] for file in files])
 
     with begun(tmp_path, RECIPE + 'strategy = {name = "fedprox", mu = 0.5}') as sites:
