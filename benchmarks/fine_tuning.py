@@ -12,6 +12,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -99,9 +100,11 @@ def federated(folder: Path, script: Path, base: Path, examples: int) -> Usage:
                 with home.with_suffix(".log").open("wb") as log:
                     command = [sys.executable, "-m", "murmur", "client", "join", "--dir", str(home)]
                     agents.append(subprocess.Popen(command, stdout=log, stderr=log, env=ONE_THREAD))
+            while not all(client.info.get("tasks") for client in admin.clients()):  # they say that it is a script
+                time.sleep(0.2)
 
             recipe = folder / "recipe.toml"
-            recipe.write_text('name = "lora"\ntask = "lora"\nrounds = 2\nstrategy.name = "auto"')
+            recipe.write_text('name = "lora"\ntask = "lora"\nstrategy.name = "auto"')
             start = [sys.executable, "-m", "murmur", "run", "start", str(recipe), "--watch"]
             with Usage(agents[0].pid) as usage:
                 subprocess.run([*start, "--data", str(coordinator.data)], check=True, stdout=sys.stderr)
@@ -130,7 +133,8 @@ def main() -> None:
         print(
             f"base of {base_bytes / 1e6:.0f} MB: CPU {site.cpu_s:.0f} s against {alone.cpu_s:.0f} s, "
             f"or {site.cpu_s / alone.cpu_s:.2f} times; memory {site.peak_bytes / 1e6:.0f} MB against "
-            f"{alone.peak_bytes / 1e6:.0f} MB"
+            f"{alone.peak_bytes / 1e6:.0f} MB",
+            flush=True,
         )
 
 
