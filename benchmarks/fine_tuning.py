@@ -100,7 +100,7 @@ def federated(folder: Path, script: Path, base: Path, examples: int) -> Usage:
                 with home.with_suffix(".log").open("wb") as log:
                     command = [sys.executable, "-m", "murmur", "client", "join", "--dir", str(home)]
                     agents.append(subprocess.Popen(command, stdout=log, stderr=log, env=ONE_THREAD))
-            while not all(client.info.get("tasks") for client in admin.clients()):  # they say that it is a script
+            while not all(client.info.get("code") for client in admin.clients()):  # they say that it is a script
                 time.sleep(0.2)
 
             recipe = folder / "recipe.toml"
