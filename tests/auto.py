@@ -68,6 +68,8 @@ def plain_auto(
         gradients.zero_()
         for site, weight in enumerate(weights):
             steps = round(passes[site] * SIZES[site] / 4)
+            if state := optimizers[site].state.get(weight):
+                state["exp_avg_sq"].clamp_(min=20 * offsets[site] ** 2 * (1 - 0.999 ** state["step"]))
             for _ in range(steps):
                 weight.grad = None
                 (weight[0] * (site + 1) + weight[1] - (3 - 2 * site)).square().backward()

@@ -6,6 +6,7 @@ import gzip
 import json
 import re
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -18,11 +19,15 @@ from torch.nn import functional
 
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 LEAST_ROWS = 10  # of a site with skewed labels
+PIXEL_MEAN = 0.4
+PIXEL_DEVIATION = 0.3
+# The gamma, contrast and brightness of four imitated scanners.
+SCANNERS = torch.tensor([[0.63, 1.08, -0.03], [0.85, 0.75, 0.1], [1.17, 1.25, -0.1], [1.6, 0.92, 0.03]])
 
 
 @dataclass(frozen=True)
 class Data:
-    """Inputs and targets. `groups` has each row's natural site, if there are any."""
+    """Inputs and targets. `groups` has each row's natural or imitated site, if there are any."""
 
     x: Tensor
     y: Tensor
@@ -35,7 +40,7 @@ def divide(data: Data, division: str, seed: int) -> list[Any]:
     rows = np.flatnonzero(~data.is_test)
     generator = np.random.default_rng(seed)
     kind, _, count = division.partition("-")
-    if kind == "natural":
+    if kind in ("natural", "imitated"):
         site_of_row = data.groups[rows]
     elif kind == "random":
         site_of_row = generator.permutation(len(rows)) % int(count)
@@ -65,6 +70,37 @@ def mislabelled_clothes(folder: Path) -> Data:
     is_replaced = torch.tensor(_random_mask(len(data.y), 0.2) & ~data.is_test)
     random_labels = torch.randint(10, data.y.shape, generator=torch.Generator().manual_seed(0))
     return replace(data, y=torch.where(is_replaced, random_labels, data.y))
+
+
+def with_scanners(read: Callable[[Path], Data], folder: Path, skew: float = 0.0) -> Data:
+    """Images from four sites with different scanners. With `skew`, each class is divided by Dirichlet(skew)."""
+    data = read(folder)
+    generator = np.random.default_rng(0)
+    site = np.arange(len(data.y)) % len(SCANNERS)
+    for label in data.y.unique() if skew else ():
+        has_label = (data.y == label).numpy()
+        shares = generator.dirichlet([skew] * len(SCANNERS))
+        site[has_label] = generator.choice(len(SCANNERS), has_label.sum(), p=shares)
+
+    pixels = (data.x * PIXEL_DEVIATION + PIXEL_MEAN).clamp(0, 1)
+    gamma, contrast, brightness = SCANNERS[site].T[..., None, None, None]
+    scanned = (pixels**gamma - 0.5) * contrast + 0.5 + brightness
+    return replace(data, x=(scanned - PIXEL_MEAN) / PIXEL_DEVIATION, groups=site)
+
+
+def clothes_by_class(folder: Path) -> Data:
+    """Each of five sites has two of the ten classes."""
+    data = clothes(folder, rows=8000)
+    return replace(data, groups=data.y.numpy() // 2)
+
+
+def shifted_digits(folder: Path) -> Data:
+    """All pixels of a site are shifted, by up to 1.2 standard deviations."""
+    arrays = np.load(folder / "digits/digits_14.npz")
+    labels = torch.tensor(arrays["labels"]).long()
+    site = torch.arange(len(labels)) % 4
+    images = (torch.tensor(arrays["images"]) / 255 - PIXEL_MEAN) / PIXEL_DEVIATION
+    return Data(images + 0.8 * (site - 1.5).view(-1, 1, 1), labels, np.arange(len(labels)) >= 8000, site.numpy())
 
 
 def plays(folder: Path) -> Data:
@@ -135,7 +171,21 @@ def glyphs(folder: Path) -> Data:
 
 
 def hippocampus(folder: Path) -> Data:
-    """MRI volumes and their masks, at about half of their resolution."""
+    """MRI volumes and their masks. Each volume is normalized by itself."""
+    data = _volumes(folder)
+    return replace(data, x=functional.instance_norm(data.x))
+
+
+def hippocampus_intensities(folder: Path) -> Data:
+    """The logarithms of the volumes' own intensities. Their means are near 60, 500 or 200,000, which gives 3 sites."""
+    data = _volumes(folder)
+    site = np.digitize(data.x.flatten(1).mean(1), [200, 10_000])
+    logarithms = data.x.log1p()
+    return replace(data, x=(logarithms - logarithms.mean()) / logarithms.std(), groups=site)
+
+
+def _volumes(folder: Path) -> Data:
+    """Read the hippocampus volumes at about half of their resolution."""
     from nibabel.nifti1 import load
 
     def read(kind: str, mode: str) -> Tensor:
@@ -143,7 +193,7 @@ def hippocampus(folder: Path) -> Data:
         volumes = (torch.tensor(load(file).get_fdata()).float()[None, None] for file in files)
         return torch.cat([functional.interpolate(volume, (16, 24, 16), mode=mode) for volume in volumes])
 
-    scans = functional.instance_norm(read("images", "area"))
+    scans = read("images", "area")
     return Data(scans, read("labels", "nearest-exact")[:, 0].long(), np.arange(len(scans)) >= 90)
 
 
@@ -167,4 +217,4 @@ def _random_mask(rows: int, share: float) -> Any:
 
 
 def _half_size(images: Any) -> Tensor:
-    return (functional.avg_pool2d(torch.tensor(images)[:, None] / 255, 2) - 0.4) / 0.3
+    return (functional.avg_pool2d(torch.tensor(images)[:, None] / 255, 2) - PIXEL_MEAN) / PIXEL_DEVIATION

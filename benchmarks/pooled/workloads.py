@@ -15,6 +15,8 @@ from torch.optim import SGD, Adam, AdamW
 
 from . import data
 
+RESNET = "microsoft/resnet-18"
+
 
 def accuracy(output: Tensor, target: Tensor) -> Tensor:
     return (output.argmax(1) == target).float().mean()
@@ -68,9 +70,13 @@ def bag_of_words() -> nn.Module:
     return nn.Sequential(nn.EmbeddingBag(1000, 16), nn.Linear(16, 16))
 
 
-def segmenter() -> nn.Module:
-    down = (nn.Conv3d(1, 16, 4, 2, 1), nn.GroupNorm(4, 16), nn.ReLU())
-    middle = (nn.Conv3d(16, 16, 3, 1, 2, 2), nn.GroupNorm(4, 16), nn.ReLU())
+def dense_with_norm() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(196, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 10))
+
+
+def segmenter(norm: Callable[[int], nn.Module]) -> nn.Module:
+    down = (nn.Conv3d(1, 16, 4, 2, 1), norm(16), nn.ReLU())
+    middle = (nn.Conv3d(16, 16, 3, 1, 2, 2), norm(16), nn.ReLU())
     return nn.Sequential(*down, *middle, nn.ConvTranspose3d(16, 3, 2, 2))
 
 
@@ -99,6 +105,21 @@ class LastLayer(nn.Module):
         return self.head(self.layer(states).mean(1))
 
 
+class ResNet(nn.Module):
+    """A pretrained ResNet-18 with a new head. It gets the images at twice their size."""
+
+    def __init__(self) -> None:
+        from transformers import AutoModel
+
+        super().__init__()
+        self.head = nn.Linear(512, 10)
+        self.body = AutoModel.from_pretrained(RESNET).train()
+
+    def forward(self, images: Tensor) -> Tensor:
+        enlarged = nn.functional.interpolate(images, scale_factor=2).expand(-1, 3, -1, -1)
+        return self.head(self.body(enlarged).pooler_output.flatten(1))
+
+
 def sgd(lr: float) -> Callable[[Any], SGD]:
     return partial(SGD, lr=lr, momentum=0.9, weight_decay=5e-4)
 
@@ -121,6 +142,19 @@ WORKLOADS = {
     ),
     "heart": Workload(data.heart, partial(dense, 10, 2), sgd(0.01), 30, ("natural",), batch_size=32),
     "words": Workload(data.answers, bag_of_words, _FAST_ADAM, 8, ("natural",), batch_size=32),
+    "scanners": Workload(
+        partial(data.with_scanners, data.clothes), partial(cnn, 10), partial(AdamW, lr=2e-3), 8, ("imitated",)
+    ),
+    "scanners-and-skew": Workload(
+        partial(data.with_scanners, data.clothes, skew=0.5),
+        partial(cnn, 10),
+        sgd(0.05),
+        8,
+        ("imitated",),
+        schedule="cosine",
+    ),
+    "two-classes-each": Workload(data.clothes_by_class, dense_with_norm, AdamW, 4, ("imitated",), batch_size=50),
+    "large-offsets": Workload(data.shifted_digits, _DENSE, partial(AdamW, lr=3e-3), 3, ("imitated",), batch_size=50),
     "letters": Workload(data.plays, Letters, _FAST_ADAM, 8, ("natural",), schedule="linear", is_unseen=True),
     "x-rays": Workload(data.xrays, partial(cnn, 2), Adam, 10, ("0.5-4",), is_unseen=True),
     "glyphs": Workload(data.glyphs, partial(cnn, 242, nn.Identity), sgd(0.01), 12, ("natural",), is_unseen=True),
@@ -141,10 +175,33 @@ WORKLOADS = {
     ),
     "hippocampus": Workload(
         data.hippocampus,
-        segmenter,
+        partial(segmenter, partial(nn.GroupNorm, 4)),
         _FAST_ADAM,
         16,
         ("random-3",),
+        batch_size=2,
+        schedule="cosine",
+        score=dice,
+        is_unseen=True,
+    ),
+    "x-ray-scanners": Workload(
+        partial(data.with_scanners, data.xrays), partial(cnn, 2), Adam, 10, ("imitated",), is_unseen=True
+    ),
+    "resnet-scanners": Workload(
+        partial(data.with_scanners, partial(data.clothes, rows=1600)),
+        ResNet,
+        AdamW,
+        2,
+        ("imitated",),
+        schedule="linear",
+        is_unseen=True,
+    ),
+    "hippocampus-intensities": Workload(
+        data.hippocampus_intensities,
+        partial(segmenter, nn.BatchNorm3d),
+        _FAST_ADAM,
+        16,
+        ("natural",),
         batch_size=2,
         schedule="cosine",
         score=dice,

@@ -15,7 +15,7 @@ from typing import Any, Literal
 from murmur.engine.task.job import Result
 from murmur.protocol.availability import Decision
 from murmur.protocol.errors import NotFound
-from murmur.protocol.messages import OF_TRAINING, Assignment
+from murmur.protocol.messages import OF_TRAINING, SIGNALS, Assignment
 from murmur.protocol.preparation import prepared_run
 from murmur.protocol.reasons import Why
 from murmur.protocol.run_kinds import RunKind
@@ -216,9 +216,8 @@ class Record:
 
     def add_measurement(self, assignment: Assignment, result: Result) -> None:
         """Store how the version that an assignment started from did on this site's test data, if it was measured."""
-        means = {
-            name: total / count for name, (total, count) in result.metrics.items() if count and name not in OF_TRAINING
-        }
+        measured = {name: pair for name, pair in result.metrics.items() if name not in (*OF_TRAINING, *SIGNALS)}
+        means = {name: total / count for name, (total, count) in measured.items() if count}
         if result.scores:  # of an evaluation, already as JSON
             figures = result.scores
         elif means:

@@ -28,6 +28,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from murmur.protocol.controls import (
     CONTROL,
@@ -49,6 +50,7 @@ from ..task.job import Job
 from ..task.local_state import CORRECTED_ROUND
 from .optimizer_kinds import distance_of_sgd, is_normalizing
 from .rule import Group, LocalOutcome, LocalRule, add_offset
+from .second_moments import raise_second_moment
 from .spikes import SpikeLimit
 
 # Below 1, whatever keeps the offsets from cancelling fades: a site that has left, a lost state, or rounding.
@@ -99,6 +101,15 @@ class Correction(LocalRule):
         devices = {name: parameter.device for parameter, name in self._names.items()}
         self._spikes = SpikeLimit(devices, self._stored)
         self.state = self._sums | counters | self._spikes.largest
+
+    @torch.no_grad()
+    def adjust_state(self, optimizer: Optimizer) -> None:
+        """Before each parameter's first step, raise Adam's second moments to the size of the offsets."""
+        for group in optimizer.param_groups:
+            for parameter in group["params"] if "betas" in group else ():
+                name = self._names.get(parameter)
+                if name in self._offsets and not self._steps[self._places[name]]:
+                    raise_second_moment(optimizer.state.get(parameter, {}), group, self._offsets[name])
 
     @torch.no_grad()
     def after_clipping(self, groups: Sequence[Group], loss_scale: Tensor | None = None) -> None:

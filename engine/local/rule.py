@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from ..compute.micro_batch import MicroBatch
 from ..task.check_result import CheckResult
@@ -59,6 +60,9 @@ class LocalRule:
 
     def after_clipping(self, groups: Sequence[Group], loss_scale: Tensor | None = None) -> None:
         """Change the gradients of the optimizer's groups."""
+
+    def adjust_state(self, optimizer: Optimizer) -> None:
+        """Change the optimizer's own state. Each step calls it first."""
 
     def loss_term(self, parameters: Sequence[nn.Parameter]) -> Tensor | float:
         """Return the term of the loss whose gradient the rule adds. Only the line search of L-BFGS needs it."""

@@ -15,6 +15,7 @@ import torch
 from murmur.aggregation.algorithm.files import DTYPE_NAMES, TORCH_DTYPES
 from murmur.protocol.arguments import Value
 from murmur.protocol.errors import MurmurError, OperatorError, from_problem
+from murmur.protocol.metrics import Totals
 from murmur.protocol.recipes.pace import Pace
 
 from ..compute.devices import CPU
@@ -127,7 +128,7 @@ class Trained(NamedTuple):
         effective_steps: As in `LocalOutcome`.
         unsent: The buffers that its update lacks. The engine checks that they have not changed.
         rows: As `Result.round_rows`.
-        has_zero_rate: Whether it has taken steps, and all at the learning rate 0.
+        signals: Those of `SIGNALS` that it has.
     """
 
     steps: int
@@ -137,7 +138,7 @@ class Trained(NamedTuple):
     effective_steps: float
     unsent: dict[str, torch.Tensor]
     rows: int
-    has_zero_rate: bool
+    signals: Totals
 
 
 def pace_fields(pace: Pace | None) -> tuple[Any, ...] | None:

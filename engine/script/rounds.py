@@ -213,7 +213,7 @@ class Rounds:
             context.model.get_buffer(name).copy_(values)
         context.controls = LocalOutcome(effective_steps=trained.effective_steps)
         context.round_rows = trained.rows
-        context.has_zero_rate = trained.has_zero_rate
+        context.signals = trained.signals
         reporter.steps = max(1, trained.steps)
         context.report(trained.steps, trained.mean_loss, examples=round(trained.losses / trained.passes))
 

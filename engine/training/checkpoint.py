@@ -67,12 +67,14 @@ class Tally:
         step: The number of completed batches.
         loss_count: The denominator of `loss_sum`, usually a number of examples.
         metrics: The incoming model's metrics over all ranks, measured once before the first step.
+        first_loss: The first step's loss and its denominator. Checkpoints lack it.
     """
 
     loss_sum: Tensor
     step: int = 0
     loss_count: float = 0.0
     metrics: dict[str, tuple[float, float]] = field(default_factory=dict)
+    first_loss: tuple[Tensor | float, float] = (0.0, 0.0)
 
 
 @dataclass(frozen=True, slots=True)

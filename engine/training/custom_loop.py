@@ -19,7 +19,7 @@ import torch
 from torch import nn
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.messages import TRAIN_LOSS, ZERO_RATE
+from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import VALIDATION, Totals, on_validation
 from murmur.protocol.recipes.training import Train
 
@@ -73,7 +73,7 @@ class TrainContext:
         mu: The strength of FedProx's proximal term, which only a script's loop gets.
         controls: What the run's method has left after a script's training.
         round_rows: As in `Result`, after a script's training.
-        has_zero_rate: Whether all of a script's steps have had the learning rate 0.
+        signals: Those of `SIGNALS` that a script has.
     """
 
     model: nn.Module
@@ -96,7 +96,7 @@ class TrainContext:
     job: Job | None = field(default=None, repr=False)
     controls: LocalOutcome | None = field(default=None, repr=False)
     round_rows: int = field(default=0, repr=False)
-    has_zero_rate: bool = field(default=False, repr=False)
+    signals: Totals = field(default_factory=dict[str, tuple[float, float]], repr=False)
 
     @property
     def lr(self) -> float:
@@ -204,8 +204,7 @@ def run_custom_loop(
     loss_sum, loss_count = ranks.sum([reporter.loss_sum, reporter.examples])
     if loss_count:
         totals = {**totals, TRAIN_LOSS: (loss_sum, loss_count)}
-    if context.has_zero_rate:
-        totals = {**totals, ZERO_RATE: (1.0, 1.0)}
+    totals = {**totals, **context.signals}
 
     if isinstance(session.model, ScriptModel):  # the script's own process has written the outputs
         session.model.check_unsent(job)

@@ -33,9 +33,11 @@ from ..data.batches import PoissonSchedule, Schedule
 from ..data.omitted import read_omitted
 from ..data.sources import example_count
 from ..local.choose import has_common_steps
+from ..local.drift import drift_totals
 from ..local.outputs import write_outputs
 from ..local.passes import count_batches_once, pace_of
 from ..local.rule import LocalOutcome
+from ..local.shared_statistics import widen_variances
 from ..model.tensor_roles import shared_kinds
 from ..parallel.mesh import Mesh
 from ..session import Session
@@ -302,9 +304,11 @@ def _train(attempt: _Attempt, checkpoints: Checkpoints) -> Result:
 
     session.mesh.average(session.model.statistics)
     count_batches_once(session.module.named_buffers(), job, schedule.passes)
+    widen_variances(dict(session.module.named_buffers()), job)
     write_outputs(session, job, trained.outcome)
     session.rebalance()
     loss_sum, loss_count = trained.loss
+    signals = drift_totals(job, trained.first_loss, loss_sum / (loss_count or 1))
     if schedule.passes != 1 and loss_count:  # the counts of partial passes would show the sites' sizes
         loss_sum *= job.train.epochs * examples / loss_count
         loss_count = job.train.epochs * examples
@@ -312,7 +316,7 @@ def _train(attempt: _Attempt, checkpoints: Checkpoints) -> Result:
         update=job.update,
         examples=examples,
         steps=trained.steps,
-        metrics={**metrics, TRAIN_LOSS: (loss_sum, loss_count)},
+        metrics={**metrics, **signals, TRAIN_LOSS: (loss_sum, loss_count)},
         seconds=attempt.seconds,
         effective_steps=trained.outcome.effective_steps,
         round_rows=trained.steps * job.train.batch_size,

@@ -133,6 +133,7 @@ class Stepper:
         self._clear_gradients()
 
     def _change_gradients(self) -> None:
+        self.local.adjust_state(self.optimizer)
         self.local.before_clipping(self.parameters)
         if self.clip_norm:
             if self._parts:

@@ -29,6 +29,7 @@ from ..data.sources import Sets, Stream, example_count
 from ..data.stream_reader import STREAM, Bookmark
 from ..local.choose import rule_for
 from ..local.rule import LocalOutcome, LocalRule
+from ..local.shared_statistics import layers_to_freeze
 from ..model.compression import Shaping
 from ..model.local_state import read_local_state
 from ..parallel import whole_batch
@@ -58,12 +59,14 @@ class Trained:
     Attributes:
         steps: The number of optimizer steps.
         loss: The training loss summed over all steps and ranks, and its denominator.
+        first_loss: The mean loss of the first step; 0 if the training has resumed after it.
         outcome: The results of the local algorithm, and the state that the site keeps.
         bookmark: Where the next training continues, if the data is a stream. The outcome's state has it, too.
     """
 
     steps: int
     loss: tuple[float, float]
+    first_loss: float = 0.0
     outcome: LocalOutcome
     bookmark: Bookmark | None = None
 
@@ -148,6 +151,8 @@ def train_model(
     wrapped = session.prepare_training(dataset, job, wrap=rank_exchange.uses_ddp and private is None)
     wrapped.train()
     model.train()
+    for layer in layers_to_freeze(session.module, dict(session.module.named_buffers()), job):
+        layer.training = False
     teacher = Teacher(session, job.train.distill) if job.train.distill.weight else None
 
     local = local or rule_for(job, model.shared, has_local_parts=bool(model.local))
@@ -228,6 +233,8 @@ def train_model(
             step_loss = torch.zeros_like(step_loss)
             reported_count = 0
 
+        if tally.step == 0:
+            tally.first_loss = (step_loss * mesh.reports_totals, reported_count)
         tally.step += 1
         rank_exchange.weights(tally.step)  # exchanges weights, for local SGD and gossip
         tally.loss_sum += step_loss * mesh.reports_totals
@@ -271,6 +278,7 @@ def _finish_training(
 ) -> Trained:
     """Sum the loss over the ranks, and collect the state that the site keeps for its next round."""
     loss_sum, loss_count = ranks.sum([float(tally.loss_sum), tally.loss_count])
+    first_sum, first_count = ranks.sum([*map(float, tally.first_loss)])
     if tally.step and not stepper.steps_taken:
         log.info("no training step was taken: fp16 overflowed in each", extra={"steps": tally.step})
 
@@ -279,7 +287,13 @@ def _finish_training(
     stream_state = bookmark.to_tensors(STREAM) if bookmark is not None else {}
     local_state = {**outcome.local_state, **stepper.scale(), **optimizer_state, **stream_state}
     outcome = replace(outcome, local_state=local_state)
-    return Trained(steps=stepper.steps_taken, loss=(loss_sum, loss_count), outcome=outcome, bookmark=bookmark)
+    return Trained(
+        steps=stepper.steps_taken,
+        loss=(loss_sum, loss_count),
+        first_loss=first_sum / (first_count or 1),
+        outcome=outcome,
+        bookmark=bookmark,
+    )
 
 
 class RankTrainingStep(TrainingStep):

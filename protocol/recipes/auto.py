@@ -2,7 +2,8 @@
 
 With FedAvg, each of K sites takes a K-th of the steps that pooled training takes, and drifts towards its own data.
 With `auto`, a site repeats its data (`pace.py`), and corrects each gradient (`engine.local.correction`). The correction
-is from the round before, so a short training needs several rounds in an epoch.
+is from the round before, so a short training needs several rounds in an epoch. In the second half of the rounds,
+BatchNorm has the shared statistics (`engine.local.shared_statistics`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,10 @@ from .timetable import FEWEST_ROUNDS, Timetable
 WANTED_ROUNDS = 16
 _WHOLE_PASS_ROUNDS = 4  # up to so many sites, an epoch keeps a round for each: at equal sizes, one whole pass
 WELL_BEHIND = 0.02  # of the pooled model's value
+DRIFT_WARNING = (
+    "most sites' own training fits their data much better than the shared model. Their data differ so much that it "
+    "may end below pooled training. More epochs help"
+)
 _PURPOSE = "auto: each site repeats its data and corrects its gradients, to learn as if the data were pooled."
 
 
@@ -66,9 +71,10 @@ def fitted_to_data(recipe: Recipe, pooled_examples: int, sites: int) -> Recipe:
         return recipe
     epochs = recipe.run_timetable.epochs_in(recipe.rounds)
     per_epoch = min(recipe.rounds_per_epoch, affordable_rounds_per_epoch(pooled_examples, sites))
-    recipe = recipe.model_copy(
-        update={"rounds": epochs * per_epoch, "timetable": Timetable(rounds_per_epoch=per_epoch)}
-    )
+    rounds = epochs * per_epoch
+    own_statistics_rounds = math.ceil(rounds / 2) if sites > 1 else 0
+    timetable = Timetable(rounds_per_epoch=per_epoch, own_statistics_rounds=own_statistics_rounds)
+    recipe = recipe.model_copy(update={"rounds": rounds, "timetable": timetable})
     return recipe.with_patience_of_script(pooled_examples)
 
 

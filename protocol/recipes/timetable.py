@@ -10,6 +10,7 @@ from .base import Section
 from .training import Train
 
 FEWEST_ROUNDS = 2  # of a divided epoch, however little data there is
+SETTLING_ROUNDS = 4  # after which a round's loss no longer falls fast, unless its site drifts
 
 
 class Place(NamedTuple):
@@ -25,6 +26,9 @@ class Timetable(Section):
 
     rounds_per_epoch: int = Field(default=1, ge=1, le=1_000_000, description="Rounds into which each epoch is divided")
     is_final: bool = Field(default=True, description="False until the sites have counted; little data may need fewer")
+    own_statistics_rounds: int = Field(
+        default=0, ge=0, description="The first rounds, in which BatchNorm has each batch's statistics; 0 for all"
+    )
 
     @property
     def may_get_fewer_rounds(self) -> bool:
@@ -33,6 +37,15 @@ class Timetable(Section):
     def place(self, round: int) -> Place:
         ended_epochs, part = divmod(round - 1, self.rounds_per_epoch)
         return Place(ended_epochs, part, ends_epoch=part + 1 == self.rounds_per_epoch)
+
+    def shares_statistics(self, round: int) -> bool:
+        """Return whether BatchNorm trains with the shared statistics. Further rounds of a finished run do."""
+        return 0 < self.own_statistics_rounds < round
+
+    def checks_drift(self, round: int) -> bool:
+        """Return whether the sites say if they drift. Earlier, all losses fall fast; later, the rate may be 0."""
+        half = self.own_statistics_rounds
+        return half >= SETTLING_ROUNDS and round == half + half // 2
 
     def epochs_in(self, rounds: int) -> int:
         """Return how many epochs the first `rounds` begin."""

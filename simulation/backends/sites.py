@@ -24,7 +24,7 @@ from murmur.engine.task.kind import kind_of
 from murmur.engine.task.local_state import LocalState
 from murmur.engine.task.task import Task, task_imports
 from murmur.engine.training.loop import run_job
-from murmur.protocol.messages import Assignment
+from murmur.protocol.messages import SIGNALS, Assignment
 from murmur.protocol.open_metrics import OPEN_METRICS, stands_for
 
 from ..blame import blame_client
@@ -148,7 +148,8 @@ class Sites:
         """Warn once if the task measures metrics that the recipe does not request."""
         # Values are compared instead of names, because a metric may have a second name.
         reported_values = [result.metrics.get(name) for name in assignment.reported_metrics]
-        names = (name for name in result.metrics if not stands_for(assignment.metrics, name) and name != OPEN_METRICS)
+        unnamed = (OPEN_METRICS, *SIGNALS)
+        names = (name for name in result.metrics if not stands_for(assignment.metrics, name) and name not in unnamed)
         unreported = sorted(name for name in names if result.metrics[name] not in reported_values)
         if unreported and assignment.metrics:
             self._federation.findings.add(unreported_metrics(unreported))

@@ -65,7 +65,7 @@ class Normalized(Line):
 
 def test_counts_are_those_of_one_pass_so_that_they_show_no_sites_size():
     history = simulate(sites(Normalized), **SETTINGS)
-    fedavg = simulate(sites(Normalized), **SETTINGS | {"strategy": None})
+    fedavg = simulate(sites(Normalized), **SETTINGS | {"strategy": None, "rounds": 2})  # auto freezes in round 3
     assert [round.trained for round in history.rounds] == [sum(SIZES)] * ROUNDS
     assert torch.equal(history.state_dict()["num_batches_tracked"], fedavg.state_dict()["num_batches_tracked"])
 

@@ -96,6 +96,11 @@ EVENTS = {
         "warn",
         "Version {version} has the weights of the one before: no site's training changed them",
     ),
+    ("model", "drifts"): (
+        "warn",
+        "Version {version} created from {contributors} updates; most sites' own training fits their data much better "
+        "than the shared model. Their data differ so much that it may end below pooled training. More epochs help",
+    ),
     ("baselines", ""): ("ok", "Compared with training alone"),
     ("alias", "promoted"): ("ok", "{model}: version {version} promoted to {alias} by {by}"),
     ("alias", "rolled_back"): ("warn", "{model}: {alias} rolled back to version {version} by {by}"),
@@ -256,6 +261,8 @@ def _event_variant(view: EventView, *, is_final_evaluation: bool) -> str:
             return "capped"
         if coarse_tensors(data):
             return "coarse"
+        if "drifts" in data:
+            return "drifts"
 
     # "said" is the kind of a client's message in secure aggregation.
     if variant := state or data.get("said") or data.get("action"):

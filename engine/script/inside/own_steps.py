@@ -79,6 +79,7 @@ def _apply(rule: LocalRule, optimizer: Optimizer) -> None:
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     if isinstance(optimizer, torch.optim.SparseAdam):  # it would refuse a dense gradient for an unused parameter
         parameters = _stepped_weights(optimizer)
+    rule.adjust_state(optimizer)
     with as_descending(optimizer.param_groups):
         rule.before_clipping(parameters, loss_scale)
         rule.after_clipping(optimizer.param_groups, loss_scale)

@@ -15,6 +15,7 @@ from ...task.replacing import replacing
 
 # The releases with which the tests of this release have run.
 TESTED = {"torch": "2.13", "lightning": "2.6", "transformers": "5.27", "scikit-learn": "1.9"}
+_BATCH_NORM = "torch.nn.modules.batchnorm._BatchNorm"
 
 
 class Target(NamedTuple):
@@ -47,6 +48,8 @@ class Patch(Enum):
     JOIN_ENTER = Target("torch.distributed.algorithms.Join", "__enter__", "with DDP", "notices uneven inputs")
     JOIN_EXIT = Target("torch.distributed.algorithms.Join", "__exit__", "with DDP", "ends a round after them")
     SET_MODE = Target("torch.nn.Module", "train", "in a plain loop", "warns of a validation of the site's own model")
+    NORM_MODE = Target(_BATCH_NORM, "train", "with auto", "keeps the shared statistics")
+    NORM_RESET = Target(_BATCH_NORM, "reset_running_stats", "with auto", "lets the script measure them anew")
     STATE_DICT = Target("torch.nn.Module", "state_dict", "always", "warns of a checkpoint of the site's own model")
     COPY = Target("torch.nn.Module", "__getstate__", "always", "the same for a copy")
     LOAD = Target("torch.nn.Module", "load_state_dict", "always", "warns when such a checkpoint is loaded")

@@ -76,15 +76,22 @@ class Progress:
         self._loss_sum: Any = 0.0  # a tensor once there are losses on a GPU
         self._loss_count: Any = 0
         self._held_losses: list[Tensor] = []
+        self._first_loss: Tensor | None = None
 
     def mean_loss(self) -> tuple[float, int]:
         """Return the mean and the number of the finite losses. fp16 skips a step that overflows."""
         self._add_held_losses()
         count = int(self._loss_count)
-        mean = float(self._loss_sum) / max(1, count)
+        return self._of_step(float(self._loss_sum) / max(1, count)), count
+
+    def first_loss(self) -> float:
+        """Return the loss of the round's first batch, or 0."""
+        return 0.0 if self._first_loss is None else self._of_step(float(self._first_loss))
+
+    def _of_step(self, loss: float) -> float:
         if self.sums_losses and self.steps:
-            mean *= (self.backward_passes - self._earlier_passes) / self.steps
-        return mean, count
+            return loss * (self.backward_passes - self._earlier_passes) / self.steps
+        return loss
 
     def _next_batch_of_trial(self, load: Callable[[object], object], batches: object) -> object:
         if _examples_so_far(batches) >= self._max_examples:
@@ -106,6 +113,8 @@ class Progress:
         self.unused_gradients += 1
         self.training += 1
         self._report()
+        if self._first_loss is None:
+            self._first_loss = loss.detach().clone()
         if not loss.is_cpu:
             self._held_losses.append(loss.detach().reshape(()).clone())  # the script may change it in place
             if len(self._held_losses) == HELD_LOSSES:

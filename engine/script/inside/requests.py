@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.messages import ZERO_RATE
 from murmur.protocol.metrics import Totals
 from murmur.protocol.recipes.own_settings import extended_length, require_enough_epochs
 from murmur.protocol.recipes.pace import Loader
@@ -26,9 +27,11 @@ from murmur.protocol.tensors import read_layout
 from ...compute.randomness import seeded
 from ...data.names import name_lists
 from ...local.choose import rule_for
+from ...local.drift import drift_totals
 from ...local.outputs import write_trained
 from ...local.passes import count_batches_once
 from ...local.rule import LocalOutcome, LocalRule
+from ...local.shared_statistics import layers_to_freeze, widen_variances
 from ...model.onnx import export_module
 from ...model.tensor_file import TensorFile
 from ...task.check_result import CheckResult, yellow
@@ -42,6 +45,7 @@ from .course import Position
 from .dividing import NOT_DIVIDED
 from .execution import Execution
 from .first_model import ModelDescription
+from .frozen_norms import holding_in_evaluation
 from .held_out import HeldOutData
 from .loop_state import LoopState
 from .model_use import describe_use
@@ -231,6 +235,7 @@ class Requests:
             self._random_numbers(turn, "train"),
             self._short_steps.evened_out(job.min_rows, None if "compile" in self._words else script.model),
             applying(rule),
+            holding_in_evaluation(script.model, layers_to_freeze(script.model, script.tensors.all(), job)),
             self._test.comparing_inputs(),
             self._watching_calls(),
         ):
@@ -256,8 +261,10 @@ class Requests:
         unsent = script.tensors.unsent_buffers(read_layout(job.model).update())
         rows = (script.progress.backward_passes - earlier_batches) * self._short_steps.batch_size
         steps = script.progress.steps
-        has_zero_rate = steps > 0 and not script.progress.has_had_rate
-        return Trained(steps, mean_loss, losses, passes, outcome.effective_steps, unsent, rows, has_zero_rate)
+        signals = drift_totals(job, script.progress.first_loss(), mean_loss)
+        if steps > 0 and not script.progress.has_had_rate:
+            signals[ZERO_RATE] = (1.0, 1.0)
+        return Trained(steps, mean_loss, losses, passes, outcome.effective_steps, unsent, rows, signals)
 
     def state(self) -> dict[str, Any]:
         """Return what a new start needs in order to continue from here."""
@@ -296,6 +303,7 @@ class Requests:
     def _write_outputs(self, job: Job, outcome: LocalOutcome, passes: float) -> None:
         script = self._script
         count_batches_once(script.tensors.all().items(), job, passes)
+        widen_variances(script.tensors.all(), job)
         state = self.state()  # all processes that train add to it
         if script.ranks.rank == 0:
             with script.tensors.modes.as_sent():

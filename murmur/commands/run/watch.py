@@ -22,6 +22,7 @@ from murmur.commands.run.other_start import instead_of_waiting
 from murmur.commands.run.remarks import NewRemarks
 from murmur.commands.run.round_lines import RoundLines
 from murmur.protocol.errors import MurmurError, Unavailable
+from murmur.protocol.recipes.auto import DRIFT_WARNING
 from murmur.protocol.recipes.privacy import CLIPPED, clipped_tensors, coarse_tensors
 from murmur.protocol.run_length import describe_progress, expected_rounds, remaining_s
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
@@ -214,6 +215,8 @@ def _new_version_line(data: Mapping[str, Any]) -> str:
     if tensor_names := coarse_tensors(data):
         error = f"the change of {plain(tensor_names)} has a rounding error of {data['rounding']:.0%}"
         return f"[yellow]round {data['version']}[/]: {error}: lower secure.clip_value"
+    if "drifts" in data:
+        return f"[yellow]round {data['version']}[/]: {DRIFT_WARNING}"
     return ""
 
 

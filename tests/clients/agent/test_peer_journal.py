@@ -68,7 +68,7 @@ def test_a_second_run_of_the_same_work_is_the_same_update(tmp_path, changes):
 )
 def test_settings_that_change_no_number_are_no_way_around(tmp_path, changes):
     memory, kind = PeerJournal(tmp_path), changes.get("kind", Kind.TRAIN)
-    memory.remember_sum(assignment(kind=kind), ["a", "b", "c"])
+    memory.remember_sum(assignment(kind=kind, metrics=("accuracy",)), ["a", "b", "c"])
     with pytest.raises(PrivacyRefusal, match="was already summed with 3 sites"):
         memory.check_sum(assignment(run="r2", **changes), ["a", "b"])
 

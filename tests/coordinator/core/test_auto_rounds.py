@@ -90,6 +90,7 @@ def test_a_finished_run_names_its_best_version_and_continues_by_whole_epochs(wor
     assert service(world).lineage(run, 6).recipe == finished.recipe
     continued = world.store.runs.view(run)
     assert (continued.recipe.rounds_per_epoch, continued.recipe.train.total_epochs) == (3, 3)
+    assert [n for n in range(1, 10) if not continued.recipe.run_timetable.shares_statistics(n)] == [1, 2, 3]
 
     def rounds_of_clone(**changes) -> tuple[int, int]:
         recipe = service(world).preview(cloned_recipe(continued, changes), None).recipe
