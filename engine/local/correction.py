@@ -50,7 +50,7 @@ from ..task.job import Job
 from ..task.local_state import CORRECTED_ROUND
 from .optimizer_kinds import distance_of_sgd, is_normalizing
 from .rule import Group, LocalOutcome, LocalRule, add_offset
-from .second_moments import raise_second_moment
+from .second_moments import least_moment, raise_second_moment
 from .spikes import SpikeLimit
 
 # Below 1, whatever keeps the offsets from cancelling fades: a site that has left, a lost state, or rounding.
@@ -99,17 +99,28 @@ class Correction(LocalRule):
         self._distances = np.zeros(len(self._places))  # how far SGD moves each parameter for a gradient of 1
         counters = {"steps": torch.from_numpy(self._steps), "distances": torch.from_numpy(self._distances)}
         devices = {name: parameter.device for parameter, name in self._names.items()}
+        self._least_new_moments: dict[str, Tensor] = {}
         self._spikes = SpikeLimit(devices, self._stored)
         self.state = self._sums | counters | self._spikes.largest
 
     @torch.no_grad()
     def adjust_state(self, optimizer: Optimizer) -> None:
-        """Before each parameter's first step, raise Adam's second moments to the size of the offsets."""
+        """Raise Adam's second moments where the offsets swing.
+
+        Once in a round is enough for old moments, which change slowly. New ones are raised before each step.
+        """
         for group in optimizer.param_groups:
             for parameter in group["params"] if "betas" in group else ():
                 name = self._names.get(parameter)
-                if name in self._offsets and not self._steps[self._places[name]]:
-                    raise_second_moment(optimizer.state.get(parameter, {}), group, self._offsets[name])
+                if name not in self._offsets or name not in self._stored:
+                    continue
+                state = optimizer.state.get(parameter)
+                if name in self._least_new_moments:
+                    raise_second_moment(state or {}, group, self._least_new_moments[name])
+                elif not state:
+                    self._least_new_moments[name] = self._least_moment(name)
+                elif not self._steps[self._places[name]]:
+                    raise_second_moment(state, group, self._least_moment(name))
 
     @torch.no_grad()
     def after_clipping(self, groups: Sequence[Group], loss_scale: Tensor | None = None) -> None:
@@ -213,6 +224,9 @@ class Correction(LocalRule):
             difference = self._shared[name] - self._stored[name] * float(self._users[place])
             offset = offset + share * difference / gain
         return strength * offset
+
+    def _least_moment(self, name: str) -> Tensor:
+        return least_moment(self._offsets[name], self._stored[name + OFFSET])
 
     def _was_in_last_sum(self) -> bool:
         return int(self._stored[CORRECTED_ROUND]) == self._job.round - 1

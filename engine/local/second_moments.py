@@ -1,8 +1,8 @@
-"""Keeps Adam from magnifying the offsets of a correction.
+"""Keeps Adam from following an offset that swings from round to round.
 
-Each site divides its steps by the size of its own gradients. Where these are small and the offset is large, the site
-runs after the offset at the full rate, and the sites' offsets no longer cancel in the mean of their weights. Pooled
-gradients would be large there, because they vary between the sites. Sharing the moments would need a third sum.
+Each site divides its steps by the size of its own gradients. Where these are small, it runs after its offset at the
+full rate, and the sites' offsets no longer cancel in the mean of their weights. With shifted inputs, the next offset
+then points the other way. An offset that keeps its sign is left alone: it teaches a site the classes that it lacks.
 """
 
 from __future__ import annotations
@@ -15,16 +15,20 @@ from torch import Tensor
 
 from .rule import Group
 
-# Times the square of the offset. An offset alone then moves a weight at about a fifth of the rate.
-LEAST_MOMENT = 20
+SWING_FACTOR = 300  # an offset that has only changed its sign moves a weight at about 6 % of the rate
 
 
-def raise_second_moment(state: Mapping[str, Any], group: Group, offset: Tensor) -> None:
+def least_moment(offset: Tensor, last_offset: Tensor) -> Tensor:
+    """Return the lower limit for a parameter's second moments. It is 0 wherever the offset has kept its sign."""
+    swing = -offset * last_offset.to(offset)
+    return SWING_FACTOR * swing.clamp_(min=0)
+
+
+def raise_second_moment(state: Mapping[str, Any], group: Group, least: Tensor) -> None:
     """Raise a parameter's second moment in the state of Adam or its kin. Any other state stays as it is."""
     moment = state.get("exp_avg_sq")
-    if moment is None or "step" not in state or moment.shape != offset.shape:
+    if moment is None or "step" not in state or moment.shape != least.shape:
         return
     _, decay = group["betas"][:2]
     bias = 1 - decay ** state["step"]  # Adam divides by it
-    least = offset.square() * (LEAST_MOMENT * bias)
-    torch.maximum(moment, least.to(moment), out=moment)
+    torch.maximum(moment, (least * bias).to(moment), out=moment)

@@ -18,9 +18,6 @@ from ..model.tensor_file import TensorFile
 from ..parallel.batch_norm import batch_norms
 from ..task.job import Job
 
-_MEAN = "running_mean"
-_VARIANCE = "running_var"
-
 
 def layers_to_freeze(model: nn.Module, tensors: Mapping[str, Tensor], job: Job) -> list[nn.Module]:
     """Return the layers that use the shared statistics in a job. Those whose statistics stay at the site never do.
@@ -30,22 +27,25 @@ def layers_to_freeze(model: nn.Module, tensors: Mapping[str, Tensor], job: Job) 
     """
     if not job.timetable.shares_statistics(job.round):
         return []
-    sent = {id(tensors[spec.name]) for spec in read_layout(job.model).tensors if spec.name in tensors}
-    return [layer for layer in batch_norms(model) if id(layer.running_var) in sent]
+    return [*_shared_layers(model, tensors, job)]
 
 
-def widen_variances(tensors: Mapping[str, Tensor], job: Job) -> None:
-    """Before the statistics freeze, add the site's distance from the shared mean to each variance.
+def widen_variances(model: nn.Module, tensors: Mapping[str, Tensor], job: Job) -> None:
+    """Before the statistics freeze, add the site's squared distance from the shared mean to each variance.
 
     The mean of the sites' variances then includes the variance between the sites, as that of pooled data does.
     """
-    is_last_of_own = job.round == job.timetable.own_statistics_rounds
-    if not is_last_of_own or job.round == 1:  # a first model's means may be far from any site's
+    if job.round != job.timetable.own_statistics_rounds:
         return
 
     version = TensorFile(job.model, read_layout(job.model))
-    for name, variance in tensors.items():
-        mean_name = name.removesuffix(_VARIANCE) + _MEAN
-        if name.endswith(_VARIANCE) and name in version and mean_name in version:
-            distance = tensors[mean_name] - version[mean_name].to(variance.device)
-            variance.data += distance.square()
+    for layer, mean_name in _shared_layers(model, tensors, job).items():
+        own_mean = layer.get_buffer("running_mean")
+        distance = own_mean - version[mean_name].to(own_mean.device)
+        layer.get_buffer("running_var").data.add_(distance.square())
+
+
+def _shared_layers(model: nn.Module, tensors: Mapping[str, Tensor], job: Job) -> dict[nn.Module, str]:
+    """Return the BatchNorm layers whose statistics the version has, each with the name of its mean."""
+    names = {id(tensors[spec.name]): spec.name for spec in read_layout(job.model).tensors if spec.name in tensors}
+    return {layer: names[id(layer.running_mean)] for layer in batch_norms(model) if id(layer.running_mean) in names}

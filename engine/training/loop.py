@@ -304,7 +304,7 @@ def _train(attempt: _Attempt, checkpoints: Checkpoints) -> Result:
 
     session.mesh.average(session.model.statistics)
     count_batches_once(session.module.named_buffers(), job, schedule.passes)
-    widen_variances(dict(session.module.named_buffers()), job)
+    widen_variances(session.module, dict(session.module.named_buffers()), job)
     write_outputs(session, job, trained.outcome)
     session.rebalance()
     loss_sum, loss_count = trained.loss

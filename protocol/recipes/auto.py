@@ -32,7 +32,7 @@ def describe_auto(recipe: Recipe) -> list[str]:
     """Return what a run says about `auto` when it starts."""
     cost = f"Cost: a site computes about as much as pooled training, at most {MAX_PASSES} passes per epoch"
     if recipe.method.sends_controls:
-        cost += ", and sends twice the values"
+        cost += ". Unless it trains with SGD, it sends twice the values"
     return [_PURPOSE, f"{cost}."]
 
 
@@ -72,7 +72,7 @@ def fitted_to_data(recipe: Recipe, pooled_examples: int, sites: int) -> Recipe:
     epochs = recipe.run_timetable.epochs_in(recipe.rounds)
     per_epoch = min(recipe.rounds_per_epoch, affordable_rounds_per_epoch(pooled_examples, sites))
     rounds = epochs * per_epoch
-    own_statistics_rounds = math.ceil(rounds / 2) if sites > 1 else 0
+    own_statistics_rounds = math.ceil(rounds / 2) if sites > 1 and rounds > 2 else 0  # round 1 starts without any
     timetable = Timetable(rounds_per_epoch=per_epoch, own_statistics_rounds=own_statistics_rounds)
     recipe = recipe.model_copy(update={"rounds": rounds, "timetable": timetable})
     return recipe.with_patience_of_script(pooled_examples)

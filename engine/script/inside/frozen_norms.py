@@ -12,7 +12,10 @@ from .patches import Patch
 
 @contextmanager
 def holding_in_evaluation(model: nn.Module, layers: Sequence[nn.Module]) -> Generator[None]:
-    """Hold these layers of a model in the block. Afterwards, they have the modes that the script has given them."""
+    """Hold these layers of a model in the block. Afterwards, they have the modes that the script has given them.
+
+    A layer is released at once if the script resets its statistics, as `swa_utils.update_bn` does to measure them.
+    """
     held = set(layers)
     parents = {layer: parent for parent in model.modules() for layer in parent.children() if layer in held}
     if not parents:
@@ -21,21 +24,23 @@ def holding_in_evaluation(model: nn.Module, layers: Sequence[nn.Module]) -> Gene
 
     # Lightning ends a validation without calling `train`, so a layer's own last mode would not do.
     follows_parent = {layer: layer.training or not parent.training for layer, parent in parents.items()}
-    without_statistics = set[nn.Module]()  # `swa_utils.update_bn` resets them, and then calls `train` to measure them
+
+    def release(layer: nn.Module) -> None:
+        layer.training = parents.pop(layer).training and follows_parent[layer]
+
+    def train(set_mode: Callable[[nn.Module, bool], nn.Module], layer: nn.Module, mode: bool = True) -> nn.Module:
+        if layer not in parents:
+            return set_mode(layer, mode)
+        if mode or parents[layer].training:
+            follows_parent[layer] = mode
+        set_mode(layer, mode)  # for its children, such as a dropout
+        layer.training = False
+        return layer
 
     def reset(reset_statistics: Callable[[nn.Module], None], layer: nn.Module) -> None:
         reset_statistics(layer)
-        without_statistics.add(layer)
-
-    def train(set_mode: Callable[[nn.Module, bool], nn.Module], layer: nn.Module, mode: bool = True) -> nn.Module:
-        set_mode(layer, mode)
-        if layer not in parents:
-            return layer
-        if mode or parents[layer].training:
-            follows_parent[layer] = mode
-        layer.training = mode and layer in without_statistics
-        without_statistics.discard(layer)
-        return layer
+        if layer in parents:
+            release(layer)
 
     for layer in parents:
         layer.training = False
@@ -43,5 +48,5 @@ def holding_in_evaluation(model: nn.Module, layers: Sequence[nn.Module]) -> Gene
         with Patch.NORM_MODE.replaced_by(train), Patch.NORM_RESET.replaced_by(reset):
             yield
     finally:
-        for layer, parent in parents.items():
-            layer.training = parent.training and follows_parent[layer]
+        for layer in [*parents]:
+            release(layer)

@@ -10,7 +10,7 @@ from murmur import simulate
 from murmur.protocol.recipes.auto import DRIFT_WARNING
 from tests.auto import SIZES, Line
 
-SETTINGS = {"strategy": {"name": "auto"}, "rounds": 8, "train": {"batch_size": 4, "lr": 0.2, "optimizer": "Adam"}}
+SETTINGS = {"strategy": {"name": "auto"}, "rounds": 8, "train": {"batch_size": 2, "lr": 0.5, "optimizer": "Adam"}}
 
 
 class Contradicting(Line):

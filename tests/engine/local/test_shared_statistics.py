@@ -167,4 +167,11 @@ def test_update_bn_still_measures_the_statistics():
     with holding_in_evaluation(model, model):
         torch.optim.swa_utils.update_bn([torch.tensor([[1.0], [3.0]])], model)
         assert model[0].running_mean == 2
-        assert not model[0].training
+
+
+def test_a_layer_whose_statistics_the_script_resets_measures_them_again():
+    model = nn.Sequential(nn.BatchNorm1d(1, momentum=1.0))
+    with holding_in_evaluation(model, model):
+        model[0].reset_running_stats()
+        model(torch.tensor([[1.0], [3.0]]))
+        assert model[0].running_mean == 2
