@@ -12,6 +12,13 @@ from .views.base import View
 MAX_CHARACTERS = 8000
 SEE_SITE = "the site's staff can send the error from their page"
 
+# Usual causes that the admin can mend. An agent names them also for offered code, whose own texts it never sends.
+MODEL_DOES_NOT_FIT = "the run's model does not fit the task's: start from a model that this code has built"
+OTHER_FROZEN_BASE = "the run's model has another frozen base than this site's"
+NEEDS_HUB_FILES = "the task needs files from the Hugging Face Hub, and training downloads nothing"
+NOT_FROM_SUMS = "sums can't give the value of murmur.shared"
+USUAL_CAUSES = (MODEL_DOES_NOT_FIT, OTHER_FROZEN_BASE, NEEDS_HUB_FILES, NOT_FROM_SUMS)
+
 
 class ErrorText(Message):
     """The text of one assignment's error, which may quote the site's data."""

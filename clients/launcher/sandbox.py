@@ -54,12 +54,14 @@ class Sandbox:
         writable: The folders that it may change. It also gets a /tmp in memory.
         hidden: Folders that it can't see even within a readable one, except for the above paths inside them.
         bases: The readable folder of pretrained models, or empty.
+        hub_cache: Hugging Face's cache, or empty. Only its paths in `readable` are visible.
     """
 
     readable: Sequence[str] = ()
     writable: Sequence[str] = ()
     hidden: Sequence[str] = ()
     bases: str = ""
+    hub_cache: str = ""
 
     def enter(self, python_code: str, folder: str) -> NoReturn:
         """Replace this process by a confined one that runs the code in a folder. Raises as `require_working`."""
@@ -100,6 +102,8 @@ class Sandbox:
         }
         if folders := library_folders():
             variables["LD_LIBRARY_PATH"] = os.pathsep.join(folders)
+        if self.hub_cache:
+            variables["HF_HUB_CACHE"] = self.hub_cache
         return variables | {
             **_NCCL_NETWORK,
             "HOME": "/tmp",

@@ -21,7 +21,7 @@ from murmur.protocol.offers import Offer
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipes.profile import TaskReport
 from murmur.protocol.row_sketch import RowSketch
-from murmur.protocol.site_errors import SEE_SITE
+from murmur.protocol.site_errors import SEE_SITE, USUAL_CAUSES
 
 from ..launcher.launcher import TrainerNotStarted
 from ..trainer.trainer import OutOfMemory, TrainerFailed
@@ -98,7 +98,7 @@ def checked_result(result: Result, offer: Offer) -> Result:
 
 
 def own_error(error: Exception, offer: Offer) -> MurmurError:
-    """Return an error to raise instead. Its public text has at most a built-in type and a line of the offer.
+    """Return an error to raise instead. Its public text has a usual cause, or a built-in type and a line of the offer.
 
     Only an error with such a line is called the offered code's. Any other may be a fault of the site's machine.
     """
@@ -121,6 +121,9 @@ def own_error(error: Exception, offer: Offer) -> MurmurError:
         killed = error.killed
         reported = error.public
 
+    if cause := next((cause for cause in USUAL_CAUSES if cause in str(reported)), ""):
+        public = f"{cause}; {SEE_SITE}"
+        return TrainerFailed(kind="the trainer", detail=detail, killed=killed, headline=headline, public=public)
     if place := _place_in(offer, reported):
         return TrainerFailed(kind="offered code", detail=detail, killed=killed, headline=headline, public=place)
     public = "its process was ended" if killed else SEE_SITE

@@ -24,6 +24,7 @@ from murmur.protocol.system.folders import bases_folder, require_readable_data
 from ..launcher.launcher import Launcher
 from ..launcher.sandbox import Sandbox
 from ..settings import Settings, TaskEntry
+from .hub_models import hub_cache, named_model_paths
 
 FOLDER = "offers"  # in the agent's work folder
 DATA_OPTION = "data"  # the argument with which an offered class gets its path
@@ -69,6 +70,7 @@ def _sandbox_of(settings: Settings, *, readable: Sequence[str], writable: Sequen
         writable=writable,
         hidden=[str(settings.directory), str(settings.workdir)],
         bases=str(bases_folder().resolve()),
+        hub_cache=str(hub_cache()),
     )
 
 
@@ -107,6 +109,7 @@ class Workplace:
         self._data = self.inputs / "table.csv" if self._study else Path(source).resolve()
         options = settings.tasks[offer.task].options | {DATA_OPTION: str(self._data)}
         self.entry = TaskEntry(reference=write_files(offer, self._code), options=options)
+        self._model_paths = named_model_paths(offer.files.values(), map(str, options.values()))
 
         # As on the author's machine, the code finds these files by relative paths.
         for name in {name.partition("/")[0] for name in offer.files if not name.endswith(".py")}:
@@ -133,7 +136,7 @@ class Workplace:
     def launcher(self, while_queued: Callable[[str], AbstractContextManager[object]] = nullcontext) -> Launcher:
         """Return what starts the offer's processes: the site's launcher, if any, and then the sandbox."""
         start = self._settings.trainer
-        readable = [str(self._code), str(self.inputs), str(self._data)]
+        readable = [str(self._code), str(self.inputs), str(self._data), *self._model_paths]
         writable = [str(self.outputs), str(self._current_folder)]
         return Launcher(
             command=start.launcher,

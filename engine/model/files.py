@@ -22,6 +22,7 @@ from murmur.protocol.controls import sent_layout
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.methods import METHODS, Method
 from murmur.protocol.reasons import Why
+from murmur.protocol.site_errors import MODEL_DOES_NOT_FIT, OTHER_FROZEN_BASE
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec, check_file, read_layout, write_chunks
 
@@ -230,7 +231,7 @@ def check_model(layout: Layout, path: Path) -> Layout:
             f"the run's frozen base has the SHA-256 {stored.base or '(none)'}, this site's {layout.base or '(none)'}: "
             "every site needs the same. Compare the file that the task builds it from, the task's options, and what "
             "the task freezes",
-            summary="the run's model has another frozen base than this site's",
+            summary=OTHER_FROZEN_BASE,
         )
 
     try:
@@ -239,7 +240,7 @@ def check_model(layout: Layout, path: Path) -> Layout:
         raise OperatorError(
             f"the run's model does not fit the task's: {error.detail}. "
             "Check the names, dtypes and shapes in its file, and that this site has the run's version of the task",
-            summary="the run's model does not fit the task's: start from a model that this code has built",
+            summary=MODEL_DOES_NOT_FIT,
         ) from None
     return expected
 

@@ -17,6 +17,7 @@ import numpy as np
 from murmur.protocol.errors import OperatorError, ValuesMissing
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.shared_values import SharedValue, format_values, parse_values
+from murmur.protocol.site_errors import NOT_FROM_SUMS
 
 from ..task.check_result import CheckResult, yellow
 from . import pipelines
@@ -243,7 +244,7 @@ class Values:
             return OwnSums()
         if sketch is None:
             raise OperatorError(
-                f"sums can't give the value of murmur.shared in line {line}: if it follows from other shared values, "
+                f"{NOT_FROM_SUMS} in line {line}: if it follows from other shared values, "
                 "add derived=True. Otherwise write it as in docs/shared-values.md, or start the run with a sample, as "
                 "in `murmur run start train.py -- SAMPLE`"
             ).without_data()

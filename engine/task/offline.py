@@ -9,6 +9,7 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.site_errors import NEEDS_HUB_FILES
 
 from .empty_tokenizers import refuse_empty_tokenizers
 from .error_text import headline
@@ -47,10 +48,11 @@ def explaining_missing_downloads() -> Generator[None]:
         if not _hub_is_offline() or not any(map(_is_missing_download, _with_causes(error))):
             raise
         raise OperatorError(
-            "the task needs files from the Hugging Face Hub, and training downloads nothing: download them once with "
-            "`HF_HUB_OFFLINE=0 murmur client check`, or start the agent with HF_HUB_OFFLINE=0 "
+            f"{NEEDS_HUB_FILES}: download them once with "
+            "`HF_HUB_OFFLINE=0 murmur client check`, or start the agent with HF_HUB_OFFLINE=0. Offered code reads "
+            "only the models that it names in full: download each with `hf download NAME` as the agent's user "
             f"({headline(error)})",
-            summary="the task needs files from the Hugging Face Hub, and training downloads nothing",
+            summary=NEEDS_HUB_FILES,
         ) from None
 
 

@@ -159,7 +159,7 @@ def task_arguments(
 @task_commands.command("open")
 def open_task(
     name: Annotated[str, typer.Argument(help="the task's name in recipes")],
-    data: Annotated[Path | None, typer.Option(help="the only file or folder that offered code may read")] = None,
+    data: Annotated[Path | None, typer.Option(help="the only data file or folder that offered code may read")] = None,
     study: Annotated[str, typer.Option(help="instead, this site's cleaned table of this study")] = "",
     directory: Site = HERE,
 ) -> None:

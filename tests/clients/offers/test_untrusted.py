@@ -20,6 +20,7 @@ from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
 from murmur.protocol.errors import ContractViolated, NoTrainingData, OperatorError, PrivacyRefusal
 from murmur.protocol.offers import Offer
 from murmur.protocol.recipes.training import Train
+from murmur.protocol.site_errors import MODEL_DOES_NOT_FIT, SEE_SITE
 
 OFFER = Offer(task="t", reference="task.py:Task", files={"task.py": "\n" * 9})
 RESULT = Result(update="/etc/passwd", examples=5, steps=1, metrics={"loss": (1.0, 5.0)}, seconds=0.1, code="other")
@@ -52,6 +53,12 @@ def test_an_error_names_its_type_and_line():
     error = TrainerFailed(0, "KeyError", "KeyError: 'age'", public="KeyError (task.py, line 3, in data)")
     assert describe(own_error(error, OFFER), share="place")[1] == "Training failed: KeyError (task.py, line 3)"
     assert "KeyError: 'age'" in own_error(error, OFFER).detail
+
+
+def test_an_error_names_a_usual_cause_in_the_agents_own_words():
+    error = TrainerFailed(0, "OperatorError", SECRET, public=f"{MODEL_DOES_NOT_FIT} {SECRET}")
+    sent = describe(own_error(error, OFFER), share="place")[1]
+    assert sent == f"Training failed: {MODEL_DOES_NOT_FIT}; {SEE_SITE}"
 
 
 @pytest.mark.parametrize("error", [OSError(28, "No space left"), TrainerFailed(0, "died", "by scancel", killed=True)])
