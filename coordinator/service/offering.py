@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from murmur.protocol.errors import NotFound
+from murmur.protocol.evaluation.question import compared_offers
 from murmur.protocol.offers import ListedOffer, Offer, OfferAnswer, OfferList
 from murmur.protocol.site_code import short_hash
 
@@ -46,13 +47,15 @@ class Offering:
         self._hub.wake_conductor()
 
     def _attempts_by_code(self, client: str) -> dict[str, Attempt]:
-        """Return, for each `task_sha256`, the attempt of one open run that has it and may choose the site."""
+        """Return, by the hash of its code, the attempt of one open run that needs this code and may choose the site."""
         tasks = self._store.clients.tasks_of(client)
         attempts = map(self._store.rounds.head_of, self._store.sites.open_attempts())
         return {
-            attempt.recipe.task_sha256: attempt
+            code: attempt
             for attempt in attempts
-            if attempt.recipe.task_sha256 and attempt.recipe.task in tasks and attempt.recipe.cohort.among([client])
+            if attempt.recipe.task in tasks and attempt.recipe.cohort.among([client])
+            for code in (attempt.recipe.task_sha256, *compared_offers(attempt.recipe.strategy))
+            if code
         }
 
     def _with_run(self, offer: ListedOffer, attempt: Attempt | None) -> ListedOffer:

@@ -142,6 +142,12 @@ class _Algorithm(Protocol):
     def options(self) -> Mapping[str, Any]: ...
 
 
+def compared_offers(algorithm: _Algorithm | None) -> list[str]:
+    """Return the hashes of the offers with which an evaluation measures its models. Any other run has none."""
+    question = evaluation_question(algorithm)
+    return [training.offer for training in question.trainings if training and training.offer] if question else []
+
+
 def evaluation_question(algorithm: _Algorithm | None) -> Question | None:
     """Return the question of a recipe's strategy or an assignment's algorithm; None if that is not an evaluation.
 
