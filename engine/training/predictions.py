@@ -136,12 +136,12 @@ def infer_predictions(output: Any, target: Any, loss: KnownLoss | None) -> tuple
         if function is F.binary_cross_entropy:
             return "binary", output.double().logit(), target
 
-        has_class_numbers = target.ndim == 1 and not target.is_floating_point()
+        has_class_numbers = target.shape[1:] in ((), (1,)) and not target.is_floating_point()
         if output.ndim == 2 and output.shape[1] > 1 and has_class_numbers:
             are_probabilities = output.min() >= 0 and (output.float().sum(1) - 1).abs().max() < 1e-4
             if are_probabilities:
                 output = output.double().log()
-            return "classes", output, target
+            return "classes", output, target.flatten()
 
     raise OperatorError(
         "the task's loss and shapes don't show what the model predicts: give the task a method predictions(output, "

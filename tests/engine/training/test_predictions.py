@@ -50,6 +50,7 @@ def predicted(folder: Path, outputs: torch.Tensor, targets: torch.Tensor, **memb
         (nn.CrossEntropyLoss(), ROWS[:, :2], LABELS.long(), ("binary", ROWS[:, 1] - ONE, LABELS)),
         (nn.NLLLoss(), ROWS.log_softmax(1), CLASSES, ("classes", ROWS, CLASSES)),
         (lambda o, t: -o[range(len(t)), t].mean(), ROWS.softmax(1), CLASSES, ("classes", ROWS, CLASSES)),
+        (lambda o, t: F.cross_entropy(o, t[:, 0]), ROWS, CLASSES[:, None], ("classes", ROWS, CLASSES)),
         (nn.MSELoss(), ONE, LABELS, ("regression", ONE, LABELS)),
         (nn.CrossEntropyLoss(), LOGITS, MASKS, ("segmentation", LOGITS, MASKS)),
         (
@@ -59,7 +60,7 @@ def predicted(folder: Path, outputs: torch.Tensor, targets: torch.Tensor, **memb
             ("segmentation", LOGITS, LOGITS.flip(0) > 0),
         ),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_the_kind_follows_from_the_loss_and_the_shapes(tmp_path: Path, criterion, outputs, targets, expected):
     got, wanted = predicted(tmp_path, outputs, targets, criterion=criterion), Predictions.of(*expected)
