@@ -98,6 +98,11 @@ class Method:
         """Whether round 1 has the model and the updates of FedAvg."""
         return not self.has_controls_in_version and not self.divides_by_steps
 
+    @property
+    def first_round_name(self) -> str:
+        """A name that all methods with the same updates in round 1 share, such as variants; "" for FedAvg's."""
+        return "" if self.begins_like_fedavg else self.name
+
 
 _SCAFFOLD = Method(name="scaffold", controls=Controls.IN_VERSION, needs_even_steps=True)
 _AUTO = Method(name="auto", controls=Controls.OWN_FILE, repeats_data=True, feature=AUTO_STRATEGY)

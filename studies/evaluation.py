@@ -279,7 +279,8 @@ class Evaluation(Algorithm):
         if question.sites and not Counts(total["people"], limit).has_enough_people_for_sum:
             raise OperatorError(
                 f"fewer than {MIN_SITES} sites have {ENOUGH_PEOPLE} or more people in their test data, or they are "
-                f"fewer than {limit} in all: use more test data"
+                f"fewer than {limit} in all: use more test data. Examples that have trained a model don't count, so "
+                "split by a hash of the patient's id"
             )
 
         willing = [site for site, is_willing in zip(question.cohort, tasks[:, WILLING], strict=True) if is_willing]

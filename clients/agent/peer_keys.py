@@ -46,12 +46,12 @@ class NewKey:
     """A client's key that waits for this site's staff.
 
     Attributes:
-        is_pinned: Whether the policy lists another key for the client, so that only a change of the policy helps.
+        is_in_policy: Whether the policy lists another key for the client, so that only a change of the policy helps.
     """
 
     name: str
     fingerprint: str
-    is_pinned: bool
+    is_in_policy: bool
 
 
 class PeerKeys:
@@ -149,7 +149,7 @@ class PeerKeys:
         known = self.known() if waiting else {}
         standings = self.standings(waiting, policy) if waiting else {}
         return [
-            NewKey(name=name, fingerprint=fingerprint(key), is_pinned=name in policy.trusted)
+            NewKey(name=name, fingerprint=fingerprint(key), is_in_policy=name in policy.trusted)
             for name, key in waiting.items()
             if _refusal(name, key, known, policy) or (name in known and standings[name] == "new")
         ]

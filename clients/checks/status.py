@@ -84,7 +84,7 @@ def _check_partners(settings: Settings) -> Iterator[CheckResult]:
     for key in PeerKeys(settings.workdir).unconfirmed(settings.policy):
         problem = f"{key.name} has the new key {key.fingerprint}: ask it directly whether that is right"
         confirm = _command(settings, "confirm", key.name, "FINGERPRINT")
-        yield yellow("key", problem, f"change policy.trusted in {FILE}" if key.is_pinned else confirm)
+        yield yellow("key", problem, f"change policy.trusted in {FILE}" if key.is_in_policy else confirm)
 
 
 def _check_requests(settings: Settings) -> Iterator[CheckResult]:

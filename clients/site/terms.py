@@ -10,6 +10,7 @@ from typing import Any
 
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.messages import Assignment, Kind
+from murmur.protocol.recipes.counted_settings import Purpose, counted
 from murmur.protocol.recipes.rounds import MAX_WEIGHT, NARROW_MAX_WEIGHT
 
 
@@ -61,12 +62,8 @@ def _terms(assignment: Assignment, pending: Pending) -> dict[str, Any]:
         question = assignment.custom.model_dump(mode="json", include={"name", "sha256", "options"})
         return question | terms | {"dp": assignment.dp.mode}
 
-    # These change during the run.
-    settings = assignment.settings()
-    for name in ("controls", "timetable", "count"):
-        settings.pop(name, None)
-    settings["train"].pop("lr")
-    if assignment.dp.adaptive:
+    settings = counted(assignment.settings(), Purpose.APPROVAL)
+    if assignment.dp.adaptive:  # it then changes during the run
         settings["dp"].pop("clip_norm")
 
     # An upgrade may change a task's SCAFFOLD from two sums to one, and the cohort decides between the default caps.

@@ -14,6 +14,7 @@ from murmur.protocol.evaluation.results import Evaluation, class_names
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.metrics import VALIDATION
 
+from .run_facts import RunFacts
 from .run_sites import task_fields
 from .sql.database import Database
 from .sql.times import utc
@@ -140,7 +141,7 @@ def _evaluation_of(row: Row[Any]) -> Evaluation:
     return Evaluation.model_validate(question | findings | run_fields | of_task)
 
 
-def _sites_with_other_code(question: Question, task_code: dict[str, Any] | None) -> list[str]:
+def _sites_with_other_code(question: Question, task_code: RunFacts | None) -> list[str]:
     """Return the sites that ran other code or options in an evaluation than its models were trained with."""
     if question.trainings:
         return []

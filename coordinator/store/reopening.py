@@ -7,7 +7,7 @@ state, so an end that no longer holds must not look like one. The audit log is o
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from sqlalchemy import Connection, delete, func, select, update
 
@@ -19,6 +19,7 @@ from murmur.protocol.views import OVER
 
 from .access.audit import append_audit_entry
 from .run_arguments import argument_fields
+from .run_facts import RunFacts, change_facts
 from .run_steps import end_run, open_attempt, record_provenance
 from .sql.database import Database, Transaction
 from .tables import attempt, event, manifest, round_, run, version
@@ -109,7 +110,7 @@ class Reopening:
                 return None
             stored_recipe = connection.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
         first = finishes[-1]
-        fields = argument_fields(first)
+        fields = argument_fields(cast(RunFacts, first))  # the event has copied them from the run's facts
         arguments = {name: fields[name] for name in ("arguments", "other_arguments")}
         return Finish(_with_rounds(stored_recipe, first["version"], first.get("args", {})), arguments)
 
@@ -120,13 +121,13 @@ def end_after_failure(transaction: Transaction, run_id: str, reason: str) -> Non
     if not finishes:
         return end_run(transaction, run_id, "failed", reason, by="coordinator")
 
-    row = transaction.execute(select(run.c.recipe, run.c.task_code).where(run.c.id == run_id)).one()
+    recipe = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
     newest = transaction.execute(select(func.max(version.c.n)).where(version.c.run == run_id)).scalar_one()
-    values = {"recipe": _with_rounds(row.recipe, newest, row.recipe.get("args", {}))}
+    arguments = recipe.get("args", {})
     if newest == finishes[0]["version"]:  # nothing was trained with the new arguments
-        values["recipe"] = _with_rounds(row.recipe, newest, finishes[0].get("args", {}))
-        values["task_code"] = row.task_code and row.task_code | {"arguments": finishes[0].get("arguments", [])}
-    transaction.execute(update(run).where(run.c.id == run_id).values(values))
+        arguments = finishes[0].get("args", {})
+        change_facts(transaction, run_id, arguments=finishes[0].get("arguments", []))
+    transaction.execute(update(run).where(run.c.id == run_id).values(recipe=_with_rounds(recipe, newest, arguments)))
     end_run(transaction, run_id, "finished", Why.MORE_ROUNDS_FAILED(n=newest, why=reason), by="coordinator")
 
 

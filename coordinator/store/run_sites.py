@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, select, update
 
 from murmur.protocol.data_names import FoundNames, name_differences
-from murmur.protocol.evaluation.question import evaluation_question
+from murmur.protocol.evaluation.question import compared_offers, evaluation_question
 from murmur.protocol.features import TASK_TERMS, has_run_code
 from murmur.protocol.offers import OPEN
 from murmur.protocol.omitted import Omitted
@@ -21,17 +20,10 @@ from murmur.protocol.site_code import RanWith
 from murmur.protocol.studies import reported_columns
 
 from .offers import is_offer, offer_waits
-from .run_arguments import argument_fields, with_report
+from .run_arguments import argument_fields, facts_from_report
+from .run_facts import RunFacts, change_facts, lock_facts
 from .sql.database import Database, Transaction
 from .tables import client, run
-
-# A run's `task_code` may also have "names": each `FoundNames` that was reported, with the sites that have it.
-# That of an analysis has "site_columns", as in `RunView`. "omitted" has each site's `Omitted`.
-# "code_ran" says that a site has reported running "code". "code_changes" has what sites ran instead, as `CodeChange`.
-# "without_offer" has the sites that can't run the run's offered code or take its arguments, each with the reason.
-# "model_is_random", "model_is_from_code" and "why_model_replaced" are about the first model, as in `RunView`.
-# "test_rows" has that of `RanWith` for the sites of an evaluation.
-_NOTHING_RECORDED: dict[str, Any] = {"code": "", "other_code": {}}
 
 
 class RunSites:
@@ -44,7 +36,7 @@ class RunSites:
         """Compare the online sites' task code with the run's, and return the sites that can't join the next round.
 
         If the recipe pins the task's hash, a site with other code is excluded. Otherwise it may take part, and is only
-        recorded in the run's `task_code`, for display.
+        recorded in the run's facts, for display.
 
         Args:
             run_id: The run.
@@ -58,16 +50,15 @@ class RunSites:
         candidates = _online_candidates(recipe, self._db.clock())
         with self._db.read() as connection:
             query = select(run.c.task_code, run.c.test_only).where(run.c.id == run_id)
-            recorded, test_only = connection.execute(query).one()
-            recorded = recorded or _NOTHING_RECORDED
-            comparison = _compare_code(connection, recipe, candidates, recorded["code"])
-            if recorded.get("code_ran"):
+            stored_facts, test_only = connection.execute(query).one()
+            facts: RunFacts = stored_facts or {}
+            comparison = _compare_code(connection, recipe, candidates, facts.get("code", ""))
+            if facts.get("code_ran"):
                 comparison = _without_keepers(connection, comparison)
 
-        if record and _with_comparison(recorded, comparison) != recorded:
+        if record and facts | _facts_from_polls(facts, comparison) != facts:
             with self._db.write() as transaction:
-                task_code = _with_comparison(_lock_task_code(transaction, run_id), comparison)
-                transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+                change_facts(transaction, run_id, **_facts_from_polls(lock_facts(transaction, run_id), comparison))
 
         reasons: dict[str, Reason] = {}
         if trains:
@@ -84,29 +75,27 @@ class RunSites:
         site is known to differ from the others.
         """
         with self._db.write() as transaction:
-            recorded = _lock_task_code(transaction, run_id)
-            changes: list[dict[str, Any]] = recorded.get("code_changes", [])
-            is_known_to_differ = recorded["other_code"].get(name) == code
-            is_confirmed = recorded.get("code_ran", False)
-            run_code = recorded["code"] if is_confirmed or is_known_to_differ else code
+            facts = lock_facts(transaction, run_id)
+            changes = facts.get("code_changes", [])
+            is_known_to_differ = facts.get("other_code", {}).get(name) == code
+            is_confirmed = facts.get("code_ran", False)
+            run_code = facts.get("code", "") if is_confirmed or is_known_to_differ else code
 
             earlier_codes = [change["code"] for change in changes if change["site"] == name]
             if code != [run_code, *earlier_codes][-1]:
                 changes = [*changes, {"site": name, "round": round_n, "code": code}]
             code_ran = is_confirmed or code == run_code
-            task_code = recorded | {"code": run_code, "code_ran": code_ran, "code_changes": changes}
-            if task_code != recorded:
-                transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+            change_facts(transaction, run_id, code=run_code, code_ran=code_ran, code_changes=changes)
 
     def add_job(self, run_id: str, name: str, report: RanWith) -> None:
         """Record a site's arguments, and whether its data has shrunk."""
         with self._db.write() as transaction:
-            task_code = _lock_task_code(transaction, run_id)
+            facts = lock_facts(transaction, run_id)
             of_run = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one().get("args", ())
-            changed = with_report(task_code, name, report, of_run)
+            changes = facts_from_report(facts, name, report, of_run)
             if report.test_rows:
-                changed["test_rows"] = task_code.get("test_rows", {}) | {name: report.test_rows}
-            transaction.execute(update(run).where(run.c.id == run_id).values(task_code=changed))
+                changes["test_rows"] = facts.get("test_rows", {}) | {name: report.test_rows}
+            change_facts(transaction, run_id, **changes)
 
     def record_columns(self, run_id: str, recipe: Recipe) -> None:
         """Record what an analysis' sites now report about their columns, with the mappings of those that it uses."""
@@ -124,8 +113,7 @@ class RunSites:
 
         if site_columns != recorded.get("site_columns", {}):
             with self._db.write() as transaction:
-                task_code = _lock_task_code(transaction, run_id) | {"site_columns": site_columns}
-                transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+                change_facts(transaction, run_id, site_columns=site_columns)
 
     def add_test_only(self, run_id: str, name: str) -> None:
         """Leave a site out of the run's next training rounds."""
@@ -136,16 +124,14 @@ class RunSites:
     def add_lost_state(self, run_id: str, name: str, round_n: int) -> None:
         """Record that a site continues without the local state that it had after this round."""
         with self._db.write() as transaction:
-            task_code = _lock_task_code(transaction, run_id)
-            lost_state = task_code.get("lost_state", {}) | {name: round_n}
-            changed = task_code | {"lost_state": lost_state}
-            transaction.execute(update(run).where(run.c.id == run_id).values(task_code=changed))
+            lost_state = lock_facts(transaction, run_id).get("lost_state", {})
+            change_facts(transaction, run_id, lost_state=lost_state | {name: round_n})
 
     def add_names(self, run_id: str, name: str, found: FoundNames) -> None:
         """Record the names in a site's data, which replace those of its earlier report for this run."""
         with self._db.write() as transaction:
-            task_code = _lock_task_code(transaction, run_id)
-            sites_by_names = {names: sites - {name} for names, sites in _sites_by_names(task_code).items()}
+            facts = lock_facts(transaction, run_id)
+            sites_by_names = {names: sites - {name} for names, sites in _sites_by_names(facts).items()}
             sites_by_names.setdefault(found, set()).add(name)
 
             groups = [
@@ -153,78 +139,78 @@ class RunSites:
                 for names, sites in sites_by_names.items()
                 if sites
             ]
-            transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code | {"names": groups}))
+            change_facts(transaction, run_id, names=groups)
 
     def add_omitted(self, run_id: str, name: str, omitted: Omitted) -> None:
         """Record how many examples a site has left out or cut, which replaces its earlier report for this run."""
         with self._db.write() as transaction:
-            task_code = _lock_task_code(transaction, run_id)
-            omitted_by_site = task_code.get("omitted", {}) | {name: omitted.model_dump()}
-            changed = task_code | {"omitted": omitted_by_site}
-            transaction.execute(update(run).where(run.c.id == run_id).values(task_code=changed))
+            omitted_by_site = lock_facts(transaction, run_id).get("omitted", {})
+            change_facts(transaction, run_id, omitted=omitted_by_site | {name: omitted.model_dump()})
 
 
 def note_first_model(
     transaction: Transaction, run_id: str, *, is_random: bool, is_from_code: bool, why_replaced: str
 ) -> None:
     """Record where a new run's first model comes from, and why it or its seed replaces another, if it does."""
-    origin = {"model_is_random": is_random, "model_is_from_code": is_from_code}
-    task_code = _NOTHING_RECORDED | origin | {"why_model_replaced": str(why_replaced)}
-    transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+    change_facts(
+        transaction,
+        run_id,
+        model_is_random=is_random,
+        model_is_from_code=is_from_code,
+        why_model_replaced=str(why_replaced),
+    )
 
 
 def note_other_seed(transaction: Transaction, run_id: str, why: str) -> None:
-    task_code = _lock_task_code(transaction, run_id) | {"why_model_replaced": str(why)}
-    transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+    change_facts(transaction, run_id, why_model_replaced=str(why))
 
 
 def note_result(transaction: Transaction, run_id: str, version: int) -> None:
-    task_code = _lock_task_code(transaction, run_id) | {"ends_with": version}
-    transaction.execute(update(run).where(run.c.id == run_id).values(task_code=task_code))
+    change_facts(transaction, run_id, ends_with=version)
 
 
-def task_fields(task_code: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the fields of a `RunView` that come from the run's column `task_code`."""
-    recorded = task_code or _NOTHING_RECORDED
-    other_names = name_differences(_sites_by_names(recorded))
-    omitted = recorded.get("omitted", {})
-    code_changes = _code_changes(recorded)
-    other_code = {site: code for site, code in recorded["other_code"].items() if not code or code != recorded["code"]}
-    other_code |= {change["site"]: change["code"] for change in code_changes if change["code"] != recorded["code"]}
+def task_fields(stored_facts: RunFacts | None) -> dict[str, Any]:
+    """Return the fields of a `RunView` that come from the run's facts."""
+    facts = stored_facts or RunFacts()
+    run_code = facts.get("code", "")
+    code_changes = _code_changes(facts)
+    other_code = {site: code for site, code in facts.get("other_code", {}).items() if not code or code != run_code}
+    other_code |= {change["site"]: change["code"] for change in code_changes if change["code"] != run_code}
+    omitted = facts.get("omitted", {})
     return {
-        "code": recorded["code"],
+        "code": run_code,
         "other_code": other_code,
         "code_changes": code_changes,
-        "without_offer": recorded.get("without_offer", {}),
-        "other_names": other_names,
-        "lost_state": recorded.get("lost_state", {}),
+        "without_offer": facts.get("without_offer", {}),
+        "other_names": name_differences(_sites_by_names(facts)),
+        "lost_state": facts.get("lost_state", {}),
         "left_out": {site: counts["left_out"] for site, counts in omitted.items() if counts["left_out"]},
         "cut": {site: counts["cut"] for site, counts in omitted.items() if counts["cut"]},
-        "site_columns": recorded.get("site_columns", {}),
-        "model_is_random": recorded.get("model_is_random", False),
-        "why_model_replaced": recorded.get("why_model_replaced", ""),
-        "ends_with": recorded.get("ends_with"),
-        "model_is_from_code": recorded.get("model_is_from_code", False),
-        **argument_fields(recorded),
+        "site_columns": facts.get("site_columns", {}),
+        "model_is_random": facts.get("model_is_random", False),
+        "why_model_replaced": facts.get("why_model_replaced", ""),
+        "ends_with": facts.get("ends_with"),
+        "model_is_from_code": facts.get("model_is_from_code", False),
+        **argument_fields(facts),
     }
 
 
-def _code_changes(task_code: Mapping[str, Any]) -> list[dict[str, Any]]:
+def _code_changes(facts: RunFacts) -> list[dict[str, Any]]:
     """Return what sites ran instead of the run's code. Without their reports, their polls stand in for all rounds."""
-    if "code_changes" in task_code:
-        return task_code["code_changes"]
-    is_pinned = ":" not in task_code["code"]  # then, sites with other code were left out
-    other_code = {} if is_pinned else task_code["other_code"]
+    if "code_changes" in facts:
+        return facts["code_changes"]
+    is_pinned = ":" not in facts.get("code", "")  # then, sites with other code were left out
+    other_code = {} if is_pinned else facts.get("other_code", {})
     return [{"site": site, "round": 0, "code": code} for site, code in other_code.items() if code]
 
 
-def _with_comparison(task_code: Mapping[str, Any], comparison: _CodeComparison) -> dict[str, Any]:
-    """Return a run's `task_code` with what the polls say, which never replaces code that a site has run."""
-    run_code = task_code["code"] if task_code.get("code_ran") else comparison.run_code
-    changes: dict[str, Any] = {"code": run_code, "other_code": task_code["other_code"] | comparison.differing}
-    if comparison.without_offer or "without_offer" in task_code:
+def _facts_from_polls(facts: RunFacts, comparison: _CodeComparison) -> RunFacts:
+    """Return the changes of a run's facts. Polls never replace code that a site has run."""
+    run_code = facts.get("code", "") if facts.get("code_ran") else comparison.run_code
+    changes = RunFacts(code=run_code, other_code=facts.get("other_code", {}) | comparison.differing)
+    if comparison.without_offer or "without_offer" in facts:
         changes["without_offer"] = {site: str(why) for site, why in comparison.without_offer.items()}
-    return {**task_code, **changes}
+    return changes
 
 
 def _used_columns(recipe: Recipe) -> set[str]:
@@ -235,13 +221,8 @@ def _used_columns(recipe: Recipe) -> set[str]:
         return set()
 
 
-def _sites_by_names(task_code: Mapping[str, Any]) -> dict[FoundNames, set[str]]:
-    return {FoundNames.model_validate(group["found"]): set(group["sites"]) for group in task_code.get("names", ())}
-
-
-def _lock_task_code(transaction: Transaction, run_id: str) -> dict[str, Any]:
-    """Return a run's `task_code` for a change. Both the conductor and the sites' reports write it."""
-    return transaction.scalar(select(run.c.task_code).where(run.c.id == run_id).with_for_update()) or _NOTHING_RECORDED
+def _sites_by_names(facts: RunFacts) -> dict[FoundNames, set[str]]:
+    return {FoundNames.model_validate(group["found"]): set(group["sites"]) for group in facts.get("names", ())}
 
 
 class _CodeComparison(NamedTuple):
@@ -292,6 +273,8 @@ def _compare_code(
     open_sites = [name for name, code in codes.items() if code == OPEN]
     codes = {name: code for name, code in codes.items() if code != OPEN}
     without_offer = offer_waits(connection, pinned_code, open_sites)
+    for other_offer in compared_offers(recipe.strategy):  # a site that has joined later lacks an old model's code
+        without_offer = offer_waits(connection, other_offer, open_sites) | without_offer
     if codes and is_offer(connection, pinned_code):
         without_offer |= dict.fromkeys(codes, Why.OFFERS_CLOSED())
         codes = {}

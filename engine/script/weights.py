@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import StrEnum, auto
 from typing import Any, NamedTuple, NoReturn, Self
 
 from torch import Tensor, nn
@@ -12,11 +13,17 @@ from murmur.protocol.errors import OperatorError
 from ..model.tensor_roles import KnownRoles, TensorRoles
 
 
+class Role(StrEnum):
+    TRAINED = auto()
+    BUFFER = auto()
+    BASE = auto()  # a parameter that is not sent
+
+
 class Part(NamedTuple):
-    """A tensor with all its names. Its role is "trained", "buffer", or "base" for a parameter that is not sent."""
+    """A tensor with all its names."""
 
     names: Sequence[str]
-    role: str
+    role: Role
     values: Tensor
 
 
@@ -34,7 +41,7 @@ def weights_from(parts: Sequence[Any], roles: dict[str, Any] | None = None) -> W
     """Return the module with these `Part`s, and with the fields of its `TensorRoles` if they are known."""
     weights = Weights()
     for names, role, values in parts:
-        tensor = values if role == "buffer" else nn.Parameter(values, requires_grad=role == "trained")
+        tensor = values if role == Role.BUFFER else nn.Parameter(values, requires_grad=role == Role.TRAINED)
         for name in names:  # tied tensors stay tied
             _register(weights, name, tensor)
     if roles is not None:

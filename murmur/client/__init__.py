@@ -57,8 +57,8 @@ from murmur.protocol.views.budgets import RunBudget
 from murmur.protocol.views.registry import AliasView, LineageView, Retention
 from murmur.protocol.views.roles import Role
 from murmur.protocol.views.run_lists import MAX_RUNS, PAGE, RunPage, RunQuery, State
-from murmur.run_waits import watch_aloud
 from murmur.study import PublishedStudy
+from murmur.web.run.wait_log import watch_aloud
 
 __all__ = ["Access", "Client", "Pruned", "find_access"]
 

@@ -11,7 +11,7 @@ from murmur.protocol.result_names import choose_run
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.views import RunView, VersionView
 from murmur.protocol.views.registry import AliasView
-from murmur.run_waits import Runs, watch_aloud
+from murmur.web.run.wait_log import Runs, watch_aloud
 
 
 class Registry(Runs, Protocol):

@@ -41,6 +41,19 @@ Init = Annotated[
     Path | None,
     typer.Option("--init", help="first weights: a safetensors file, or on a coordinator a version such as heart@3"),
 ]
+OfferedCode = Annotated[
+    str, typer.Option("--offer", help="ask the sites to accept and run this code: train.py or file.py:Class")
+]
+Require = Annotated[
+    list[str] | None, typer.Option("--require", help="package that offered code needs, such as monai>=1.4, repeatable")
+]
+Include = Annotated[
+    list[Path] | None,
+    typer.Option("--include", help="text file, or folder of code or settings, to add to the offer, repeatable"),
+]
+LeastSites = Annotated[
+    int | None, typer.Option("--sites", "--clients", min=1, help="minimum number of sites in each round")
+]
 SecureMode = Annotated[
     str | None,
     typer.Option(
@@ -123,6 +136,21 @@ def recipe_and_code(target: str, recipe: Path | None) -> tuple[Path | None, str]
     if recipe:
         fail(f"with --recipe, name the code instead of {target}: {CODE_HELP}", USAGE)
     return Path(target), ""
+
+
+def check_offer(offer: str, code: str, require: list[str] | None, include: list[Path] | None) -> None:
+    """End the command if the options for offered code don't fit together."""
+    if code and offer not in ("", code):
+        fail(f"name the code once: {code} or {offer}", USAGE)
+    if require and not offer:
+        fail("--require needs --offer", USAGE)
+    if include and not offer:
+        fail("--include needs --offer", USAGE)
+
+
+def with_least_sites(chosen: dict[str, Any], sites: int | None) -> dict[str, Any]:
+    """Return a real run's settings with the minimum that --sites means."""
+    return {"cohort.min": chosen.get("cohort.size") or sites} | chosen if sites else chosen
 
 
 class SecureCommand(TyperCommand):

@@ -10,11 +10,12 @@ from typing import Any
 
 from murmur.commands.run.first_model import first_model_if_possible, load_profile
 from murmur.commands.run.shared_values import confirmed_values
-from murmur.coordinator_trials import WithoutValues
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.preparation import ValuesRequest
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import TaskProfile
+from murmur.tuning.coordinator_trials import WithoutValues
 
 
 class TrialModels:
@@ -24,17 +25,19 @@ class TrialModels:
         self._code = code
         self._options = options
         self._init = init
+        self._profile_without_code: TaskProfile | None = None
         self._names_sample = names_sample
         self._confirmed_values: dict[str, str] = {}
 
     def profile(self, recipe: Recipe) -> TaskProfile | None:
         try:
-            return load_profile(self._code, self._options, recipe) if self._code else None
+            return load_profile(self._code, self._options, recipe) if self._code else self._profile_without_code
         except OperatorError as error:
             if self._names_sample or not error.facts.get("before_loop"):
                 raise
             self._code = ""
-            return None
+            self._profile_without_code = TaskProfile(kind=InputKind.SCRIPT)
+            return self._profile_without_code
 
     @contextmanager
     def first_model(self, recipe: Recipe) -> Generator[Path | WithoutValues]:

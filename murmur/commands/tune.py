@@ -13,21 +13,35 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from murmur.commands.options import (
     CODE_HELP,
+    Include,
     Init,
     Json,
+    OfferedCode,
     Option,
     Plain,
     RecipeFile,
+    Require,
     Rounds,
     ScriptArguments,
     Sites,
     StrategyName,
+    check_offer,
     parse_settings,
     parse_values,
     recipe_and_code,
     with_script_arguments,
 )
-from murmur.commands.output import FAILED, exit_on_error, out, plain, print_json, print_table, print_warning
+from murmur.commands.output import (
+    FAILED,
+    USAGE,
+    exit_on_error,
+    fail,
+    out,
+    plain,
+    print_json,
+    print_table,
+    print_warning,
+)
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import toml
 
@@ -41,8 +55,8 @@ BEST_RECIPE_FILE = "best.toml"
 @exit_on_error()
 def tune(
     recipe: Annotated[
-        str, typer.Argument(metavar="CODE|RECIPE", help=f"{CODE_HELP}; or recipe.toml, or a folder with one")
-    ],
+        str, typer.Argument(metavar="[CODE|RECIPE]", help=f"{CODE_HELP}; or recipe.toml, or a folder with one")
+    ] = "",
     trials: Annotated[int | None, typer.Option(min=1, help="total number of trials, including earlier ones")] = None,
     set_: Annotated[
         list[str] | None,
@@ -78,27 +92,38 @@ def tune(
     strategy: StrategyName = "",
     plain_: Plain = False,
     arguments: ScriptArguments = None,
+    offer: OfferedCode = "",
+    require: Require = None,
+    include: Include = None,
 ) -> None:
     """Search for the best settings with Optuna. Each trial is a simulation, or a run on a coordinator."""
     from murmur import tuning
     from murmur.client import Client, find_access
     from murmur.commands.run.first_model import initial_weights
     from murmur.commands.run.new_recipe import presets_for_code
+    from murmur.commands.run.offer import offered_copy, report_offer
     from murmur.commands.run.script_arguments import divide_arguments
     from murmur.commands.trial_models import TrialModels
     from murmur.protocol.arguments import as_settings
     from murmur.protocol.recipe import parse_recipe
     from murmur.protocol.recipes.choices import nested
+    from murmur.protocol.recipes.inputs import Feature, InputKind
     from murmur.simulation.resolve_recipe import UNNAMED
     from murmur.simulation.search.effects import idle_settings
 
     if pruner not in (None, "median", "halving", "none"):
         raise typer.BadParameter("median, halving or none", param_hint="--pruner")
 
+    if offer and recipe.startswith("-"):  # the first word after `--` has taken the place of the missing argument
+        arguments = [recipe, *(arguments or ())]
+        recipe = ""
+    if not recipe and not offer:
+        fail("name the code or a recipe: murmur tune train.py", USAGE)
     recipe_file, code = recipe_and_code(recipe, recipe_file)
-    if task and not federation:
-        raise OperatorError("--task needs --federation")
-    code = code or (task if federation else target)
+    if (task or offer) and not federation:
+        raise OperatorError(f"{'--task' if task else '--offer'} needs --federation")
+    check_offer(offer, code or task, require, include)
+    code = code or offer or (task if federation else target)
     options = with_script_arguments(parse_values(option), code, arguments)
     space = parse_settings(set_, rounds=rounds, strategy=strategy, plain=plain_)
     search_settings: dict[str, Any] = {
@@ -118,11 +143,20 @@ def tune(
             access = federation if "://" in federation else find_access(Path(federation))
             client = stack.enter_context(Client(access))
             weights = stack.enter_context(initial_weights(init, client))
-            base = recipe_file or nested(presets_for_code(code, client.clients(), space))
+            base = recipe_file or nested(presets_for_code(code, client, space, is_offer=bool(offer)))
             task_name = tuning.read_recipe_values(base)[0].get("task")
             of_task = parse_recipe({"name": "search", "task": task_name})
-            divided = divide_arguments(code, options, of_task, client.clients())
+            divided = divide_arguments(code, options, of_task, client.clients(), is_offer=bool(offer))
             search_settings["space"] = as_settings(divided.recipe.args) | space
+            if offer:
+                InputKind.of(offer).require(Feature.OFFER)
+                used_paths = [path for path in (recipe_file, init, folder) if path]
+                offering = offered_copy(of_task.task, offer, require or (), include or (), used_paths)
+                offered = stack.enter_context(offering)
+                code = offered.reference
+                search_settings["space"]["task_sha256"] = client.offer(offered.offer)
+                if not json_:
+                    report_offer(offered.offer)
             models = TrialModels(code, divided.options, weights, names_sample=divided.names_sample)
             where_to_run = {"coordinator": client, "first_model": models.first_model, "profile": models.profile}
         else:

@@ -22,7 +22,6 @@ from murmur.protocol.questions import (
 from murmur.protocol.result_names import candidates, describe_analysis
 from murmur.protocol.studies import MIN_SITES, Release, SiteStatus, StudyView
 from murmur.protocol.study_results.history import with_history
-from murmur.run_waits import watch_aloud
 from murmur.study.runs import Plan, StudyRuns
 from murmur.study_results import (
     RegressionResult,
@@ -33,6 +32,7 @@ from murmur.study_results import (
     download,
     result_of,
 )
+from murmur.web.run.wait_log import watch_aloud
 
 if TYPE_CHECKING:
     from murmur import Client

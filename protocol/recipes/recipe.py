@@ -21,10 +21,11 @@ from ..system.commands import command_line
 from ..task_references import with_arguments
 from ..thresholds import MaskGraph, min_remaining_clients
 from .base import MetricName, Name, Section
+from .counted_settings import Purpose, counted
 from .privacy import LEAST_BITS, SMALLEST_SUM, Dp, Secure, ring_room
 from .rounds import Cohort, Stop, Strategy
 from .timetable import Timetable, timetable_of
-from .training import UNEVEN_STEP_SETTINGS, Parallel, Train, deciding_values
+from .training import UNEVEN_STEP_SETTINGS, Parallel, Train
 
 SEEDS = 10**9  # those that Murmur chooses are below this, so that they are short enough to type
 
@@ -262,17 +263,8 @@ class Recipe(Section):
 
     def repeats(self, other: Recipe) -> bool:
         """Return whether clients would send the same masked updates in both runs, if these start from one model."""
-        deciding_fields = ("task", "seed", "mu")
-        own_method = self.strategy.method
-        other_method = other.strategy.method
-        both_begin_like_fedavg = own_method.begins_like_fedavg and other_method.begins_like_fedavg
-        return (
-            self.secure.on
-            and other.secure.on
-            and (own_method.name == other_method.name or both_begin_like_fedavg)
-            and _deciding_train(self.train) == _deciding_train(other.train)
-            and all(self.assignment_fields[name] == other.assignment_fields[name] for name in deciding_fields)
-        )
+        are_masked = self.secure.on and other.secure.on
+        return are_masked and _deciding_first_round(self) == _deciding_first_round(other)
 
     @property
     def asked(self) -> int:
@@ -670,9 +662,16 @@ def _move_direction(metric: Any, directions: dict[str, Any]) -> Any:
     return name
 
 
-def _deciding_train(train: Train) -> dict[str, Any]:
-    """Return the values of [train] that decide round 1."""
-    return deciding_values(train.without_decay().model_dump(mode="json"))
+def _deciding_first_round(recipe: Recipe) -> dict[str, Any]:
+    """Return the settings that decide the updates of round 1."""
+    settings = {
+        "task": recipe.task,
+        "seed": recipe.seed,
+        "mu": recipe.strategy.mu,
+        "algorithm": recipe.strategy.method.first_round_name,
+        "train": recipe.train.without_decay().model_dump(mode="json"),
+    }
+    return counted(settings, Purpose.UPDATE)
 
 
 def _differs_from_default(train: Train, key: str) -> bool:

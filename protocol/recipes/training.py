@@ -271,16 +271,6 @@ class Train(Section):
         return without_defaults(self, write(self), *newer_fields, *OPTIMIZER_SETTINGS, "lr_decay", "lr_decay_after")
 
 
-def deciding_values(train: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values of a [train] by which two updates from the same model differ.
-
-    Micro-batches and compiling only change the rounding, and a Flower app's messages may have no effect. The first
-    round of `auto` is close to that of FedAvg, however it divides its epochs.
-    """
-    ignored = ("micro_batch", "compile", "flower", "total_epochs", "first_passes")
-    return {name: value for name, value in train.items() if name not in ignored}
-
-
 def changed_train(train: Train, changes: Mapping[str, Any], who: str) -> Train:
     """Return a round's [train]: the recipe's, with the settings that an algorithm replaces.
 

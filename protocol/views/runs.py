@@ -257,13 +257,13 @@ class RunView(Explained):
 
     @property
     def recommended_version(self) -> int:
-        """The version to promote: the best one on validation data, or else the newest; 0 if no trained one qualifies.
+        """The version to promote: the best one on validation data, or else the run's model; 0 if none qualifies.
 
         Test data never choose, because the test metrics of the chosen version would then be too good.
         """
         if self.recipe.selects_by:
             return self.best[self.metric].version if self.metric else 0
-        return self.version
+        return self.result_version
 
     @property
     def known_rounds(self) -> int:

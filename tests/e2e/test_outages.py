@@ -13,7 +13,7 @@ import pytest
 from murmur.clients.site.stop_switch import Switch
 from murmur.commands.run.other_start import instead_of_waiting
 from murmur.protocol.reasons import Why
-from murmur.run_waits import outlook_lines
+from murmur.web.run.wait_log import outlook_lines
 
 from ..command import murmur
 from ..seed import SEED

@@ -24,7 +24,10 @@ def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> d
 
     arguments = [settings.argument_texts() for settings in all_settings]
     for key in dict.fromkeys(key for of_run in arguments for key in of_run):
-        texts[key] = [of_run.get(key, "") for of_run in arguments]
+        values = [of_run.get(key, "") for of_run in arguments]
+        known = {value for run, value in zip(runs, values, strict=True) if value or not _awaits_arguments(run)}
+        if len(known) > 1:
+            texts[key] = values
 
     for key, values in recipe_form.differing_texts([run.recipe for run in runs]).items():
         pairs = zip(all_settings, values, strict=True)
@@ -35,3 +38,8 @@ def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> d
         texts.pop("task_sha256", None)
         texts[CODE] = hashes
     return {key: values for key, values in texts.items() if len({*values}) > 1}
+
+
+def _awaits_arguments(run: RunView) -> bool:
+    """Return whether no site has said yet with which arguments it runs the script."""
+    return run.is_script and not run.arguments

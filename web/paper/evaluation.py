@@ -110,7 +110,8 @@ def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None =
     notes = list[str]()
 
     if pooled := evaluation.pooled:
-        parts += scores_parts(pooled, _("Pooled"), evaluation.against_name, evaluation.classes)
+        heading = _("This model") if evaluation.against else _("Pooled")
+        parts += scores_parts(pooled, heading, evaluation.against_name, evaluation.classes)
         notes.append(_("The pooled sites are {sites}.", sites=_join_sites(evaluation.sites or (), names)))
         notes += scores_notes(pooled)
         if any(pooled.roc):

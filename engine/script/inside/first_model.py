@@ -7,7 +7,7 @@ from typing import Any
 
 from murmur.protocol.library import Library
 
-from ..weights import Part
+from ..weights import Part, Role
 from .execution import Execution
 from .frames import script_frames
 from .frozen_base import first_sent_names
@@ -40,7 +40,7 @@ class ModelDescription:
             tensors.follow(sent)
 
             roles = tensors.roles()
-            parts = [part for part in tensors.parts() if with_base or part.role != "base"]
+            parts = [part for part in tensors.parts() if with_base or part.role is not Role.BASE]
             if is_switched:  # the end of this block may merge an adapter into a frozen weight
                 parts = [_copied(part) if part.names[0] in tensors.frozen else part for part in parts]
 

@@ -18,7 +18,7 @@ from ...compute.devices import CPU
 from ...compute.raw_bytes import have_same_bytes
 from ...model.files import roles_of
 from ...model.tensor_roles import TensorRoles, is_extra
-from ..weights import Part, weights_from
+from ..weights import Part, Role, weights_from
 from .frozen_base import FrozenBase, frozen_parameters, keep_packing
 from .modes import Modes
 
@@ -111,7 +111,8 @@ class ModelTensors:
     def unsent_buffers(self, update: Layout) -> dict[str, Tensor]:
         """Return those that an update lacks: booleans, and the buffers of a frozen base."""
         sent = {spec.name for spec in update.tensors}
-        return {names[0]: tensor for names, role, tensor in self.parts() if role == "buffer" and sent.isdisjoint(names)}
+        buffers = (part for part in self.parts() if part.role is Role.BUFFER)
+        return {part.names[0]: part.values for part in buffers if sent.isdisjoint(part.names)}
 
     def parameters(self) -> dict[str, nn.Parameter]:
         return {name: tensor for name, tensor in self.all().items() if isinstance(tensor, nn.Parameter)}
@@ -147,10 +148,10 @@ class ModelTensors:
         yield
         self.load(ChainMap(own, cast(Any, values)))
 
-    def _role_of(self, name: str, tensor: Tensor) -> str:
+    def _role_of(self, name: str, tensor: Tensor) -> Role:
         if name in self._base.names:
-            return "base"
-        return "trained" if _is_parameter(tensor) else "buffer"
+            return Role.BASE
+        return Role.TRAINED if _is_parameter(tensor) else Role.BUFFER
 
 
 def _is_parameter(tensor: Tensor) -> bool:

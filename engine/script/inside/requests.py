@@ -303,7 +303,7 @@ class Requests:
     def _write_outputs(self, job: Job, outcome: LocalOutcome, passes: float) -> None:
         script = self._script
         count_batches_once(script.tensors.all().items(), job, passes)
-        widen_variances(script.tensors.all(), job)
+        widen_variances(script.model, script.tensors.all(), job)
         state = self.state()  # all processes that train add to it
         if script.ranks.rank == 0:
             with script.tensors.modes.as_sent():
@@ -338,7 +338,7 @@ class Requests:
         script.numbers = self._state.numbers
 
     def _is_past(self, deadline: float | None) -> bool:
-        if deadline is None or self._script.loops.is_in_join:
+        if deadline is None or self._script.loops.uneven_inputs.is_in_join:
             return False
         return self._holds_in_any_process(monotonic() >= deadline)
 

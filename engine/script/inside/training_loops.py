@@ -6,7 +6,6 @@ from collections.abc import Callable, Generator, Iterator, Sized
 from contextlib import ExitStack, closing
 from functools import partial
 
-from torch.distributed.algorithms.join import Join
 from torch.utils.data import DataLoader
 
 from ...compute.ranks import Ranks
@@ -19,6 +18,7 @@ from .own_loaders import has_batches
 from .patches import Patch
 from .progress import Progress
 from .training_data import count_examples, describe_loader, named_parts
+from .uneven_inputs import UnevenInputs
 
 MOST_IDLE_BATCHES = 32  # in a row; a script may add up the losses of several, or prefetch them
 Iterate = Callable[[object], Iterator[object]]
@@ -31,6 +31,7 @@ class TrainingLoops:
 
     Attributes:
         last_loader: That of the last loop.
+        uneven_inputs: Calls `on_end` once all processes can end the loop.
     """
 
     def __init__(
@@ -49,11 +50,11 @@ class TrainingLoops:
         `on_idle` is called if a loop that has trained continues without training.
         """
         self.last_loader: object = None
+        self.uneven_inputs = UnevenInputs(course, on_end)
         self._course = course
         self._hidden = hidden
         self._progress = progress
         self._hides_passes = hides_passes
-        self._on_end = on_end
         self._on_step = on_step
         self._on_idle = on_idle
         self._patches = ExitStack()
@@ -63,8 +64,6 @@ class TrainingLoops:
         self._has_several_loaders = False
         self._follows_passes = False
         self._open_loops: dict[object, int] = {}  # those of this epoch, each with the training before it
-        self._open_joins: list[Join] = []
-        self._has_ended_in_join = False
 
     def watch(self, data: object, examples: int, ranks: Ranks) -> None:
         """Begin at the script's loop. Of several named loaders, the last one counts."""
@@ -77,8 +76,7 @@ class TrainingLoops:
         for loader_class in loader_classes("__iter__", self._named):
             self._patches.enter_context(Patch.LOADER_ITER.replaced_by(self._iterate, loader_class))
         if ranks.world > 1:
-            self._patches.enter_context(Patch.JOIN_ENTER.replaced_by(self._enter_join))
-            self._patches.enter_context(Patch.JOIN_EXIT.replaced_by(self._exit_join))
+            self._patches.enter_context(self.uneven_inputs.watching(ranks))
 
     def follow_hidden_passes(self) -> None:
         """From now on, give a loader the length of all passes that its last loop has had."""
@@ -86,11 +84,6 @@ class TrainingLoops:
             self._follows_passes = True
             for loader_class in loader_classes("__len__", self._named):
                 self._patches.enter_context(Patch.LOADER_LEN.replaced_by(self._length, loader_class))
-
-    @property
-    def is_in_join(self) -> bool:
-        """Whether processes with uneven inputs answer each other's collectives, so that Murmur must add none."""
-        return bool(self._open_joins)
 
     def end_epoch(self) -> None:
         self._open_loops.clear()
@@ -170,27 +163,7 @@ class TrainingLoops:
         self._open_loops.pop(loop, None)
         if has_trained:
             self._hidden.note_end_of_loop()
-        if has_trained and self._open_joins:
-            self._has_ended_in_join = True
-        elif has_trained:
-            self._on_end()
-
-    def _enter_join(self, enter: Callable[[Join], None], join: Join) -> None:
-        enter(join)
-        if self._course.position is Position.TRAINING:
-            self._open_joins.append(join)
-
-    def _exit_join(self, exit_: Callable[..., None], join: Join, error_class: object, *error: object) -> None:
-        """End the training here, where all processes arrive together, if the loop of any has ended."""
-        exit_(join, error_class, *error)
-        if join not in self._open_joins:
-            return
-        self._open_joins.remove(join)
-        if error_class is None and not self._open_joins:
-            (ended_loops,) = self._ranks.sum([self._has_ended_in_join])
-            self._has_ended_in_join = False
-            if ended_loops:
-                self._on_end()
+            self.uneven_inputs.end_loop()
 
 
 class _Batches(SizedBatches):

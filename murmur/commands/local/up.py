@@ -348,7 +348,7 @@ def _load_recipe(file: Path | None, changes: dict[str, Any], sites: int, name: s
 
 def _stop_open_runs(federation: LocalFederation) -> None:
     """Stop the runs that an earlier `up` left unfinished, because the task may have changed since."""
-    from murmur.run_stops import stop_unless_over
+    from murmur.client.run_stops import stop_unless_over
 
     for run in federation.client.runs():
         if run.state in ("running", "paused") and stop_unless_over(federation.client, run.id):
@@ -415,10 +415,13 @@ def _install(
 def _start_run_command(site_folder: Path, sites: int) -> Iterator[str]:
     """Yield the words of the command that starts a run of a site's first task."""
     from murmur.clients.settings import load_settings
+    from murmur.protocol.recipes.inputs import InputKind
     from murmur.protocol.recipes.privacy import SMALLEST_SUM
 
     (name, entry), *_ = load_settings(site_folder).tasks.items()
     yield from ("murmur", "run", "start", entry.reference, "--watch")
+    if InputKind.of(entry.reference) is InputKind.SCRIPT:
+        yield from ("--strategy", "auto")
     for key, value in entry.options.items():
         yield from ("--option", format_pair(key, value))
     yield from ("--set", f"task={name}")

@@ -87,10 +87,10 @@ def _evaluate(client: Client, start: Callable[[], str], replaceable: set[str]) -
 
     If one of the `replaceable` sites goes away meanwhile, the coordinator chooses the sites again.
     """
+    from murmur.client.run_stops import stop_unless_over
     from murmur.protocol.reasons import Why
-    from murmur.run_stops import stop_unless_over
-    from murmur.run_waits import watch_aloud
     from murmur.web.paper.evaluation import notes_on_sites
+    from murmur.web.run.wait_log import watch_aloud
 
     run = start()
     err.print(f"Started {run}.")

@@ -24,6 +24,8 @@ from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.shared_values import value_names, without_sums
 from murmur.protocol.tensors import copy_with_values
 
+_LACKS_ARGUMENTS = "the following arguments are required"  # as argparse says
+
 
 class FirstModel(NamedTuple):
     """What a run starts with.
@@ -159,7 +161,8 @@ def first_model_if_possible(
                 raise
             note = f"The sites will prepare the run, because {Path(code).name} doesn't run here."
             err.print(plain(note), soft_wrap=True)
-            err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)
+            if _LACKS_ARGUMENTS not in error.detail:  # the sites have them, such as the path of their data
+                err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)
 
         if first is None and init:
             first = stack.enter_context(prepare("", {}))

@@ -14,19 +14,24 @@ from murmur.commands import completion
 from murmur.commands.connection import Data, connect_for_runs, connected
 from murmur.commands.options import (
     CODE_HELP,
+    Include,
     Init,
     Json,
+    LeastSites,
+    OfferedCode,
     Option,
     Plain,
     RecipeFile,
+    Require,
     Rounds,
     ScriptArguments,
     Set,
     StrategyName,
-    parse_changes,
+    check_offer,
     parse_settings,
     parse_values,
     recipe_and_code,
+    with_least_sites,
     with_script_arguments,
 )
 from murmur.commands.output import USAGE, err, exit_on_error, fail, out, plain, print_json, print_table
@@ -62,21 +67,12 @@ def start_run(
     timeout: Timeout = None,
     data: Data = None,
     json_: Json = False,
-    offer: Annotated[
-        str, typer.Option(help="ask the sites to accept and run this code: train.py or file.py:Class")
-    ] = "",
-    require: Annotated[
-        list[str] | None, typer.Option(help="package that offered code needs, such as monai>=1.4, repeatable")
-    ] = None,
+    offer: OfferedCode = "",
+    require: Require = None,
     plain_: Plain = False,
-    include: Annotated[
-        list[Path] | None,
-        typer.Option(help="text file, or folder of code or settings, to add to the offer, repeatable"),
-    ] = None,
+    include: Include = None,
     recipe_file: RecipeFile = None,
-    sites: Annotated[
-        int | None, typer.Option("--sites", "--clients", min=1, help="minimum number of sites in each round")
-    ] = None,
+    sites: LeastSites = None,
     rounds: Rounds = None,
     strategy: StrategyName = "",
     renew_shared: Annotated[
@@ -107,22 +103,17 @@ def start_run(
     recipe_file, code = recipe_and_code(recipe, recipe_file)
     if task and offer:
         fail("--offer also makes the first model: leave out --task", USAGE)
-    if code and (task or offer) not in ("", code):
-        fail(f"name the code once: {code} or {task or offer}", USAGE)
+    if code and task not in ("", code):
+        fail(f"name the code once: {code} or {task}", USAGE)
+    check_offer(offer, code, require, include)
     code = code or task or offer
     if not code and not recipe_file:
         fail("name the code or a recipe: murmur run start train.py", USAGE)
     if option and not (code or init):
         fail("--option needs --task: sites have their options in their own client.toml", USAGE)
-    if require and not offer:
-        fail("--require needs --offer", USAGE)
-    if include and not offer:
-        fail("--include needs --offer", USAGE)
 
     options = with_script_arguments(parse_values(option), code, arguments)
-    chosen = parse_settings(set_, rounds=rounds, strategy=strategy, plain=plain_)
-    if sites:
-        chosen.setdefault("cohort.min", chosen.get("cohort.size") or sites)
+    chosen = with_least_sites(parse_settings(set_, rounds=rounds, strategy=strategy, plain=plain_), sites)
 
     with exit_on_error(), ExitStack() as stack:
         if offer:
@@ -130,7 +121,7 @@ def start_run(
         run_recipe = load_recipe(recipe_file, **as_changes(chosen)) if recipe_file else None
         client = stack.enter_context(connected(data))
         if run_recipe is None:
-            presets = presets_for_code(code, client.clients(), chosen, is_offer=bool(offer))
+            presets = presets_for_code(code, client, chosen, is_offer=bool(offer))
             run_recipe = parse_choices(nested(chosen), presets)
         if code and not init:
             run_recipe = with_unused_seed(run_recipe, client)
@@ -215,10 +206,13 @@ def clone_run(
     rounds: Rounds = None,
     strategy: StrategyName = "",
     plain_: Plain = False,
+    sites: LeastSites = None,
 ) -> None:
     """Start a run with the settings that you chose for another. Masked runs get a new seed, unless --set has one."""
+    from murmur.protocol.recipes.choices import as_changes
 
-    changes = parse_changes(set_, rounds=rounds, strategy=strategy, plain=plain_)
+    chosen = with_least_sites(parse_settings(set_, rounds=rounds, strategy=strategy, plain=plain_), sites)
+    changes = as_changes(chosen)
     with exit_on_error(), connected(data) as client:
         clone_id = client.clone_run(run_id, init=init, **changes)
         _report_new_run(client, clone_id, data, watch_=watch_, timeout=timeout, json_=json_)

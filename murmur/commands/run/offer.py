@@ -10,8 +10,8 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from murmur.commands.output import err, out, plain
+from murmur.commands.run.left_files import LeftFiles, find_left_files
 from murmur.engine.task.error_text import headline
-from murmur.left_files import LeftFiles, find_left_files
 from murmur.offering import make_offer, task_file
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.offers import Offer

@@ -22,11 +22,11 @@ from murmur.protocol.run_length import describe_progress
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.views import PrivacyView, RoundView, RunDetail, RunView, VersionView
 from murmur.protocol.views.registry import LineageView
-from murmur.run_waits import outlook_lines
 from murmur.web.run.attention import describe_failure
 from murmur.web.run.late_sites import late_lines
 from murmur.web.run.settings import RunSettings
 from murmur.web.run.site_warnings import site_warnings
+from murmur.web.run.wait_log import outlook_lines
 from murmur.web.text.labels import format_duration, headline, many, size
 from murmur.web.text.reasons import translate_reason
 from murmur.web.text.refusals import client_reason_text
@@ -216,6 +216,8 @@ def show_lineage(lineage: LineageView) -> None:
         out.print(f"its run started from {plain(lineage.origin)}")
     if lineage.creator:
         out.print(f"first model created by {plain(lineage.creator)}")
+    if arguments := RunSettings.of(lineage.run).describe_arguments():
+        out.print(f"arguments: {plain(arguments)}", soft_wrap=True)
     digests = {"recipe": lineage.recipe, "code": lineage.code_sha256, "round manifest": lineage.manifest}
     for label, digest in digests.items():
         if digest:

@@ -26,10 +26,10 @@ from murmur.protocol.recipes.auto import DRIFT_WARNING
 from murmur.protocol.recipes.privacy import CLIPPED, clipped_tensors, coarse_tensors
 from murmur.protocol.run_length import describe_progress, expected_rounds, remaining_s
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
-from murmur.run_waits import outlook_lines
 from murmur.web.run.attention import REASONS_NAMING_STATE, describe_failure, describe_run_state
 from murmur.web.run.site_warnings import name_warning
 from murmur.web.run.summary import describe_preparation
+from murmur.web.run.wait_log import outlook_lines
 from murmur.web.text.events import describe_event
 from murmur.web.text.reasons import translate_reason
 from murmur.web.text.refusals import client_reason_text, names

@@ -7,7 +7,6 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -32,7 +31,8 @@ from murmur.commands.options import (
     parse_values,
     with_script_arguments,
 )
-from murmur.commands.output import err, exit_on_error, out, plain, print_json, print_table
+from murmur.commands.output import err, exit_on_error, out, plain, print_json
+from murmur.commands.simulation.history_report import show_history
 from murmur.commands.simulation.progress_lines import ProgressLines
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.site_files import EACH_OPTION, find_paths
@@ -40,17 +40,11 @@ from murmur.protocol.system.commands import command_line
 from murmur.protocol.task_references import BUILT_IN, names_script
 
 if TYPE_CHECKING:
-    from murmur.coordinator.store.simulations import SimulationState
     from murmur.protocol.recipe import Recipe
-    from murmur.simulation import History
     from murmur.simulation.run_store import RunStore, Versions
     from murmur.simulation.worlds.settings import World
 
 LAST = "last"  # for --resume, instead of a run's id
-# The arguments that a resumed run takes from its stored call.
-RESUMED_ARGUMENTS = ("clients", "options", "backend", "workers", "ray", "world", "test", "init", "baselines")
-MAX_TABLE_ROWS = 30  # a longer table of versions is sampled
-SAMPLED_ROWS = 20
 
 
 @exit_on_error()
@@ -118,12 +112,12 @@ def simulate(
 
     from murmur.protocol.recipe import parse_recipe
     from murmur.protocol.recipes.auto import advice_after_baselines
-    from murmur.simulation import CentralTest
     from murmur.simulation import simulate as run_simulation
     from murmur.simulation.federation import default_clients, find_source
     from murmur.simulation.resolve_recipe import UNNAMED
     from murmur.simulation.run_store import RunStore
     from murmur.simulation.sigterm import ended_by_sigterm
+    from murmur.simulation.stored_call import loaded_arguments, make_call, restore_call, stored_arguments
     from murmur.simulation.worlds.picture import picture
     from murmur.web.paper.comparison import baselines_section
 
@@ -144,35 +138,30 @@ def simulate(
     elif data is None:
         data = Path(os.environ.get("MURMUR_DATA", "murmur-data"))
     versions: Versions = "all" if all_versions else "newest"
-    test_options: dict[str, Any] = {
+    test = {
         "clients": test_clients,
         "task": test_task,
         "every": test_every,
         "patience": patience,
         "metric": test_metric,
+        "target": test_target,
     }
-    if test_target is not None:  # only if given, so that the calls of earlier releases are still recognized
-        test_options["target"] = test_target
     simulated_world, recipe_changes = _load_world(world, parse_changes(set_, strategy=strategy))
     if plot is not None and simulated_world is None and not resume:
         raise OperatorError("--plot needs --world")
     if recipe_changes and secure is not None:  # a recipe is validated as a whole, including masks
         recipe_changes = {"secure__on": secure != "off"} | recipe_changes
 
-    # The arguments of the simulation are stored with the run for --resume, so they are values that JSON can hold.
-    arguments: dict[str, Any] = {
-        "options": options,
-        "backend": backend,
-        "workers": workers,
-        "ray": ray,
-    }
-    if test_settings := _central_test_settings(test_options):
-        arguments["test"] = test_settings
-    if init:
-        arguments["init"] = str(init.resolve())
-    if baselines:
-        arguments["baselines"] = True
-    arguments["world"] = simulated_world.model_dump(mode="json", exclude_defaults=True) if simulated_world else None
+    arguments = stored_arguments(
+        options=options,
+        backend=backend,
+        workers=workers,
+        ray=ray,
+        world=simulated_world,
+        test=test if _asks_for_test(test) else None,
+        init=init,
+        baselines=baselines,
+    )
     overrides: dict[str, Any] = {"rounds": rounds, "cohort": cohort, "seed": seed, "secure": secure}
 
     with ExitStack() as stack:
@@ -182,7 +171,7 @@ def simulate(
         if resume and resume != LAST:
             # A run that is named by its id continues with its stored settings, to which --baselines can be added.
             run_store = stack.enter_context(closing(RunStore(_require_data_folder(data), versions=versions)))
-            target, recipe, arguments = _restore_call(run_store.find(resume), target)
+            target, recipe, arguments = restore_call(run_store.find(resume), target)
             if baselines:
                 arguments["baselines"] = True
             overrides = {}
@@ -194,13 +183,10 @@ def simulate(
             if data is not None:
                 # UNNAMED is the recipe of a target that has none: only a name and a task, so all defaults apply.
                 total_rounds = (recipe or parse_recipe(UNNAMED)).rounds if rounds is None else rounds
-                # The store recognizes earlier runs of the same command by this call.
-                call = {"target": _absolute_target(target), "recipe": _recipe_digest(recipe), **arguments, **overrides}
+                call = make_call(target, recipe, arguments | overrides)
                 run_store = stack.enter_context(closing(RunStore(data, versions=versions, call=call)))
                 resume = _find_run_to_resume(run_store, total_rounds, resume, resume_command)
 
-        if test_settings := arguments.get("test"):
-            arguments["test"] = CentralTest(**test_settings)
         on_round = None
         if target in BUILT_IN and not json_:  # these tasks can take minutes for one round
             err.print("preparing the clients, then checking and training them")
@@ -209,7 +195,7 @@ def simulate(
             history = run_simulation(
                 source,
                 recipe,
-                **arguments,
+                **loaded_arguments(arguments),
                 **overrides,
                 store=run_store,
                 resume=resume,
@@ -228,7 +214,7 @@ def simulate(
 
     if json_:
         return print_json(history.to_json())
-    _show_history(history, ideal=secure == "ideal", is_built_in=target in BUILT_IN)
+    show_history(history, ideal=secure == "ideal", is_built_in=target in BUILT_IN)
     if history.baselines:
         out.print()
         print_section(baselines_section(history.baselines))
@@ -253,19 +239,6 @@ def _require_data_folder(data: Path | None) -> Path:
     return data
 
 
-def _restore_call(stored_run: SimulationState, target: str) -> tuple[str, Recipe, dict[str, Any]]:
-    """Return the target, the recipe and the arguments with which a stored run continues.
-
-    `target` replaces the stored one, unless it is empty. A run that was started from Python has no stored call.
-    """
-    call = stored_run.description.get("call")
-    if not call and not target:
-        raise OperatorError("this run was started from Python: continue with simulate(..., store=..., resume=...)")
-    call = call or {}
-    arguments = {name: call[name] for name in RESUMED_ARGUMENTS if name in call}
-    return target or call["target"], stored_run.recipe, arguments
-
-
 def _find_run_to_resume(run_store: RunStore, rounds: int, resume: str, resume_command: Callable[[str], str]) -> str:
     """Return the id of this command's newest unfinished run if `resume` is set, or else "" for a new run.
 
@@ -280,22 +253,6 @@ def _find_run_to_resume(run_store: RunStore, rounds: int, resume: str, resume_co
             soft_wrap=True,
         )
     return ""
-
-
-def _absolute_target(target: str) -> str:
-    """Make the path in a folder or file.py:name absolute, so that the target is valid in any current folder."""
-    if Path(target).exists():
-        path, colon, name = target, "", ""
-    else:
-        path, colon, name = target.rpartition(":")
-
-    if path and Path(path).exists():
-        return f"{Path(path).resolve()}{colon}{name}"
-    return target
-
-
-def _recipe_digest(recipe: Recipe | None) -> str:
-    return sha256(recipe.model_dump_json().encode()).hexdigest() if recipe else ""
 
 
 def _load_recipe(target: str, changes: dict[str, Any], file: Path | None = None) -> Recipe | None:
@@ -318,136 +275,15 @@ def _load_world(name_or_file: str | None, changes: dict[str, Any]) -> tuple[Worl
     return None, recipe_changes
 
 
-def _central_test_settings(options: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the arguments of `CentralTest` in the stored format, or None if the options ask for no test."""
-    if not options["clients"] and not options["task"]:
-        if options["patience"] or options["every"] > 1:
-            raise OperatorError("--patience and --test-every need --test-clients or --test-task")
-        if "target" in options:
-            raise OperatorError(
-                "--test-target needs --test-clients or --test-task; for the clients' own metrics, use --set "
-                "stop.target=VALUE"
-            )
-        return None
-    return options | {"task": _absolute_target(options["task"])}
-
-
-def _show_history(history: History, *, ideal: bool, is_built_in: bool) -> None:
-    """Print a simulation's versions, duration, best version, warnings and privacy cost.
-
-    `ideal` says that it computed the result of secure aggregation without masks. The backend of a built-in task is not
-    explained, because the user has chosen neither its code nor its default settings.
-    """
-    from murmur.commands.run.report import show_privacy
-    from murmur.commands.simulation.world_report import show_world
-    from murmur.commands.training_note import print_training
-    from murmur.privacy.dp.plan import view_of
-
-    _show_versions(history, ideal=ideal)
-    seconds = sum(round_.seconds for round_ in history.rounds)
-    why_not_vectorized = f": {plain(history.unsuited)}" if history.unsuited and not is_built_in else ""
-    out.print(f"{_describe_rounds(history)} in {seconds:.1f} s, {history.backend}{why_not_vectorized}", soft_wrap=True)
-    print_training(history.optimizer, history.recipe, history.provenance)
-
-    validation_metric = history.recipe.selects_by
-    best_version = history.best
-    if best_version is not None:
-        metrics = ", ".join(f"{name} {value:.4g}" for name, value in sorted(history.versions[best_version].items()))
-        out.print(f"best version by {validation_metric}: {best_version}, with {metrics}", soft_wrap=True)
-    elif validation_metric:
-        err.print(f'[yellow]no client measured {validation_metric}[/]: give the task data("validation")')
-
-    if history.world:
-        show_world(history.world)
-    _show_warnings(history)
-
-    # The ledger has the cost of noise in the sums. Clients that add noise while training each have their own epsilon.
-    if history.ledger:
-        # "pld" is the accountant that is tighter and slower than RDP.
-        show_privacy(view_of(history.recipe, history.ledger, "pld"))
-    if epsilons := [epsilon.value for epsilon in history.epsilons().values()]:
-        out.print(
-            f"epsilon {min(epsilons):.3g} to {max(epsilons):.3g} at delta {history.recipe.dp.delta:g}, per training "
-            f"example, {len(epsilons)} clients (RDP); it does not protect the metrics above"
+def _asks_for_test(test: dict[str, Any]) -> bool:
+    """Return whether these options ask for a central test, and refuse those that need one if they don't."""
+    if test["clients"] or test["task"]:
+        return True
+    if test["patience"] or test["every"] > 1:
+        raise OperatorError("--patience and --test-every need --test-clients or --test-task")
+    if test["target"] is not None:
+        raise OperatorError(
+            "--test-target needs --test-clients or --test-task; for the clients' own metrics, use --set "
+            "stop.target=VALUE"
         )
-
-
-def _describe_rounds(history: History) -> str:
-    from murmur.web.text.language import many
-
-    training_rounds = history.training_rounds[-1]
-    measuring_rounds = len(history.rounds) - training_rounds
-    if measuring_rounds:
-        return f"{many(training_rounds, 'training round')} and {measuring_rounds} that only measured"
-    return many(training_rounds, "round")
-
-
-def _show_versions(history: History, *, ideal: bool) -> None:
-    """Print a table of each version's simulated time, training loss, metrics and central test results.
-
-    For a long run, it has evenly spaced versions from the first to the last.
-    """
-    from murmur.protocol.messages import TRAIN_LOSS
-    from murmur.web.text.labels import format_duration
-
-    metric_names = sorted(history.final)
-    world = history.world
-    tests = history.tests
-    test_names = sorted({name for test_metrics in tests.values() for name in test_metrics})
-    # The column "after": the simulated time from the start of the run to each version.
-    times = [format_duration(elapsed_s) for elapsed_s in world.versions_s] if world else []
-    train_losses = [None, *(round_.train_loss if round_.trained else None for round_ in history.rounds)]
-
-    # The column "training rounds" is only shown if it differs from the versions' numbers.
-    training_rounds = history.training_rounds
-    shows_rounds = not all(round_.trains for round_ in history.rounds)
-
-    rows: list[tuple[Any, ...]] = []
-    for version, metrics in enumerate(history.versions):
-        round_cells = [training_rounds[version]] if shows_rounds else []
-        time_cells = [times[version]] if version < len(times) else []
-        metric_cells = [metrics.get(name) for name in metric_names]
-        test_cells = [tests.get(version, {}).get(name) for name in test_names]
-        rows.append((version, *round_cells, *time_cells, train_losses[version], *metric_cells, *test_cells))
-    if len(rows) > MAX_TABLE_ROWS:
-        last = len(rows) - 1
-        rows = [rows[round(i * last / (SAMPLED_ROWS - 1))] for i in range(SAMPLED_ROWS)]
-
-    if ideal:
-        masking = "ideal sums"
-    elif history.recipe.secure.on:
-        masking = "masked"
-    else:
-        masking = "plain"
-    round_columns = ["training rounds"] if shows_rounds else []
-    time_columns = ["after"] if world else []
-    test_columns = [f"test {name}" for name in test_names]
-    strategy = history.recipe.strategy
-    method = "totals" if history.recipe.totals else strategy.flower or strategy.name
-    print_table(
-        f"{history.clients} clients, {method}, {masking}",
-        ("version", *round_columns, *time_columns, TRAIN_LOSS, *metric_names, *test_columns),
-        rows,
-    )
-
-
-def _show_warnings(history: History) -> None:
-    """Warn if the simulation ended early, clipped many values for masking, or had rounds that changed no weight."""
-    from murmur.protocol.reasons import Why, read
-    from murmur.protocol.recipes.privacy import CLIPPED
-    from murmur.rounds.steps import why_unmoved
-
-    if read(history.ended).code is Why.TARGET_REACHED:
-        out.print(plain(history.ended), soft_wrap=True)
-    elif history.ended:
-        err.print(f"[bold red]ended early[/]: {plain(history.ended)}", soft_wrap=True)
-
-    clipped_share = max((round_.clipped for round_ in history.rounds), default=0.0)
-    if clipped_share > CLIPPED:
-        out.print(f"Up to {clipped_share:.2%} of a round's values were clipped to secure.clip_value: raise it")
-
-    if unchanged := [round_.n for round_ in history.rounds if not round_.moved]:
-        warning = (
-            f"{len(unchanged)} of {len(history.rounds)} rounds changed no weight, the first is round {unchanged[0]}"
-        )
-        out.print(f"[yellow]{warning}[/]: {why_unmoved(history.recipe)}", soft_wrap=True)
+    return False

@@ -9,6 +9,7 @@ from fastapi.testclient import TestClient
 from sqlalchemy import NullPool, create_engine, text, update
 
 from murmur.client import Client
+from murmur.client.run_stops import stop_unless_over
 from murmur.coordinator.api.http import Parts
 from murmur.coordinator.store import Store, tables
 from murmur.coordinator.store.run_steps import end_run
@@ -18,7 +19,6 @@ from murmur.protocol.messages import Poll
 from murmur.protocol.questions import FitQuestion
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.views.roles import Account, Role
-from murmur.run_stops import stop_unless_over
 from murmur.study.browser import BrowserStudies
 from murmur.web.study_work import Proposal
 

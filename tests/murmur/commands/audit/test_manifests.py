@@ -15,7 +15,7 @@ from murmur.clients.agent.peer_journal import PeerJournal
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import parse_settings, write_settings
 from murmur.commands.audit import manifests as auditing
-from murmur.commands.audit.manifests import read_manifests, trusted_keys
+from murmur.commands.audit.manifest_files import read_manifests, trusted_keys
 from murmur.protocol.encoding import b64, fingerprint
 
 from ....command import COMMANDS
@@ -88,7 +88,7 @@ def test_a_site_compares_them_with_the_keys_it_met_its_policy_and_its_own(folder
     own = create_identity(settings.key_file)
     memory = PeerJournal(settings.workdir)
     memory.remember_peers({"c01": public_of("c01"), "c02": bytes(32), "c03": public_of("c03")})
-    assert auditing.trusted_keys(site) == {
+    assert trusted_keys(site) == {
         "c00": own.public_b64,
         "c01": b64(public_of("c01")),
         "c02": policy["trusted"]["c02"],  # the policy takes precedence over keys from earlier rounds

@@ -8,9 +8,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from murmur.offering import ONLY_SETTINGS_SUFFIXES, python_trees
 from murmur.protocol.offers import Offer
-
-from .offering import ONLY_SETTINGS_SUFFIXES, python_trees
 
 SETTINGS_SUFFIXES = (*ONLY_SETTINGS_SUFFIXES, ".json")
 # What most projects have, and no task reads.

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 from murmur.client import Client
-from murmur.coordinator_trials import CoordinatorTrials, FirstModels, model_of_sites
 from murmur.privacy.dp.plan import event_of
 from murmur.protocol.arguments import is_value
 from murmur.protocol.errors import OperatorError
@@ -28,6 +27,7 @@ from murmur.simulation.search.effects import require_effect, script_arguments
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent, merge_equal_events
 from murmur.simulation.search.search import Pruner, RunningTrial, Search, Trial, search
 from murmur.simulation.search.space import Value, parse_space, with_changes
+from murmur.tuning.coordinator_trials import CoordinatorTrials, FirstModels, model_of_sites
 
 if TYPE_CHECKING:
     from murmur.simulation import Federation, Round

@@ -32,7 +32,7 @@ def watch_aloud(client: Runs, run: str, *, timeout_s: float | None = None) -> It
 
 
 def _wait_lines(detail: RunDetail) -> Iterator[str]:
-    from murmur.web.run.attention import describe_run_state
+    from .attention import describe_run_state
 
     run = detail.run
     if run.state == "paused":
@@ -42,8 +42,8 @@ def _wait_lines(detail: RunDetail) -> Iterator[str]:
 
 def outlook_lines(detail: RunDetail, *, with_cause: bool = True) -> Iterator[str]:
     """Yield what a run waits for, and who can act."""
-    from murmur.web.run.outlook import outlook
-    from murmur.web.text.waits import wait_lines
+    from ..text.waits import wait_lines
+    from .outlook import outlook
 
     ahead = outlook(detail)
     if ahead.cause and with_cause:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from murmur.client import Client
+from murmur.client.run_stops import stop_unless_over
 from murmur.privacy.dp.plan import event_of
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
@@ -19,10 +20,9 @@ from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.recipes.resolve import Resolved
 from murmur.protocol.recipes.sites import profile_at_sites, resolve_for_sites, sites_with_task
 from murmur.protocol.views import OVER, RunDetail
-from murmur.run_stops import stop_unless_over
-from murmur.run_waits import watch_aloud
 from murmur.simulation.search.privacy_cost import ALL_CLIENTS, Spent
 from murmur.simulation.search.search import Pruned, RunningTrial
+from murmur.web.run.wait_log import watch_aloud
 
 log = logging.getLogger(__name__)
 

@@ -1,0 +1,51 @@
+"""What a run learns after its start, mostly from its sites. The column is named `task_code` after its first facts."""
+
+from __future__ import annotations
+
+from typing import Any, TypedDict, Unpack
+
+from sqlalchemy import select, update
+
+from .sql.database import Transaction
+from .tables import run
+
+
+class RunFacts(TypedDict, total=False):
+    """Those without a comment are as in `RunView`. Keys of a `dict` are sites, unless a comment says otherwise."""
+
+    # The task's code.
+    code: str
+    code_ran: bool  # whether a site has reported running `code`; until then, it comes from polls
+    other_code: dict[str, str]
+    code_changes: list[dict[str, Any]]
+    without_offer: dict[str, str]
+
+    # The script's arguments.
+    arguments: list[dict[str, Any]]  # each set of "values" with the "sites" that use it
+    changed_arguments: dict[str, list[str]]  # by argument, the sites that have changed it during the run
+
+    # The sites' data and state.
+    names: list[dict[str, Any]]  # each `FoundNames` as "found", with the "sites" that have it
+    omitted: dict[str, dict[str, int]]  # each site's `Omitted`
+    site_columns: dict[str, Any]
+    shrunk: list[str]
+    test_rows: dict[str, str]  # that of `RanWith`, in an evaluation
+    lost_state: dict[str, int]
+
+    # The first and the final model.
+    model_is_random: bool
+    model_is_from_code: bool
+    why_model_replaced: str
+    ends_with: int
+
+
+def lock_facts(transaction: Transaction, run_id: str) -> RunFacts:
+    """Return a run's facts for a change. Both the conductor and the sites' reports write them."""
+    return transaction.scalar(select(run.c.task_code).where(run.c.id == run_id).with_for_update()) or {}
+
+
+def change_facts(transaction: Transaction, run_id: str, **changes: Unpack[RunFacts]) -> None:
+    """Replace some of a run's facts, and keep the others."""
+    facts = lock_facts(transaction, run_id)
+    if facts | changes != facts:
+        transaction.execute(update(run).where(run.c.id == run_id).values(task_code=facts | changes))
