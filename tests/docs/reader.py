@@ -80,7 +80,7 @@ class Reader:
             case ["python", *arguments]:
                 return _output_of([sys.executable, *arguments])
             case _:
-                assert line[0] == "cp", f"the test can't run {line}"
+                assert line[0] in {"cp", "sed"}, f"the test can't run {line}"
                 return _output_of(line)
 
     def _murmur(self, command: list[str]) -> str:
