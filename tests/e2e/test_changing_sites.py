@@ -22,7 +22,7 @@ from murmur.protocol.views import RunDetail
 from ..command import Done, murmur
 from .sites import Sites, begun
 
-pytestmark = [pytest.mark.slow, pytest.mark.release]
+pytestmark = pytest.mark.slow
 
 TASK = """
 import torch
@@ -189,6 +189,7 @@ def test_no_action_is_stopped_when_sites_come_and_go(week: Week, caplog: pytest.
     assert week.stopped == []
 
 
+@pytest.mark.release
 def test_a_site_changes_its_answer_and_the_others_follow(week: Week, caplog: pytest.LogCaptureFixture):
     def evaluate(run: str) -> Done:
         return murmur("model", "evaluate", run, "--data", week.sites.data)
@@ -227,6 +228,7 @@ def test_a_site_changes_its_answer_and_the_others_follow(week: Week, caplog: pyt
     assert "AUC" in evaluate(week.run(*shlex.split(command))).out
 
 
+@pytest.mark.release
 def test_an_evaluation_continues_without_a_site_that_hangs(week: Week):
     for name in "abcd":
         week.add(name)

@@ -14,10 +14,12 @@ from murmur import load_shared
 from murmur.clients.settings import change_settings
 from murmur.protocol.reasons import Why
 
+from ..bubblewrap import needs_bubblewrap
 from ..command import murmur
+from ..scripts import write
 from .project import NAMES, SCRIPT, WIDER, Project, new_project
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.slow
 
 CENTRED = SCRIPT.replace("x = rows[:, :2]", "x = rows[:, :2] - murmur.shared(rows[:, :2].mean(0))")
 COSINE = SCRIPT.replace(
@@ -72,6 +74,7 @@ def set_own_arguments(project: Project, name: str, words: str) -> None:
     change_settings(project.sites.folder / name, ("tasks", "risk"), {"options": options})
 
 
+@pytest.mark.release
 def test_the_command_line_and_python_set_the_rate_at_every_site(project: Project):
     project.install()
     by_words = project.train("--task", project.script, "--", "--lr", "0.1", "--data", project.data("a"))
@@ -92,6 +95,7 @@ def test_the_command_line_and_python_set_the_rate_at_every_site(project: Project
     assert not any(str(project.data(name)) in json.dumps(project.sites.told("run", "list")) for name in NAMES)
 
 
+@pytest.mark.release
 def test_a_site_opens_a_dotted_option_of_another_parser(project: Project):
     project.install(SCRIPT.replace("args = parser.parse_args()", OTHER_PARSER))
     for name in NAMES:
@@ -103,6 +107,7 @@ def test_a_site_opens_a_dotted_option_of_another_parser(project: Project):
     assert [project.sum_of_rates(run.id) for run in (first, clone)] == [0.2, 0.4]
 
 
+@pytest.mark.release
 def test_a_closed_site_is_named_until_it_runs_the_command_that_the_run_shows(project: Project):
     project.install()
     project.staff("b", "task", "args", "risk", "--close", "lr")
@@ -122,6 +127,7 @@ def test_a_closed_site_is_named_until_it_runs_the_command_that_the_run_shows(pro
     assert project.sum_of_rates(waiting) == 0.2
 
 
+@pytest.mark.release
 def test_an_old_model_is_evaluated_with_its_own_code_until_a_site_withdraws_that(project: Project):
     project.install()
     old = project.train()
@@ -148,6 +154,7 @@ def test_an_old_model_is_evaluated_with_its_own_code_until_a_site_withdraws_that
     assert project.client.evaluate(old.id, timeout_s=200).pooled.metrics[1].value == pytest.approx(old_accuracy)
 
 
+@pytest.mark.release
 def test_a_clone_derives_its_shared_values_again_and_a_continuation_keeps_them(project: Project):
     def mean_of(run: str):
         project.weights(run)
@@ -170,6 +177,7 @@ def test_a_clone_derives_its_shared_values_again_and_a_continuation_keeps_them(p
     assert mean_of(clone.id) == pytest.approx(2 * mean_of(first.id), rel=1e-4)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("strategy", ["fedavg", "auto"])
 def test_more_rounds_raise_the_epochs_and_continue_on_the_longer_schedule(strategy: str, project: Project):
     project.install(COSINE)
@@ -179,12 +187,14 @@ def test_more_rounds_raise_the_epochs_and_continue_on_the_longer_schedule(strate
     project.client.resume_run(run.id, rounds=2 * run.rounds)
     longer = project.finished(run.id)
     assert longer.arguments["epochs"] == 4
+    assert not any(note.startswith(f"Rounds: {run.rounds},") for note in longer.provenance.preparation)
     # The rates are 0.5 and 0.25, and then the third and fourth of a cosine over four epochs: 0.25 and 0.073.
     assert project.sum_of_rates(run.id) / before == pytest.approx((0.75 + 0.3232) / 0.75, abs=1e-3)
     assert project.client.lineage(run.id, run.rounds).run.arguments["epochs"] == 2
     assert project.client.run(project.client.clone_run(run.id)).run.recipe.args == {"epochs": 4}
 
 
+@pytest.mark.release
 def test_an_extension_that_fails_leaves_the_run_finished_and_can_be_repeated(project: Project):
     project.install(SCRIPT.replace("range(args.epochs)", "range(2)"))
     run = project.train()
@@ -202,6 +212,7 @@ def test_an_extension_that_fails_leaves_the_run_finished_and_can_be_repeated(pro
     assert project.client.check_audit().ok
 
 
+@pytest.mark.release
 def test_a_run_says_that_a_site_has_lost_most_of_its_data(project: Project):
     project.install()
     assert project.train().shrunk == ()
@@ -226,6 +237,7 @@ def test_an_evaluation_leaves_out_the_training_patients_that_a_new_split_has_mov
     assert project.client.evaluate(run.id, timeout_s=100).may_test_trained == ["b"]
 
 
+@pytest.mark.release
 def test_a_search_tries_the_scripts_arguments_at_the_sites(project: Project):
     project.install()
     search = project.sites.folder / "search"
@@ -237,6 +249,7 @@ def test_a_search_tries_the_scripts_arguments_at_the_sites(project: Project):
     assert tomllib.loads((search / "best.toml").read_text())["args"].keys() == {"lr"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("strategy", ["fedavg", "auto"])
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_more_rounds_extend_a_trainer_whose_epochs_are_no_argument(trainer: str, strategy: str, project: Project):
@@ -248,3 +261,57 @@ def test_more_rounds_extend_a_trainer_whose_epochs_are_no_argument(trainer: str,
     project.finished(run.id)
     (after,) = (tensor.item() for name, tensor in project.weights(run.id).items() if name.endswith("rates"))
     assert after == pytest.approx(2 * before, rel=1e-3)
+
+
+def accept_newest_offer(project: Project, *names: str) -> str:
+    code = project.newest().recipe.task_sha256
+    accept(project, code, *names)
+    return code
+
+
+def accept(project: Project, code: str, *names: str) -> None:
+    for name in names:
+        project.sites.until(lambda name=name: project.staff(name, "code", "accept", code).code == 0, "the offer", 30)
+
+
+@pytest.mark.release
+@needs_bubblewrap
+def test_a_search_tries_the_arguments_of_offered_code(project: Project):
+    project.open_to_offers()
+    write(project.sites.folder, SCRIPT.replace('"--data"', '"--data", required=True'))
+    started = project.admin("run", "start", "--offer", project.script)
+    assert started.code == 0 and "required" not in started.err
+    accept_newest_offer(project, *NAMES)
+    project.finished(project.newest().id)
+
+    where = ("--federation", project.sites.data, "--dir", project.sites.folder / "search")
+    space = ("--metric", "loss", "--set", "args.lr=[0.0001, 0.5]")
+    tuned = murmur("tune", "--offer", project.script, *where, *space, "--json")
+    assert tuned.code == 0, tuned.err
+    assert sorted(project.sum_of_rates(trial["run"]) for trial in json.loads(tuned.out)["trials"]) == [0.0002, 1.0]
+
+
+@pytest.mark.release
+@needs_bubblewrap
+def test_a_late_site_is_offered_the_code_of_a_model_that_it_must_compare(project: Project):
+    project.open_to_offers()
+    write(project.sites.folder, SCRIPT)
+    assert project.admin("run", "start", "--offer", project.script).code == 0
+    old_code = accept_newest_offer(project, *NAMES)
+    old = project.finished(project.newest().id)
+
+    project.write_data("d")
+    project.sites.enroll("d")
+    assert project.staff("d", "task", "open", "risk", "--data", project.data("d")).code == 0
+    assert project.staff("d", "totals", "yes").code == 0
+    project.sites.join("d")
+    write(project.sites.folder, WIDER)
+    assert project.admin("run", "start", "--offer", project.script, "--sites", "4").code == 0
+    accept_newest_offer(project, *NAMES, "d")
+    new = project.finished(project.newest().id)
+
+    evaluation = project.client.start_evaluation(new.id, against=old.id)
+    accept(project, old_code, "d")
+    assert project.finished(evaluation).state == "finished"
+    assert project.admin("run", "clone", new.id, "--sites", "3").code == 0
+    assert project.newest().recipe.cohort.min == 3

@@ -135,7 +135,8 @@ def two_gpus() -> None:
         pytest.skip("needs two GPUs")
 
 
-@pytest.mark.release
+@pytest.mark.slow
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize("habit", HABITS)
 @pytest.mark.parametrize("library", LOOPS)
 def test_every_row_is_trained_once_and_validation_sees_the_shared_model(library: str, habit: str, tmp_path: Path):

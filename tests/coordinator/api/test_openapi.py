@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -35,19 +36,19 @@ def tokens(http: TestClient, callers: list[Caller]) -> Iterator[list[dict[str, s
     yield [{"Authorization": f"Bearer {admin}"}, {"Authorization": f"Bearer {callers[0].token}"}]
 
 
-def attack(http: TestClient, tokens: list[dict[str, str]], cases: int, *, derandomize: bool) -> int:
+def attack(http: TestClient, tokens: list[dict[str, str]], cases: int, *, derandomize: bool) -> Counter[str]:
+    """Return how many requests were "sent", and how many of the "admin" and of the "agent" succeeded."""
     import schemathesis  # imported here because it takes seconds, and every worker imports every file
 
     schema = schemathesis.openapi.from_dict(http.app.openapi())  # pyright: ignore
     http = TestClient(http.app, base_url="http://127.0.0.1", raise_server_exceptions=False)
-    sent = 0
+    counts = Counter[str]()
     for found in schema.get_all_operations():
         operation = found.ok()
         if operation.path in ENDLESS:
             continue
 
         def send(case: schemathesis.Case) -> None:
-            nonlocal sent
             given = case.as_transport_kwargs(base_url="http://127.0.0.1")
             headers = {k: v for k, v in (given.pop("headers", None) or {}).items() if v.isascii()}
             known = {k: given[k] for k in ("params", "json", "data", "cookies") if given.get(k) is not None}
@@ -55,14 +56,15 @@ def attack(http: TestClient, tokens: list[dict[str, str]], cases: int, *, derand
                 known["content"] = known.pop("data")
             http.cookies.clear()
             known.pop("cookies", None)
-            for token in tokens:
+            for role, token in zip(("admin", "agent"), tokens, strict=True):
                 try:
                     answer = http.request(
                         given["method"], given["url"], headers={**headers, "Murmur-Protocol": "1", **token}, **known
                     )
                 except (httpx.InvalidURL, UnicodeEncodeError):
                     return  # not possible for HTTP clients
-                sent += 1
+                counts["sent"] += 1
+                counts[role] += answer.is_success
                 assert answer.status_code < 500 or answer.status_code in (503, 507), (case, answer.text)
 
         run = settings(
@@ -75,23 +77,22 @@ def attack(http: TestClient, tokens: list[dict[str, str]], cases: int, *, derand
             suppress_health_check=list(HealthCheck),
         )(drawn(operation.as_strategy())(send))
         run()
-    return sent
+    return counts
 
 
 @pytest.mark.release
 def test_no_request_from_the_schema_causes_a_server_error(http: TestClient, tokens: list[dict[str, str]]):
-    sent = attack(http, tokens, CASES, derandomize=True)
-    print(f"{sent} requests")
-    assert sent > 150
+    counts = attack(http, tokens, CASES, derandomize=True)
+    print(counts)
+    assert counts["sent"] > 150 and counts["admin"] >= 20 and counts["agent"] >= 3
 
 
 @pytest.mark.release
 def test_none_of_thousands_of_requests_from_the_schema_causes_a_server_error(
     http: TestClient, tokens: list[dict[str, str]]
 ):
-    sent = attack(http, tokens, 40 * CASES, derandomize=False)
-    print(f"{sent} requests")
-    assert sent >= 4_000  # the number varies
+    counts = attack(http, tokens, 40 * CASES, derandomize=False)
+    assert counts["sent"] >= 4_000 and counts["admin"] >= 200 and counts["agent"] >= 10  # the numbers vary
 
 
 def test_the_document_that_is_published_is_the_apps():

@@ -592,7 +592,8 @@ def test_a_tracker_says_when_it_may_be_tried_again(status: int, headers: dict[st
     for now in (0.0, wait_s - 1, max(2.0, wait_s)):
         if now < float("inf"):
             follower.export_new_events(now)
-    assert tries == [0.0] if wait_s == float("inf") else [0.0, max(2.0, wait_s)]
+    expected_tries = [0.0] if wait_s == float("inf") else [0.0, max(2.0, wait_s)]
+    assert tries == expected_tries
 
 
 def test_an_unreachable_webhook_is_notified_again():

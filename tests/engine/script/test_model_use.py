@@ -15,7 +15,7 @@ from murmur.web.run.model_use import use_section
 from tests.cards import predict_function
 from tests.scripts import write
 
-pytestmark = [pytest.mark.slow, pytest.mark.release]
+pytestmark = pytest.mark.slow
 
 START = """
 import argparse
@@ -109,6 +109,7 @@ def expected_in(folder: Path) -> list[float]:
     return load_file(folder / "train.py.expected")["output"][0].tolist()
 
 
+@pytest.mark.matrix(at_most=1)
 @pytest.mark.parametrize(
     ("source", "columns"),
     [
@@ -126,11 +127,13 @@ def test_the_card_predicts_a_raw_row(source: str, columns: str, tmp_path: Path):
     assert [*probabilities.values()] == pytest.approx(expected_in(tmp_path), abs=1e-5)
 
 
+@pytest.mark.release
 def test_a_step_that_murmur_has_not_seen_is_not_left_out(tmp_path: Path):
     card = card_of(MEAN.replace("x = (raw - mean) / sd", "x = np.tanh((raw - mean) / sd)"), tmp_path)
     assert "predict(rows)" not in card and "as the script's data set prepares them, with the shared values" in card
 
 
+@pytest.mark.release
 def test_a_model_of_tokens_takes_any_length(tmp_path: Path):
     card = card_of(TOKENS, tmp_path)
     assert "- Input: int64 of shape [batch, any]." in card
@@ -138,6 +141,7 @@ def test_a_model_of_tokens_takes_any_length(tmp_path: Path):
     assert probabilities == pytest.approx(expected_in(tmp_path))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "building",
     [
