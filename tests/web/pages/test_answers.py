@@ -63,6 +63,14 @@ def test_runs_are_labelled_by_the_settings_that_differ(
     assert list(run_labels(views).values()) == labels
 
 
+def test_arguments_that_no_site_has_reported_are_no_difference(console: Service) -> None:
+    pilot = console.run("heart-pilot", rounds=0).run
+    failed = pilot.model_copy(update={"id": "failed", "provenance": None, "code": "0:Script"})
+    slow, fast = (failed.model_copy(update={"id": f"{lr}", "arguments": {"lr": lr, "epochs": 2}}) for lr in (0.1, 0.2))
+    labels = run_labels([failed, slow, fast])
+    assert (labels["0.1"], labels["0.2"]) == ("lr 0.1", "lr 0.2")
+
+
 def test_runs_that_differ_only_in_a_drawn_seed_are_labelled_by_their_purpose_or_their_start(console: Service) -> None:
     pilot = console.run("heart-pilot", rounds=0).run
     first = pilot.model_copy(update={"id": "first", "description": "before the audit"})
