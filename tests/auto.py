@@ -62,14 +62,16 @@ def plain_auto(
     optimizers = [torch.optim.Adam([weight], 0.02) for weight in weights]
     shares = torch.tensor(SIZES) / sum(SIZES)
     gradients = torch.zeros(len(SIZES), 2)
+    offsets = torch.zeros_like(gradients)
     for passes in passes_by_round:
         start = weights[0].detach().clone()
+        last_offsets = offsets
         offsets = strength * (shares @ gradients - gradients)
         gradients.zero_()
         for site, weight in enumerate(weights):
             steps = round(passes[site] * SIZES[site] / 4)
             if state := optimizers[site].state.get(weight):
-                state["exp_avg_sq"].clamp_(min=20 * offsets[site] ** 2 * (1 - 0.999 ** state["step"]))
+                state["exp_avg_sq"].clamp_(min=-300 * offsets[site] * last_offsets[site] * (1 - 0.999 ** state["step"]))
             for _ in range(steps):
                 weight.grad = None
                 (weight[0] * (site + 1) + weight[1] - (3 - 2 * site)).square().backward()
