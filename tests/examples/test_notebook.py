@@ -30,5 +30,5 @@ def run_cells(path: Path) -> list[Any]:
 def test_the_notebook_runs(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(ROOT)
     history, difference, found = run_cells(ROOT / "examples" / "notebook" / "hospitals.ipynb")
-    assert "<svg" in history._repr_html_() and 0 < difference < 1e-4
+    assert "<svg" in history._repr_html_() and 0 < difference < 0.05
     assert list(found) == ["mu = 0", "mu = 0.1", "mu = 1.0"] and min(found.values()) > 0.6

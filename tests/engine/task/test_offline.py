@@ -12,6 +12,7 @@ from murmur.engine.task.job import Job
 from murmur.engine.task.offline import explaining_missing_downloads
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.training import Train
+from murmur.protocol.site_errors import NEEDS_HUB_FILES
 
 from ...command import murmur
 from ...mock_hub import TASKS, MockHub, mock_hub
@@ -41,6 +42,7 @@ def train_a_round(task: str, folder: Path, **options: str) -> None:
         seed=0,
         round=1,
         client="a",
+        random_only=False,
     )
     with Trainer(f"{TASKS}:{task}", options, workdir=folder) as trainer:
         trainer.run(job)
@@ -52,7 +54,7 @@ def train_a_round(task: str, folder: Path, **options: str) -> None:
 def test_a_rank_downloads_only_if_the_site_allows_it(hub: MockHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     with pytest.raises(OperatorError, match=r"start the agent with HF_HUB_OFFLINE=0.*hf_hub_download") as refusal:
         train_a_round("Downloads", tmp_path)
-    assert refusal.value.facts["public"].endswith("start the agent with HF_HUB_OFFLINE=0")
+    assert refusal.value.facts["public"].startswith(NEEDS_HUB_FILES)
     assert not hub.requests
 
     with monkeypatch.context() as site:
