@@ -37,7 +37,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=20)
     parser.add_argument("--hidden", type=int, default=16)
     parser.add_argument("--scaling", choices=["agreed", "own"], default="agreed")
-    parser.add_argument("--plain", action="store_true", help="without masks: faster, and the same to four decimals")
+    parser.add_argument("--plain", action="store_true", help="without masks, which is faster")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="as in strategy__mu=0.1")
     args = parser.parse_args()
     torch.set_num_threads(1)
