@@ -11,6 +11,7 @@ from typing import Any
 from murmur.protocol.errors import NoTrainingData, OperatorError, ValuesMissing
 from murmur.protocol.preparation import prepared_run
 from murmur.protocol.recipes.choices import DEFAULTS, Choices
+from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.task_references import names_script
@@ -172,13 +173,22 @@ class TaskRunner:
         has_default_metrics = list(job.metrics) == DEFAULTS["metrics"]
         choices = Choices(chosen={} if has_default_metrics else {"metrics": job.metrics})
         try:
-            profile = profile_of(self._task, choices.with_chosen({"seed": job.seed}))
+            profile = self._profile(choices.with_chosen({"seed": job.seed}), job)
             written = site_report(profile, self._reference)
             whole = whole_report(profile, self._reference)
         except Exception as error:  # the first round reports it, if it matters
             log.info("the task's own settings are not known", extra={"why": type(error).__name__})
             return result
         return replace(result, task_report=written.model_dump_json(), whole_report=whole.model_dump_json())
+
+    def _profile(self, choices: Choices, job: Job) -> TaskProfile:
+        try:
+            return profile_of(self._task, choices)
+        except Exception:
+            if not is_script(self._task):
+                raise
+        # A script whose validation fails still has its epochs, on which the rounds of all sites depend.
+        return profile_of(self._task, choices.with_chosen({"metrics": job.metrics}))
 
 
 def _adds_training_data(job: Job, result: Result) -> bool:

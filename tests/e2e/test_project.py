@@ -315,3 +315,11 @@ def test_a_late_site_is_offered_the_code_of_a_model_that_it_must_compare(project
     assert project.finished(evaluation).state == "finished"
     assert project.admin("run", "clone", new.id, "--sites", "3").code == 0
     assert project.newest().recipe.cohort.min == 3
+
+
+@pytest.mark.release
+def test_a_script_whose_validation_fails_still_gives_the_run_its_rounds(project: Project):
+    project.install(SCRIPT.replace("test=(x[:40], y[:40])", "evaluate=lambda: {'loss': [][0]}"))
+    watched = project.admin("run", "start", project.sites.recipe, "--watch")
+    assert watched.code == 1 and "IndexError" in watched.out
+    assert project.newest().recipe.rounds == 2
