@@ -114,6 +114,8 @@ def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None =
         parts += scores_parts(pooled, heading, evaluation.against_name, evaluation.classes)
         notes.append(_("The pooled sites are {sites}.", sites=_join_sites(evaluation.sites or (), names)))
         notes += scores_notes(pooled)
+        if evaluation.against:
+            notes.append(_("The intervals don't cover chance in training: runs also differ by their seeds alone."))
         if any(pooled.roc):
             notes.append(_("The ROC curve moves in steps of {n} people.", n=evaluation.min_people))
         notes += _outcome_notes(pooled, evaluation.classes)
