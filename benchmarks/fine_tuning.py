@@ -1,6 +1,6 @@
 """A site's CPU time and memory for LoRA with Trainer, `auto` and masks, against the script alone on pooled data.
 
-python -m benchmarks.fine_tuning --layers 4 16
+python -m benchmarks.fine_tuning --layers 4 8
 
 The base is a Llama with random weights, of 16.8 million values in each layer. It has three real agents.
 """
@@ -115,7 +115,7 @@ def federated(folder: Path, script: Path, base: Path, examples: int) -> Usage:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--layers", type=int, nargs="+", default=[4, 16])
+    parser.add_argument("--layers", type=int, nargs="+", default=[4, 8])
     parser.add_argument("--examples", type=int, default=120)
     options = parser.parse_args()
 

@@ -32,6 +32,7 @@ from murmur.protocol.recipes.model_use import MAX_CODE_CHARS
 from murmur.protocol.system.syntax import parse_source
 
 from ...task.error_text import is_task_file
+from .frozen_base import LARGEST_SENT_BASE
 from .model_tensors import as_module
 
 MAX_BUILT_VALUES = 400_000_000  # a second copy of a larger model may not fit into memory
@@ -46,7 +47,9 @@ class _NotWritable(Exception):
 
 def code_of_model(model: nn.Module, behaves_alike: Callable[[nn.Module], bool]) -> str:
     """Return statements that leave a model like this one in the variable `model`, or "". The script must be paused."""
-    if sum(tensor.numel() for tensor in model.parameters()) > MAX_BUILT_VALUES:
+    values = sum(tensor.numel() for tensor in model.parameters())
+    frozen_values = sum(tensor.numel() for tensor in model.parameters() if not tensor.requires_grad)
+    if values > MAX_BUILT_VALUES or frozen_values > LARGEST_SENT_BASE:  # a large base must be in memory only once
         return ""
     for frame, variable in _variables_with(model):
         with suppress(Exception):  # the script's own code runs here

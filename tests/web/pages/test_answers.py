@@ -65,7 +65,7 @@ def test_runs_are_labelled_by_the_settings_that_differ(
 
 def test_arguments_that_no_site_has_reported_are_no_difference(console: Service) -> None:
     pilot = console.run("heart-pilot", rounds=0).run
-    failed = pilot.model_copy(update={"id": "failed", "provenance": None, "code": "0:Script"})
+    failed = pilot.model_copy(update={"id": "failed", "provenance": None, "code": "0:__main__"})
     slow, fast = (failed.model_copy(update={"id": f"{lr}", "arguments": {"lr": lr, "epochs": 2}}) for lr in (0.1, 0.2))
     labels = run_labels([failed, slow, fast])
     assert (labels["0.1"], labels["0.2"]) == ("lr 0.1", "lr 0.2")
