@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -139,9 +140,13 @@ def test_scaffold_with_momentum_waits_for_agents_that_know_it(world: World) -> N
         assert [agent.poll() is not None for agent in agents] == [upgraded] * 3
 
 
+# Masks would fill up a shorter last batch, which the paper doesn't.
+WHOLE_BATCHES = {f"site-{k}": partial(tasks.Line, k, 6 + 3 * (k % 3)) for k in range(4)}
+
+
 def fednova_by_hand(start: Array, momentum: float) -> Array:
     """Wang et al. 2020, equation 6 and section 4: each client's direction per |a|, times the mean of all |a|."""
-    clients = {name: make() for name, make in tasks.lines().items()}
+    clients = {name: make() for name, make in WHOLE_BATCHES.items()}
     x = start.astype(float)
     for n in range(1, 5):
         directions, lengths, sizes = [], [], []
@@ -164,9 +169,9 @@ def fednova_by_hand(start: Array, momentum: float) -> Array:
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
 def test_fednova_equals_the_papers_algorithm(start: Array, momentum: float, secure: Any) -> None:
     wanted = recipe(train={"optimizer_options": {"momentum": momentum}} if momentum else {})
-    history = simulate(tasks.lines(), wanted, strategy=fednova(Strategy(max_weight=8)), secure=secure)
+    history = simulate(WHOLE_BATCHES, wanted, strategy=fednova(Strategy(max_weight=12)), secure=secure)
     assert weights(history) == pytest.approx(fednova_by_hand(start, momentum), abs=1e-4 if secure else 5e-6)
-    assert np.abs(weights(history) - weights(simulate(tasks.lines(), wanted, strategy=fedavg()))).max() > 1e-3
+    assert np.abs(weights(history) - weights(simulate(WHOLE_BATCHES, wanted, strategy=fedavg()))).max() > 1e-3
 
 
 @pytest.mark.release
