@@ -50,7 +50,7 @@ def predicted(folder: Path, outputs: torch.Tensor, targets: torch.Tensor, **memb
         (nn.CrossEntropyLoss(), ROWS[:, :2], LABELS.long(), ("binary", ROWS[:, 1] - ONE, LABELS)),
         (nn.NLLLoss(), ROWS.log_softmax(1), CLASSES, ("classes", ROWS, CLASSES)),
         (lambda o, t: -o[range(len(t)), t].mean(), ROWS.softmax(1), CLASSES, ("classes", ROWS, CLASSES)),
-        (lambda o, t: F.cross_entropy(o, t[:, 0]), ROWS, CLASSES[:, None], ("classes", ROWS, CLASSES)),
+        (lambda o, t: -o.gather(1, t).mean(), ROWS, CLASSES[:, None], ("classes", ROWS, CLASSES)),
         (nn.MSELoss(), ONE, LABELS, ("regression", ONE, LABELS)),
         (nn.CrossEntropyLoss(), LOGITS, MASKS, ("segmentation", LOGITS, MASKS)),
         (
