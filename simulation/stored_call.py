@@ -72,11 +72,10 @@ def restore_call(stored_run: SimulationState, target: str) -> tuple[str, Recipe,
 
 def _absolute_target(target: str) -> str:
     """Make the path in a folder or file.py:name absolute, so that the target is valid in any current folder."""
-    if Path(target).exists():
-        path, colon, name = target, "", ""
-    else:
-        path, colon, name = target.rpartition(":")
+    if target and Path(target).exists():
+        return str(Path(target).resolve())
 
-    if path and Path(path).exists():
-        return f"{Path(path).resolve()}{colon}{name}"
+    file, _, name = target.rpartition(":")
+    if file and Path(file).exists():
+        return f"{Path(file).resolve()}:{name}"
     return target

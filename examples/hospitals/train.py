@@ -17,7 +17,8 @@ parser.add_argument("--epochs", type=int, default=5)
 args = parser.parse_args()
 
 table = torch.tensor(np.genfromtxt(args.data, delimiter=",", filling_values=0)).float()
-features, labels = table[:, :13], (table[:, 13] > 0).long()
+features = table[:, :13]
+labels = (table[:, 13] > 0).long()
 # A hash decides each patient's split, so that new rows move no old ones. These tables have no id to hash.
 is_test = torch.tensor([crc32(row.tobytes()) % 3 == 0 for row in table.numpy()])
 train_loader = DataLoader(TensorDataset(features[~is_test], labels[~is_test]), batch_size=25, shuffle=True)

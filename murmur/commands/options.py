@@ -138,6 +138,13 @@ def recipe_and_code(target: str, recipe: Path | None) -> tuple[Path | None, str]
     return Path(target), ""
 
 
+def target_and_arguments(target: str, arguments: list[str] | None) -> tuple[str, list[str] | None]:
+    """Return both as the user meant them. Without a target, the parser takes the first word after `--` for it."""
+    if target.startswith("-"):
+        return "", [target, *(arguments or ())]
+    return target, arguments
+
+
 def check_offer(offer: str, code: str, require: list[str] | None, include: list[Path] | None) -> None:
     """End the command if the options for offered code don't fit together."""
     if code and offer not in ("", code):
@@ -150,7 +157,10 @@ def check_offer(offer: str, code: str, require: list[str] | None, include: list[
 
 def with_least_sites(chosen: dict[str, Any], sites: int | None) -> dict[str, Any]:
     """Return a real run's settings with the minimum that --sites means."""
-    return {"cohort.min": chosen.get("cohort.size") or sites} | chosen if sites else chosen
+    if not sites:
+        return chosen
+    minimum = chosen.get("cohort.size") or sites
+    return {"cohort.min": minimum} | chosen
 
 
 class SecureCommand(TyperCommand):

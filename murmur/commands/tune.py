@@ -29,6 +29,7 @@ from murmur.commands.options import (
     parse_settings,
     parse_values,
     recipe_and_code,
+    target_and_arguments,
     with_script_arguments,
 )
 from murmur.commands.output import (
@@ -114,9 +115,8 @@ def tune(
     if pruner not in (None, "median", "halving", "none"):
         raise typer.BadParameter("median, halving or none", param_hint="--pruner")
 
-    if offer and recipe.startswith("-"):  # the first word after `--` has taken the place of the missing argument
-        arguments = [recipe, *(arguments or ())]
-        recipe = ""
+    if offer:
+        recipe, arguments = target_and_arguments(recipe, arguments)
     if not recipe and not offer:
         fail("name the code or a recipe: murmur tune train.py", USAGE)
     recipe_file, code = recipe_and_code(recipe, recipe_file)

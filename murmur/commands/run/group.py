@@ -31,6 +31,7 @@ from murmur.commands.options import (
     parse_settings,
     parse_values,
     recipe_and_code,
+    target_and_arguments,
     with_least_sites,
     with_script_arguments,
 )
@@ -97,9 +98,8 @@ def start_run(
     from murmur.protocol.recipes.choices import as_changes, nested, parse_choices
     from murmur.protocol.recipes.inputs import Feature, InputKind
 
-    if offer and recipe.startswith("-"):  # the first word after `--` has taken the place of the missing argument
-        arguments = [recipe, *(arguments or ())]
-        recipe = ""
+    if offer:
+        recipe, arguments = target_and_arguments(recipe, arguments)
     recipe_file, code = recipe_and_code(recipe, recipe_file)
     if task and offer:
         fail("--offer also makes the first model: leave out --task", USAGE)

@@ -30,9 +30,10 @@ def presets_for_code(
     task = chosen.get("task") or _task_at_sites(reference, client, is_offer=is_offer)
     presets: dict[str, Any] = {"name": task, "task": task}
 
-    site_count = sum(task in site.info.get("tasks", ()) for site in _active_sites(client))
-    if chosen.get("secure.on") is False and "cohort.size" not in chosen and 0 < site_count < DEFAULTS["cohort.min"]:
-        presets["cohort.min"] = site_count
+    if chosen.get("secure.on") is False and "cohort.size" not in chosen:
+        site_count = sum(task in site.info.get("tasks", ()) for site in _active_sites(client))
+        if 0 < site_count < DEFAULTS["cohort.min"]:
+            presets["cohort.min"] = site_count
     return presets
 
 
