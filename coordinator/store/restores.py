@@ -96,10 +96,14 @@ class Restores:
             return lost
 
     def awaited(self, run_id: str, recipe: Recipe) -> list[str]:
-        """Return the clients that may know lost rounds of a run and have not reported since the restore, sorted.
+        """Return the clients whose reports a run needs after a restore, before it selects a cohort, sorted.
 
-        An admin who suspends a client chooses to continue without its report.
+        Any of them may be the only known member of a noisy sum that the restore has lost. An admin who suspends a
+        client chooses to continue without its report.
         """
+        if not recipe.dp.of_clients:
+            return []
+
         started_at = select(run.c.created_at).where(run.c.id == run_id).scalar_subquery()
         query = select(client.c.id, client.c.info).join(site_memory).order_by(client.c.id)
         query = query.where(site_memory.c.awaited, site_memory.c.restored_at >= started_at)

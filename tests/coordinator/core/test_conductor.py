@@ -48,6 +48,16 @@ def test_a_small_model_comes_with_the_assignment_for_agents_that_know_it(world: 
     assert unb64(found["new"].model) == world.blobs.path(sha256).read_bytes()
 
 
+def test_a_tick_survives_an_attempt_that_a_request_ends_meanwhile(world: World, agents: list[Agent], monkeypatch):
+    run = world.start(**MASKED)
+    world.tick()
+    open_keys = world.store.rounds.open()
+    world.store.runs.stop(run, by="admin")
+    monkeypatch.setattr(world.store.rounds, "open", lambda: open_keys)
+    world.tick()
+    assert world.store.runs.view(run).state == "stopped"
+
+
 def test_a_plain_round_makes_the_weighted_mean(world: World, agents: list[Agent]):
     run = world.start(**PLAIN)
     plain_round(world, agents, [1.0, 2.0, 3.0, 0.0], [1, 1, 2, 0])
