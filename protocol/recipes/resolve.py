@@ -25,6 +25,8 @@ from .rounds import AUTO
 from .training import OVERRIDABLE, Train
 from .variants import choose_variant
 
+USUAL_MU = 0.1
+
 
 class Resolved(NamedTuple):
     """A run's settings, and where they came from."""
@@ -82,11 +84,11 @@ def resolve(
     fallback = _fallback(choices, profile)
     # An adopted value never replaces a choice. It only completes one, such as a strategy's options.
     values = nested({**choices.presets, **choices.decided, **fallback, **adoption.defaults})
-    values.setdefault("strategy", {}).setdefault("mu", 0.0)  # the user's recipe has warned if FedProx lacks it
+    values.setdefault("strategy", {})
     if fit:
         fit(values)
 
-    recipe = parse_recipe(values)
+    recipe = _with_usual_mu(parse_recipe(values), profile.kind, adoption)
     has_chosen_auto = recipe.strategy.is_auto
     if has_chosen_auto:
         recipe, why = decide_auto(recipe, named, profile, sites, sites_without_auto)
@@ -145,6 +147,17 @@ def require_supported(recipe: Recipe, kind: InputKind) -> None:
     strategy = recipe.strategy
     if recipe.rounds and not strategy.custom:
         kind.require_training(recipe.train, strategy.mu, strategy.method, recipe.parallel, recipe.dp)
+
+
+def _with_usual_mu(recipe: Recipe, kind: InputKind, adoption: Adoption) -> Recipe:
+    """Give FedProx a weight for its term if it has none, unless the code takes its own steps."""
+    if not recipe.strategy.is_fedprox or "mu" in recipe.strategy.model_fields_set:
+        return recipe
+    if kind in (InputKind.FLOWER, InputKind.CUSTOM_LOOP):
+        adoption.differences.append("fedprox without strategy.mu trains like fedavg")
+        return recipe
+    adoption.lines.append(f"FedProx uses strategy.mu = {USUAL_MU}.")
+    return recipe.model_copy(update={"strategy": recipe.strategy.model_copy(update={"mu": USUAL_MU})})
 
 
 def _without_ignored(recipe: Recipe, kind: InputKind) -> Recipe:

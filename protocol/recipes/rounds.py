@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
@@ -19,8 +18,6 @@ from pydantic import (
 from ..methods import METHODS, Algorithm, Method, Variant, algorithm_named
 from .base import MetricName, Name, OptimizerOptions, Section, without_defaults
 from .patience import Patience
-
-log = logging.getLogger("murmur.protocol.recipe_sections")  # named after the sections' public import path
 
 BUILT_IN = ("fedavg", "fedprox", "scaffold", "fednova")  # strategies that sites of every release support
 AUTO = "auto"
@@ -118,7 +115,7 @@ class Strategy(Section):
     variant: Variant = Field(
         default="", description="Set when a run starts: the form of scaffold or auto that its sites compute"
     )
-    mu: float = Field(default=0.0, ge=0, le=1e3, description="fedprox: weight of the proximal term")
+    mu: float = Field(default=0.0, ge=0, le=1e3, description="fedprox: weight of the proximal term; 0.1 if unset")
     population: int = Field(
         default=0,
         ge=0,
@@ -242,14 +239,12 @@ class Strategy(Section):
 
     @model_validator(mode="after")
     def _check_settings_match_algorithm(self) -> Strategy:
-        """Refuse settings that belong to another algorithm than the chosen one, and warn of FedProx without `mu`.
+        """Refuse settings that belong to another algorithm than the chosen one.
 
         The server step comes from one of three places: the `server` optimizer, a custom algorithm or a Flower strategy.
         """
         if self.name != "fedprox" and self.mu:
             raise ValueError('mu belongs to FedProx: set name = "fedprox" or mu = 0')
-        if self.name == "fedprox" and "mu" not in self.model_fields_set:
-            log.warning("fedprox without mu trains like fedavg: set strategy.mu, for example to 0.1")
         if self.name != "scaffold" and self.population:
             raise ValueError('population belongs to SCAFFOLD: set name = "scaffold" or population = 0')
         if self.population_weight and not (self.population and self.weighting == "examples"):

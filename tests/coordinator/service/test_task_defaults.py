@@ -53,6 +53,11 @@ def started(sites: list[Any], **values: Any) -> Recipe:
     return resolve_for_sites(parse_recipe(request), sites)[0]
 
 
+@pytest.mark.parametrize(("chosen", "mu"), [({}, 0.1), ({"mu": 0}, 0), ({"mu": 2}, 2)])
+def test_fedprox_has_a_term_unless_the_user_turns_it_off(chosen: dict[str, float], mu: float):
+    assert started([], strategy={"name": "fedprox", **chosen}).strategy.mu == mu
+
+
 def test_a_run_without_the_app_takes_the_strategy_and_the_noise_that_sites_report():
     recipe = started(sites_with(*[PRIVATE] * 8))
     assert (recipe.strategy.mu, recipe.rounds, recipe.cohort.size, recipe.secure.on) == (0.5, 3, 4, True)
