@@ -27,12 +27,23 @@ class RanWith(Message):
     Attributes:
         arguments: The numbers and choices of its script.
         has_shrunk: Whether its training data has less than half the examples that it had recently.
+        training_data: The name of its training rows; empty if it can't read them. See `name_of_data`.
         test_rows: Whether an evaluation has left out training patients, or can't tell if it has any.
     """
 
     arguments: UsedArguments = Field(default={}, max_length=MAX_ARGUMENTS)
     has_shrunk: bool = False
+    training_data: str = Field(default="", pattern=r"^[a-z0-9_.#-]{0,48}$", exclude_if=lambda name: not name)
     test_rows: Literal["", "left_out", "unknown"] = Field(default="", exclude_if=lambda state: not state)
+
+
+def name_of_data(first_run: str, number: int) -> str:
+    """Name a set of rows after the first run that has trained on it. `number` counts that run's sets from 1."""
+    return first_run if number == 1 else f"{first_run}#{number}"
+
+
+def first_run_with(data_name: str) -> str:
+    return data_name.partition("#")[0]
 
 
 def digest_of(code: str) -> str:

@@ -17,7 +17,24 @@ MODEL_DOES_NOT_FIT = "the run's model does not fit the task's: start from a mode
 OTHER_FROZEN_BASE = "the run's model has another frozen base than this site's"
 NEEDS_HUB_FILES = "the task needs files from the Hugging Face Hub, and training downloads nothing"
 NOT_FROM_SUMS = "sums can't give the value of murmur.shared"
-USUAL_CAUSES = (MODEL_DOES_NOT_FIT, OTHER_FROZEN_BASE, NEEDS_HUB_FILES, NOT_FROM_SUMS)
+UNKNOWN_NAMES = (
+    "a target is out of range, and the site has a class that the shared values lack: if that is new, start or clone "
+    "the run with --renew-shared. If it is rare, write the full list into the code"
+)
+UNKNOWN_CLASS = "a target is not the number of a class; the test data may have a class that is newer than the model"
+OTHER_TEST_EXAMPLES = (
+    "the code, arguments or shared values of the two models give them different test examples, classes or targets: "
+    "evaluate each without --against"
+)
+USUAL_CAUSES = (
+    MODEL_DOES_NOT_FIT,
+    OTHER_FROZEN_BASE,
+    NEEDS_HUB_FILES,
+    NOT_FROM_SUMS,
+    UNKNOWN_NAMES,
+    UNKNOWN_CLASS,
+    OTHER_TEST_EXAMPLES,
+)
 
 
 class ErrorText(Message):

@@ -274,7 +274,7 @@ class Link(Transfers):
         self.signed(f"{assignment_path(assignment)}/code", message_json(ran), Accepted)
 
     def report_job(self, assignment: Assignment, ran_with: RanWith) -> None:
-        """Report a script's arguments, and whether the data has shrunk. An earlier coordinator raises NotFound."""
+        """Report a script's arguments, and facts about the data. An earlier coordinator raises NotFound."""
         self.signed(f"{assignment_path(assignment)}/job", message_json(ran_with), Accepted)
 
     def report_omitted(self, assignment: Assignment, rounded: Omitted) -> None:

@@ -44,7 +44,7 @@ class JobReports:
         self._site.reported_code[run] = code
 
     def report_job(self, result: Result) -> None:
-        """Tell the coordinator a training's arguments, and whether the data has shrunk sharply, if that is news."""
+        """Tell the coordinator a training's arguments, its data's name and whether that has shrunk, if that is news."""
         assignment = self._assignment
         run = assignment.run
         if assignment.run_kind is RunKind.EVALUATION:
@@ -56,13 +56,17 @@ class JobReports:
         arguments = earlier.arguments
         if result.arguments is not None:
             arguments = arguments_for(assignment, self._site).used(assignment.args, result.arguments)
-        ran_with = RanWith(arguments=arguments, has_shrunk=earlier.has_shrunk or self._has_shrunk(result))
+        ran_with = RanWith(
+            arguments=arguments,
+            has_shrunk=earlier.has_shrunk or self._has_shrunk(result),
+            training_data="" if self._withholds_unprotected else self._site.trained_rows.name_of(run),
+        )
         if ran_with == earlier:
             return
         try:
             self._link.report_job(assignment, ran_with)
         except NotFound:
-            log.info("the coordinator is too old to record the script's arguments", extra={"run": run})
+            log.info("the coordinator is too old to record a run's arguments and data", extra={"run": run})
         self._site.reported_with[run] = ran_with
 
     def _report_test_rows(self, result: Result) -> None:

@@ -44,8 +44,9 @@ KINDS = {
     "names": ("Columns and classes", "their number and short hashes of their names, to compare them with other sites"),
     "code": ("Code that ran", "the hash of the task's files and the name of its class"),
     "job": (
-        "Arguments that ran",
-        "a script's numbers and choices, except your own values of closed ones; whether the data has shrunk by half",
+        "Arguments and data",
+        "a script's numbers and choices, except your own values of closed ones; which run first trained on the same "
+        "rows; whether the data has shrunk by half",
     ),
     "offer": ("Answer to offered code", "its acceptance or denial, missing packages, and the status of its check"),
     "omitted": ("Examples left out or cut", "their numbers, rounded up, for the page of the run"),

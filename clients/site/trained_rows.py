@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from murmur.protocol.row_hashes import Rows
+from murmur.protocol.site_code import name_of_data
 
 from .record import Record
 
@@ -42,6 +43,19 @@ class TrainedRows:
         """Return a run's newest selection; an empty one if it has not trained."""
         rows = self._file.read("SELECT digest, left_out FROM run_rows WHERE run = ? ORDER BY rowid DESC LIMIT 1", run)
         return Selection(rows[0][0], tuple(json.loads(rows[0][1]))) if rows else Selection()
+
+    def name_of(self, run: str) -> str:
+        """Return the name of a run's newest rows; "" if it has none, or they were only counted."""
+        query = (
+            "SELECT run, run_rows.rowid FROM run_rows JOIN row_set USING (digest) "
+            "WHERE digest = ? AND length(hashes) ORDER BY run_rows.rowid LIMIT 1"
+        )
+        first_uses = self._file.read(query, self.selection_of(run).digest)
+        if not first_uses:
+            return ""
+        first_run, position = first_uses[0]
+        its_sets = self._file.read("SELECT digest FROM run_rows WHERE run = ? AND rowid <= ?", first_run, position)
+        return name_of_data(first_run, len(its_sets))
 
     def of_size(self, fewest: int, most: int) -> list[Rows]:
         """Return the protected sets with so many hashes, the newest first. Two tasks may read one table."""

@@ -239,9 +239,10 @@ class Starting(Studies):
         is_script = provenance.profile.kind is InputKind.SCRIPT
         is_offer = self._store.offers.find(recipe.task_sha256) is not None
         original = self._store.runs.view(clone_of) if clone_of else None
-        if original and not sha256 and not values:
-            values = self._values_of_sample(original, recipe)
-        progress = Progress(request=values or ValuesRequest(), compares=is_script or is_offer)
+        values = values or ValuesRequest()
+        if original and not sha256 and not values.given:
+            values = values.model_copy(update={"given": self._values_of_sample(original, recipe, renews=values.renew)})
+        progress = Progress(request=values, compares=is_script or is_offer)
         require_public_sample(progress.request.given, recipe.dp)
         connected = [site for site in sites_with_task(recipe, self._store.clients.all()) if site.info.get("version")]
         if sha256 and is_script and not all(has_fine_tuning(site.info) for site in connected):
@@ -270,15 +271,15 @@ class Starting(Studies):
             progress = Progress(stage=Stage.FINAL).with_terms(values=shared_values, has_model=True)
         return _NewRun(start, provenance, progress, why_new_seed)
 
-    def _values_of_sample(self, original: RunView, clone: Recipe) -> ValuesRequest | None:
+    def _values_of_sample(self, original: RunView, clone: Recipe, *, renews: bool) -> str:
         """Return the shared values that a run's starter has given, for a clone with the same code. Sites can't."""
         if not has_code_of(original, clone, sites_with_task(clone, self._store.clients.all())):
-            return None
+            return ""
         progress = self._store.preparations.of(original.id)
-        if progress.request.given or not original.model_is_from_code:
-            return ValuesRequest(given=progress.request.given)
+        if progress.request.given or renews or not original.model_is_from_code:
+            return progress.request.given
         versions = [version for version in self._store.runs.versions(original.id, n=0) if not version.deleted]
-        return ValuesRequest(given=read_layout(self._blobs.path(versions[0].sha256)).shared) if versions else None
+        return read_layout(self._blobs.path(versions[0].sha256)).shared if versions else ""
 
     def _with_usable_seed(self, recipe: Recipe, *, is_chosen: bool, creates_model: bool) -> tuple[Recipe, str]:
         """Return the recipe, with a new seed if its own would repeat a masked run, and any reason to show for that.

@@ -1,4 +1,4 @@
-"""The arguments with which a run's sites have started its script, as a part of the run's facts."""
+"""The arguments and the data with which a run's sites have trained, as a part of the run's facts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,12 @@ def facts_from_report(facts: RunFacts, site: str, report: RanWith, of_run: Colle
     if report.arguments:
         by_site[site] = report.arguments
     shrunk = {*facts.get("shrunk", ()), *([site] if report.has_shrunk else [])}
-    return RunFacts(arguments=_grouped(by_site), changed_arguments=changed, shrunk=sorted(shrunk))
+    sites_by_data = {**facts.get("training_data", {})}
+    if report.training_data:
+        sites_by_data[report.training_data] = sorted({*sites_by_data.get(report.training_data, ()), site})
+    return RunFacts(
+        arguments=_grouped(by_site), changed_arguments=changed, shrunk=sorted(shrunk), training_data=sites_by_data
+    )
 
 
 def argument_fields(facts: RunFacts) -> dict[str, Any]:
@@ -43,6 +48,7 @@ def argument_fields(facts: RunFacts) -> dict[str, Any]:
         "other_arguments": differing,
         "changed_arguments": facts.get("changed_arguments", {}),
         "shrunk": facts.get("shrunk", ()),
+        "training_data": facts.get("training_data", {}),
     }
 
 

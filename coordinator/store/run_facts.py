@@ -29,6 +29,7 @@ class RunFacts(TypedDict, total=False):
     omitted: dict[str, dict[str, int]]  # each site's `Omitted`
     site_columns: dict[str, Any]
     shrunk: list[str]
+    training_data: dict[str, list[str]]  # by the data's name
     test_rows: dict[str, str]  # that of `RanWith`, in an evaluation
     lost_state: dict[str, int]
 

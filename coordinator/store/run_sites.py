@@ -88,7 +88,7 @@ class RunSites:
             change_facts(transaction, run_id, code=run_code, code_ran=code_ran, code_changes=changes)
 
     def add_job(self, run_id: str, name: str, report: RanWith) -> None:
-        """Record a site's arguments, and whether its data has shrunk."""
+        """Record a site's arguments, and the facts about its data."""
         with self._db.write() as transaction:
             facts = lock_facts(transaction, run_id)
             of_run = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one().get("args", ())

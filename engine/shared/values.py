@@ -75,6 +75,7 @@ class Values:
         self.was_called = False
         self.fitted: dict[str, Fitted] = {}
         self._data_warnings: list[CheckResult] = []
+        self.has_unknown_names = False  # that a shared list or encoder has no code for
 
     def __str__(self) -> str:
         return format_values(self._values)
@@ -272,11 +273,13 @@ class Values:
     def _compare_names(self, name: str, own: set[Any], shared: set[Any], *, has_code: bool = False) -> None:
         if not own - shared:
             return
-        problem = f"this site has names that the shared {name} lacks, because they are rare, or not in the sample"
-        remedy = "drop those rows, or write the full list into the code"
+        problem = f"this site has names that the shared {name} lacks, because they are new, rare, or not in the sample"
+        remedy = "start a run with --renew-shared, drop those rows, or write the full list into the code"
         if has_code:
             problem += ". They get one common code"
             remedy = "to keep them apart, write the full list into the code"
+        else:
+            self.has_unknown_names = True
         self._data_warnings.append(yellow("data", problem, remedy))
 
     def _compare_means(self, name: str, statistic: Statistic, own: Any, shared: Any) -> None:

@@ -18,6 +18,7 @@ from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.evaluation.question import MODELS, Question
 from murmur.protocol.row_hashes import read_rows
+from murmur.protocol.site_errors import OTHER_TEST_EXAMPLES
 
 from ..model.local_state import LOCAL, read_local_state
 from ..session import Session
@@ -91,10 +92,7 @@ def _require_same_examples(first: Predictions, second: Predictions) -> None:
     has_same_people = np.array_equal(first.people, second.people)
     has_same_targets = first.kind == second.kind and np.array_equal(first.actual, second.actual, equal_nan=True)
     if not has_same_people or not has_same_targets:
-        raise OperatorError(
-            "the code, arguments or shared values of the two models give them different test examples, classes or "
-            "targets: evaluate each without --against"
-        ).without_data()
+        raise OperatorError(OTHER_TEST_EXAMPLES).without_data()
 
 
 def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: Session, watch: Watch) -> Predicted:

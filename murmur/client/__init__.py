@@ -264,7 +264,7 @@ class Client(Transport):
         """
         return self._request_json("POST", "/offers", json=offer.model_dump(mode="json"))["sha256"]
 
-    def clone_run(self, run: str, *, init: str = "", **changes: Any) -> str:
+    def clone_run(self, run: str, *, init: str = "", renew_shared: bool = False, **changes: Any) -> str:
         """Start a run with the settings that were chosen for another, and return its id. All others are derived again.
 
         It keeps first weights that a user has given. The sites build a script's first model again, and a task's if
@@ -273,16 +273,20 @@ class Client(Transport):
         Args:
             run: The other run's id.
             init: A version to start from instead, such as "heart@3".
+            renew_shared: Compute the values of `murmur.shared` again, and build the first model with them.
             **changes: Recipe settings, with `__` for the dot: `rounds=50, args__lr=0.1`. A masked run gets a new seed
                 unless you give one.
         """
         original = self.run(run, rounds=0).run
         recipe = cloned_recipe(original, changes)
         start = partial(start_recipe, self._request, recipe, clone_of=original.id)
+        first_version = next((version for version in self.versions(run, n=0) if version.n == 0), None)
+        if renew_shared:
+            if init or (first_version and not self.lineage(run, 0).comes_from_code):
+                raise OperatorError("given weights keep their shared values: start a new run from the code instead")
+            return start(None, values=ValuesRequest(renew=True))
         if init:
             return start(self.version(init).sha256)
-
-        first_version = next((version for version in self.versions(run, n=0) if version.n == 0), None)
         if first_version is None:
             return start(None)
         first = self.lineage(run, 0)

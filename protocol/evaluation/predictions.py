@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..errors import OperatorError
+from ..site_errors import UNKNOWN_CLASS
 from .curves import Array, sigmoid
 from .results import BINARY_KINDS, MOST_CLASSES, Kind, PeopleKnown
 
@@ -213,7 +214,7 @@ def _one_against_rest(logits: Array, class_numbers: Array) -> tuple[Array, Array
     has_shapes = logits.ndim == 2 and class_numbers.size == len(logits)
     _require(has_shapes, "classes need logits (N, C) and targets (N,)")
     is_true_class = class_numbers.reshape(-1, 1) == np.arange(logits.shape[1])
-    _require(is_true_class.any(1).all(), "a target is not the number of a class")
+    _require(is_true_class.any(1).all(), UNKNOWN_CLASS)
     return _log_odds(logits), is_true_class
 
 

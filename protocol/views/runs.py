@@ -163,6 +163,7 @@ class RunView(Explained):
         other_arguments: Those that differ, each with its value at every site.
         changed_arguments: Those that a site has changed during the run, each with these sites.
         shrunk: The sites whose training data has less than half the examples that it had recently.
+        training_data: The sites that have trained on each set of rows, by its name: the first run that used it.
         other_names: The sites whose data has other columns or classes than that of most sites.
         lost_state: The sites that continued without their local state, each with the round that had made it.
         left_out: The sites whose task has left out examples, each with their number, rounded up.
@@ -201,6 +202,7 @@ class RunView(Explained):
     other_arguments: dict[str, dict[str, int | float | str | None]] = {}
     changed_arguments: dict[str, tuple[str, ...]] = {}
     shrunk: tuple[str, ...] = ()
+    training_data: dict[str, tuple[str, ...]] = {}
     other_names: tuple[NameDifference, ...] = ()
     lost_state: dict[str, int] = {}
     left_out: dict[str, int] = {}

@@ -222,6 +222,41 @@ def test_a_run_says_that_a_site_has_lost_most_of_its_data(project: Project):
     assert "half" in shown(project, second.id)
 
 
+@pytest.mark.release
+def test_a_run_says_where_its_data_is_new_and_not_where_rows_wait(project: Project):
+    project.install()
+    first = project.train()
+    assert "Training data: new at a, b, c." in shown(project, first.id)
+
+    for name, added_rows in (("a", 3), ("b", 5)):
+        with project.data(name).open("a") as file:
+            file.writelines(f"{n} 1 1\n" for n in range(added_rows))
+    second = project.train()
+    assert second.training_data == {first.id: ("a", "c"), second.id: ("b",)}
+    assert f"as in run {first.id} at a, c" in project.admin("run", "watch", second.id).out
+    assert "new at b" in project.admin("model", "show", second.id).out
+    assert "new in this run at 1 site" in project.client.card(second.id, 2)
+
+    compared = json.loads(project.admin("run", "compare", first.id, second.id, "--json").out)
+    assert [key for key in compared["settings"] if key.startswith("data")] == ["data at b"]
+
+
+@pytest.mark.release
+def test_a_new_class_names_its_remedy_and_a_clone_follows_it(project: Project):
+    classes = "classes = murmur.shared(sorted(set(y.tolist())))\nmodel = torch.nn.Sequential("
+    project.install(SCRIPT.replace("model = torch.nn.Sequential(", classes).replace("(4, 2)", "(4, len(classes))"))
+    first = project.train()
+
+    with project.data("a").open("a") as file:
+        file.writelines(f"{n} 1 2\n" for n in range(10))
+    failed = project.admin("run", "clone", first.id, "--watch")
+    assert failed.code == 1 and "clone the run with --renew-shared" in " ".join(failed.out.split())
+
+    assert project.admin("run", "clone", first.id, "--renew-shared", "--watch").code == 0
+    assert project.weights("risk")["1.bias"].shape == (3,)
+    assert ".1" not in re.findall(r"risk-\w+(\.1)?", project.admin("run", "list").out)
+
+
 def test_an_evaluation_leaves_out_the_training_patients_that_a_new_split_has_moved(project: Project):
     project.install()
     run = project.train()

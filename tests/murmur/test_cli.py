@@ -260,7 +260,8 @@ def test_a_promotion_warns_if_other_sites_measured_the_version(data: Path, run: 
             columns = "run, name, version, value, best_version, best"
             db.execute(f"INSERT INTO result ({columns}) VALUES (?, 'loss', 0, 1, 0, 1)", runs[-1:])
         warnings.append(murmur("model", "promote", f"{runs[-1]}@0", "--as", "production", "--data", data).err.strip())
-    assert warnings == ["", "", f"Not comparable: it was measured at a, b, c, and {runs[1]}@0 at a, b, c, d."]
+    assert warnings[:2] == ["", ""]
+    assert warnings[2].startswith(f"Its run has measured it at a, b, c, and {runs[1]}@0 was measured at a, b, c, d.")
 
 
 def test_a_retention_rule_is_tried_set_and_removed(data: Path):

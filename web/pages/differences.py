@@ -1,4 +1,4 @@
-"""What differs between runs: only settings that took effect, a script's arguments, and the code."""
+"""What differs between runs: only settings that took effect, a script's arguments, the code and the data."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from murmur.protocol.site_code import short_hash
 from murmur.protocol.views import RunView
 
 from ..run.settings import RunSettings
+from ..run.training_data import data_by_site
 from . import recipe_form
 
 CODE = "code"
@@ -37,6 +38,12 @@ def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> d
     if len({*hashes} - {""}) > 1:
         texts.pop("task_sha256", None)
         texts[CODE] = hashes
+
+    data = [*map(data_by_site, runs)]
+    for site in sorted({site for of_run in data for site in of_run}):
+        data_names = [of_run.get(site, "") for of_run in data]
+        if len({*data_names} - {""}) > 1:
+            texts[f"data at {site}"] = [name and f"since {name}" for name in data_names]
     return {key: values for key, values in texts.items() if len({*values}) > 1}
 
 

@@ -29,6 +29,7 @@ from ..run.participation import participation_table
 from ..run.settings import RunSettings
 from ..run.site_warnings import site_warnings
 from ..run.timeline import timeline
+from ..run.training_data import data_line, describe_data
 from ..text import labels
 from ..text.audit import action_label
 from ..text.events import describe_event, is_step
@@ -130,6 +131,8 @@ def environment() -> Environment:
         attention=attention,
         site_warnings=site_warnings,
         late_lines=late_lines,
+        data_line=data_line,
+        describe_data=describe_data,
         outlook=outlook,
         client_reason_text=client_reason_text,
         wait_lines=wait_lines,

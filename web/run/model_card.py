@@ -12,7 +12,7 @@ from murmur.protocol.evaluation.results import Evaluation
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.shared_values import value_names
-from murmur.protocol.site_code import digest_of, short_hash
+from murmur.protocol.site_code import digest_of, first_run_with, short_hash
 from murmur.protocol.tensors import Layout
 from murmur.protocol.views.registry import LineageView
 
@@ -156,6 +156,8 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         ]
         if arguments := RunSettings.of(lineage.run).describe_arguments():
             rows.append(("arguments", arguments))
+        if data := _describe_training_data(lineage):
+            rows.append(("training data", data))
         if lineage.origin:
             rows.append(("the run started from", f"`{lineage.origin}`"))
     if lineage.creator:
@@ -168,6 +170,15 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         rows.append(("manifest of the round", f"SHA-256 `{lineage.manifest}`, checked by `murmur audit verify FILE`"))
 
     yield from _markdown_table(("", ""), rows)
+
+
+def _describe_training_data(lineage: LineageView) -> str:
+    """Return the runs that first trained on the same rows. A card names no site."""
+    parts: list[str] = []
+    for name, sites in lineage.run.training_data.items():
+        source = "new in this run" if first_run_with(name) == lineage.run.id else f"as in the run `{name}`"
+        parts.append(f"{source} at {labels.many(len(sites), 'site')}")
+    return "; ".join(parts)
 
 
 def _describe_origin(lineage: LineageView) -> str:

@@ -16,6 +16,7 @@ from .argument_warnings import argument_warnings
 from .attention import majority_warning, overfitting_warning
 from .late_sites import slow_site_warnings
 from .settings import RunSettings
+from .training_data import data_warnings
 
 
 def site_warnings(detail: RunDetail) -> Iterator[str]:
@@ -72,6 +73,7 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
             "The training data at {clients} has shrunk to less than half. Ask the staff there whether it is complete.",
             clients=names(run.shrunk),
         )
+    yield from data_warnings(run)
     yield from map(name_warning, run.other_names)
     yield from omitted_warnings(run)
     yield from slow_site_warnings(detail)

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipes.own_settings import extended_length
+from murmur.protocol.site_errors import UNKNOWN_NAMES
 from murmur.protocol.system.forks import run_exit_handlers
 
 from ...shared.name_table import Integers
@@ -243,6 +244,9 @@ class Execution:
         if isinstance(error, IndexError) and self.hidden.is_past_own_index:  # as in a table of rates
             traceback.print_exception(error)
             error = OperatorError(Why.SCHEDULE_MOVES()).without_data()
+        elif isinstance(error, IndexError) and self.values.has_unknown_names and "Target" in str(error):  # of a loss
+            traceback.print_exception(error)
+            error = OperatorError(UNKNOWN_NAMES).without_data()
         elif isinstance(error, IndexError) and self.hidden.has_repeated:
             error.add_note(
                 "With auto, the training loader repeats its batches: index by `i % len(loader)`, not by `i`."

@@ -47,6 +47,8 @@ def list_models(
     json_: Json = False,
 ) -> None:
     """List model versions, newest first."""
+    from murmur.protocol.preparation import prepared_run
+
     table_limit = limit or DEFAULT_LIMIT
     run_ids = [run_id] if run_id else []
     with connect_for_runs(data, *run_ids) as client:  # connects, and suggests a similar id for an unknown run
@@ -63,6 +65,8 @@ def list_models(
 
     rows: list[list[object]] = []
     for version in versions[:table_limit]:
+        if prepared_run(version.run) and not run_id:  # sums for shared values
+            continue
         row: list[object] = [
             f"{version.run}@{version.n}",
             ", ".join(version.aliases),
@@ -159,7 +163,8 @@ def promote(
     # These are the sites that measured each version; empty if they are unknown.
     if new_sites and old_sites and new_sites != old_sites:
         warning = (
-            f"Not comparable: it was measured at {', '.join(new_sites)}, and {change.before} at {', '.join(old_sites)}."
+            f"Its run has measured it at {', '.join(new_sites)}, and {change.before} was measured at "
+            f"{', '.join(old_sites)}. Only `murmur model evaluate --against` compares them on the same patients."
         )
         err.print(plain(warning), soft_wrap=True)
     _print_alias_change(change, json_)

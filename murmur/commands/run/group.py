@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
@@ -51,6 +51,9 @@ RunId = Annotated[
         metavar="RUN", help="the run's id, as `murmur run list` shows it", autocompletion=completion.run_ids
     ),
 ]
+RenewShared = Annotated[
+    bool, typer.Option("--renew-shared", help="compute the values of murmur.shared again, from today's data")
+]
 Timeout = Annotated[
     float | None,
     typer.Option(min=0, help="stop following after this many seconds, with exit code 3; the run continues"),
@@ -76,9 +79,7 @@ def start_run(
     sites: LeastSites = None,
     rounds: Rounds = None,
     strategy: StrategyName = "",
-    renew_shared: Annotated[
-        bool, typer.Option("--renew-shared", help="compute the values of murmur.shared again, from today's data")
-    ] = False,
+    renew_shared: RenewShared = False,
     arguments: ScriptArguments = None,
 ) -> None:
     """Start a run. Its first model comes from --init, from your code if it runs on this machine, or from a site."""
@@ -170,7 +171,6 @@ def _report_new_run(
 ) -> None:
     """Print a new run's id and the warnings about its sites. With `watch_`, follow it and exit with its exit code."""
     from murmur.commands.run.report import print_notes, print_settings, warn
-    from murmur.commands.run.watch import watch
     from murmur.web.run.settings import RunSettings
 
     if not json_:
@@ -185,13 +185,37 @@ def _report_new_run(
     printed_warnings = warn(at_start)
 
     if watch_:
-        exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=True, data=data, seen=at_start.run)
-        if exit_code == 0:
-            # These are the warnings that arose during the run. Its last rounds show whether a site is too slow.
-            at_end = client.run(run_id, rounds=WARNING_ROUNDS)
-            followed = at_end.run.provenance.warnings if at_end.run.provenance and not json_ else ()
-            warn(at_end, already_printed=[*printed_warnings, *followed])
-        raise typer.Exit(exit_code)
+        _follow(client, run_id, data, timeout=timeout, json_=json_, at_start=at_start.run, printed=printed_warnings)
+
+
+def _follow(
+    client: Client,
+    run_id: str,
+    data: Path | None,
+    *,
+    timeout: float | None,
+    json_: bool,
+    at_start: RunView | None = None,
+    printed: Sequence[str] = (),
+) -> NoReturn:
+    """Follow a run, print what it has learned about its sites, and exit with its exit code.
+
+    Args:
+        at_start: The run as this command has started it.
+        printed: The warnings that the user has seen.
+    """
+    from murmur.commands.run.report import print_training_data, warn
+    from murmur.commands.run.watch import watch
+
+    started = at_start is not None
+    exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=started, data=data, seen=at_start)
+    if exit_code == 0:
+        at_end = client.run(run_id, rounds=WARNING_ROUNDS)  # its last rounds show whether a site is too slow
+        if not json_:
+            print_training_data(at_end.run)
+        followed = at_end.run.provenance.warnings if at_end.run.provenance and not json_ else ()
+        warn(at_end, already_printed=[*printed, *followed])
+    raise typer.Exit(exit_code)
 
 
 @run.command("clone")
@@ -207,14 +231,19 @@ def clone_run(
     strategy: StrategyName = "",
     plain_: Plain = False,
     sites: LeastSites = None,
+    renew_shared: RenewShared = False,
 ) -> None:
     """Start a run with the settings that you chose for another. Masked runs get a new seed, unless --set has one."""
     from murmur.protocol.recipes.choices import as_changes
+    from murmur.protocol.site_code import short_hash
 
     chosen = with_least_sites(parse_settings(set_, rounds=rounds, strategy=strategy, plain=plain_), sites)
     changes = as_changes(chosen)
     with exit_on_error(), connected(data) as client:
-        clone_id = client.clone_run(run_id, init=init, **changes)
+        clone_id = client.clone_run(run_id, init=init, renew_shared=renew_shared, **changes)
+        if code := client.run(clone_id, rounds=0).run.recipe.task_sha256:
+            note = f"The clone keeps the code {short_hash(code)}. To train edited files, start a new run with --offer."
+            err.print(note, soft_wrap=True)
         _report_new_run(client, clone_id, data, watch_=watch_, timeout=timeout, json_=json_)
 
 
@@ -238,6 +267,7 @@ def list_runs(
 ) -> None:
     """List runs, newest first."""
     from murmur.commands.run.watch import describe_run_state
+    from murmur.protocol.preparation import prepared_run
     from murmur.web.run.attention import describe_failure
 
     query: dict[str, Any] = {"search": search, "state": state, "task": task, "sort": sort, "after": after}
@@ -248,18 +278,21 @@ def list_runs(
             return print_json([view.model_dump(mode="json") for view in client.runs(**query)])
         page = client.run_page(**query, limit=limit or 50)
 
-    _print_run_table(page.runs, sort)
-    for view in page.runs:
+    # A run of shared values is a step of its training, which reports the outcome.
+    listed = [view for view in page.runs if search or not (view.over and prepared_run(view.id))]
+    _print_run_table(listed, sort)
+    for view in listed:
         if view.state == "failed":
             out.print(f"[red]{view.id}[/]: {plain(describe_failure(view) or describe_run_state(view))}", soft_wrap=True)
     if page.after:
-        out.print(f"{len(page.runs)} of {page.total:,} runs. Next page: --after {page.after}", soft_wrap=True)
+        out.print(f"{len(listed)} of {page.total:,} runs. Next page: --after {page.after}", soft_wrap=True)
 
 
 def _print_run_table(runs: Sequence[RunView], sort: str) -> None:
     """Print a table of runs with the metric that they are sorted by, or else with accuracy.
 
-    It has the best value if `sort` is best.NAME and the run has one, and otherwise the latest.
+    It has the best value if `sort` is best.NAME and the run has one, and otherwise the latest. A run that has ended
+    with an earlier version names that.
     """
     from murmur.commands.run.watch import describe_updates
 
@@ -271,6 +304,10 @@ def _print_run_table(runs: Sequence[RunView], sort: str) -> None:
     for view in runs:
         value = view.best[metric].value if shows_best and metric in view.best else view.latest.get(metric)
         progress = f"{view.round}/{view.rounds}" if view.has_planned_rounds else str(view.round)
+        if view.result_version != view.version:
+            progress += f", keeps {view.result_version}"
+            if not shows_best and (best := view.best.get(metric)):
+                value = best.value if best.version == view.result_version else None
         state = view.word
         masking = describe_updates(view)
         rows.append((view.id, state, progress, view.recipe.strategy.name, masking, value, view.created_at))
@@ -294,10 +331,8 @@ def show_run(run_id: RunId, data: Data = None, json_: Json = False) -> None:
 @run.command("watch")
 def watch_run(run_id: RunId, timeout: Timeout = None, data: Data = None, json_: Json = False) -> None:
     """Follow a run until it ends. Exit code 1 if it fails."""
-    from murmur.commands.run.watch import watch
-
     with connect_for_runs(data, run_id) as client:
-        raise typer.Exit(watch(client, run_id, as_json=json_, timeout_s=timeout, data=data))
+        _follow(client, run_id, data, timeout=timeout, json_=json_)
 
 
 @run.command("logs")

@@ -26,6 +26,7 @@ from murmur.web.run.attention import describe_failure
 from murmur.web.run.late_sites import late_lines
 from murmur.web.run.settings import RunSettings
 from murmur.web.run.site_warnings import site_warnings
+from murmur.web.run.training_data import data_line, describe_data
 from murmur.web.run.wait_log import outlook_lines
 from murmur.web.text.labels import format_duration, headline, many, size
 from murmur.web.text.reasons import translate_reason
@@ -53,6 +54,11 @@ def print_settings(settings: RunSettings, console: Console) -> None:
     """Print the main settings of a training, each with where it came from."""
     if summary := settings.summary():
         console.print(plain(f"Settings: {summary}."), soft_wrap=True)
+
+
+def print_training_data(run: RunView) -> None:
+    if line := data_line(run):
+        out.print(plain(line), soft_wrap=True)
 
 
 def warn_of_memory(recipe: Recipe, model: Path | None) -> None:
@@ -111,6 +117,7 @@ def show(detail: RunDetail, newest: VersionView | None, data: Path | None = None
         print_settings(RunSettings.of(run), out)
         for note in run.provenance.preparation:
             out.print(plain(note), soft_wrap=True)
+    print_training_data(run)
     warn(detail)
     for line in outlook_lines(detail, with_cause=newest is not None):  # otherwise it follows below
         out.print(plain(line), soft_wrap=True)
@@ -218,6 +225,8 @@ def show_lineage(lineage: LineageView) -> None:
         out.print(f"first model created by {plain(lineage.creator)}")
     if arguments := RunSettings.of(lineage.run).describe_arguments():
         out.print(f"arguments: {plain(arguments)}", soft_wrap=True)
+    if data := describe_data(lineage.run):
+        out.print(f"training data: {plain(data)}", soft_wrap=True)
     digests = {"recipe": lineage.recipe, "code": lineage.code_sha256, "round manifest": lineage.manifest}
     for label, digest in digests.items():
         if digest:

@@ -1,0 +1,56 @@
+"""Says which data a run has trained on. A site names its data after the first run that used exactly these rows."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from murmur.protocol.site_code import first_run_with
+from murmur.protocol.views import RunView
+
+from ..text.language import _
+from ..text.refusals import names
+
+MOST_PARTS = 4  # sets of data that a line names
+
+
+def data_line(run: RunView) -> str:
+    """Return a run's data as sentences; "" if no site has named it."""
+    description = describe_data(run)
+    if not description:
+        return ""
+    line = _("Training data: {description}.", description=description)
+    if run.recipe.secure.on and any(first_run_with(name) != run.id for name in run.training_data):
+        # This must not depend on whether a site has left out rows, which would show that a few have changed.
+        line += " " + _("If a site has changed only a few rows, it leaves some out, and says so in its log.")
+    return line
+
+
+def describe_data(run: RunView) -> str:
+    """Return words such as "new at a; as in run heart-1a2b3c4d at b, c"."""
+    parts = [_describe_part(run, name, sites) for name, sites in run.training_data.items()]
+    if len(parts) > MOST_PARTS:
+        parts = [*parts[:MOST_PARTS], "…"]
+    return "; ".join(parts)
+
+
+def _describe_part(run: RunView, name: str, sites: Sequence[str]) -> str:
+    if first_run_with(name) == run.id:
+        return _("new at {clients}", clients=names(sites))
+    return _("as in run {run} at {clients}", run=name, clients=names(sites))
+
+
+def data_warnings(run: RunView) -> Iterator[str]:
+    """Yield a sentence if sites have trained on more than one set of rows."""
+    sets_by_site = Counter(site for sites in run.training_data.values() for site in sites)
+    if changed := sorted(site for site, sets in sets_by_site.items() if sets > 1):
+        yield _("The training data at {clients} has changed during the run.", clients=names(changed))
+
+
+def data_by_site(run: RunView) -> dict[str, str]:
+    """Return the name of each site's data, or all names if it has changed during the run."""
+    texts: dict[str, str] = {}
+    for name, sites in run.training_data.items():
+        for site in sites:
+            texts[site] = f"{texts[site]}, {name}" if site in texts else name
+    return texts
