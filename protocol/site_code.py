@@ -27,13 +27,13 @@ class RanWith(Message):
     Attributes:
         arguments: The numbers and choices of its script.
         has_shrunk: Whether its training data has less than half the examples that it had recently.
-        training_data: The name of its training rows; empty if it can't read them. See `name_of_data`.
+        training_data: The name of its training rows; empty without masks, or if it can't read them. See `name_of_data`.
         test_rows: Whether an evaluation has left out training patients, or can't tell if it has any.
     """
 
     arguments: UsedArguments = Field(default={}, max_length=MAX_ARGUMENTS)
     has_shrunk: bool = False
-    training_data: str = Field(default="", pattern=r"^[a-z0-9_.#-]{0,48}$", exclude_if=lambda name: not name)
+    training_data: str = Field(default="", pattern=r"^[A-Za-z0-9_.:#-]{0,210}$", exclude_if=lambda name: not name)
     test_rows: Literal["", "left_out", "unknown"] = Field(default="", exclude_if=lambda state: not state)
 
 

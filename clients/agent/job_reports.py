@@ -56,11 +56,11 @@ class JobReports:
         arguments = earlier.arguments
         if result.arguments is not None:
             arguments = arguments_for(assignment, self._site).used(assignment.args, result.arguments)
-        ran_with = RanWith(
-            arguments=arguments,
-            has_shrunk=earlier.has_shrunk or self._has_shrunk(result),
-            training_data="" if self._withholds_unprotected else self._site.trained_rows.name_of(run),
-        )
+        training_data = earlier.training_data
+        if assignment.hides_rows_in_sum:  # other runs use all rows, so their names would show that a few wait
+            training_data = self._site.trained_rows.name_of(run)
+        has_shrunk = earlier.has_shrunk or self._has_shrunk(result)
+        ran_with = RanWith(arguments=arguments, has_shrunk=has_shrunk, training_data=training_data)
         if ran_with == earlier:
             return
         try:

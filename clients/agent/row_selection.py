@@ -29,6 +29,8 @@ def train_on_recorded_rows(job: Job, run_job: Callable[[Job], Result], record: T
     for _ in range(MAX_LOOKS):
         result = run_job(replace(job, left_out=selection.left_out, rows_digest=selection.digest))
         if not result.has_other_rows:
+            if job.min_rows:
+                record.give_name(selection.digest, job.run)
             return result
 
         found = _found_rows(job)

@@ -117,6 +117,11 @@ CREATE TABLE IF NOT EXISTS row_set (    -- rows on which this site has trained: 
     examples INTEGER NOT NULL,
     hashes BLOB NOT NULL                -- empty if the rows were only counted
 ) STRICT;
+CREATE TABLE IF NOT EXISTS data_name (  -- what the coordinator knows a row_set as
+    digest TEXT PRIMARY KEY,
+    first_run TEXT NOT NULL,
+    number INTEGER NOT NULL             -- among the sets that this run was the first to use
+) STRICT;
 CREATE TABLE IF NOT EXISTS summed_columns ( -- of a task's shared values: see `engine.shared.earlier_columns`
     task TEXT PRIMARY KEY,
     columns TEXT NOT NULL               -- JSON; empty if they are too many

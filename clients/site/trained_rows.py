@@ -44,18 +44,21 @@ class TrainedRows:
         rows = self._file.read("SELECT digest, left_out FROM run_rows WHERE run = ? ORDER BY rowid DESC LIMIT 1", run)
         return Selection(rows[0][0], tuple(json.loads(rows[0][1]))) if rows else Selection()
 
-    def name_of(self, run: str) -> str:
-        """Return the name of a run's newest rows; "" if it has none, or they were only counted."""
-        query = (
-            "SELECT run, run_rows.rowid FROM run_rows JOIN row_set USING (digest) "
-            "WHERE digest = ? AND length(hashes) ORDER BY run_rows.rowid LIMIT 1"
+    def give_name(self, digest: str, run: str) -> None:
+        """Name a set after a run that has trained on it, unless it has a name, or its rows were only counted."""
+        statement = (
+            "INSERT OR IGNORE INTO data_name "
+            "SELECT digest, ?1, (SELECT count(*) + 1 FROM data_name WHERE first_run = ?1) "
+            "FROM row_set WHERE digest = ?2 AND length(hashes)"
         )
-        first_uses = self._file.read(query, self.selection_of(run).digest)
-        if not first_uses:
-            return ""
-        first_run, position = first_uses[0]
-        its_sets = self._file.read("SELECT digest FROM run_rows WHERE run = ? AND rowid <= ?", first_run, position)
-        return name_of_data(first_run, len(its_sets))
+        with self._file.write() as sql:
+            sql.execute(statement, (run, digest))
+
+    def name_of(self, run: str) -> str:
+        """Return the name of a run's newest rows; "" if they have none."""
+        query = "SELECT first_run, number FROM data_name WHERE digest = ?"
+        names = self._file.read(query, self.selection_of(run).digest)
+        return name_of_data(*names[0]) if names else ""
 
     def of_size(self, fewest: int, most: int) -> list[Rows]:
         """Return the protected sets with so many hashes, the newest first. Two tasks may read one table."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 from murmur.protocol.site_code import short_hash
@@ -9,9 +10,11 @@ from murmur.protocol.views import RunView
 
 from ..run.settings import RunSettings
 from ..run.training_data import data_by_site
+from ..text.refusals import names
 from . import recipe_form
 
 CODE = "code"
+DATA_AT = "data at "
 
 
 def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> dict[str, list[str]]:
@@ -39,12 +42,19 @@ def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> d
         texts.pop("task_sha256", None)
         texts[CODE] = hashes
 
+    texts |= _differing_data(runs)
+    return {key: values for key, values in texts.items() if len({*values}) > 1}
+
+
+def _differing_data(runs: Sequence[RunView]) -> dict[str, list[str]]:
+    """Return a row for each group of sites whose data differs in the same way."""
     data = [*map(data_by_site, runs)]
+    sites_by_row = defaultdict[tuple[str, ...], list[str]](list)
     for site in sorted({site for of_run in data for site in of_run}):
         data_names = [of_run.get(site, "") for of_run in data]
         if len({*data_names} - {""}) > 1:
-            texts[f"data at {site}"] = [name and f"since {name}" for name in data_names]
-    return {key: values for key, values in texts.items() if len({*values}) > 1}
+            sites_by_row[tuple(name and f"since {name}" for name in data_names)].append(site)
+    return {f"{DATA_AT}{names(sites)}": [*row] for row, sites in sites_by_row.items()}
 
 
 def _awaits_arguments(run: RunView) -> bool:

@@ -10,7 +10,7 @@ from murmur.protocol.views import RunView
 
 from ..text.language import _
 from . import study_results
-from .differences import differences_between
+from .differences import DATA_AT, differences_between
 
 MOST_SETTINGS = 3  # in one label
 LONGEST_VALUE = 24  # characters
@@ -61,7 +61,8 @@ def labels_within_models(runs: Iterable[RunView]) -> dict[str, str]:
 def _differences(runs: Sequence[RunView]) -> dict[str, str]:
     """Return, by id, a run's values of the settings that differ. Of too many, it has those that are rarest."""
     differing = differences_between(runs)
-    values_by_key = {key: values for key, values in differing.items() if key not in (*NOTES, SEED)}
+    keys = [key for key in differing if key not in (*NOTES, SEED) and not key.startswith(DATA_AT)]
+    values_by_key = {key: differing[key] for key in keys}
     counts_by_key = {key: Counter(values) for key, values in values_by_key.items()}
     settings_by_run = [{key: values[index] for key, values in values_by_key.items()} for index in range(len(runs))]
 

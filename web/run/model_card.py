@@ -157,7 +157,7 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         if arguments := RunSettings.of(lineage.run).describe_arguments():
             rows.append(("arguments", arguments))
         if data := _describe_training_data(lineage):
-            rows.append(("training data", data))
+            rows.append(("data of the run", data))
         if lineage.origin:
             rows.append(("the run started from", f"`{lineage.origin}`"))
     if lineage.creator:

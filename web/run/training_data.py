@@ -20,7 +20,7 @@ def data_line(run: RunView) -> str:
     if not description:
         return ""
     line = _("Training data: {description}.", description=description)
-    if run.recipe.secure.on and any(first_run_with(name) != run.id for name in run.training_data):
+    if any(first_run_with(name) != run.id for name in run.training_data):
         # This must not depend on whether a site has left out rows, which would show that a few have changed.
         line += " " + _("If a site has changed only a few rows, it leaves some out, and says so in its log.")
     return line
@@ -28,7 +28,8 @@ def data_line(run: RunView) -> str:
 
 def describe_data(run: RunView) -> str:
     """Return words such as "new at a; as in run heart-1a2b3c4d at b, c"."""
-    parts = [_describe_part(run, name, sites) for name, sites in run.training_data.items()]
+    new_first = sorted(run.training_data, key=lambda name: (first_run_with(name) != run.id, name))
+    parts = [_describe_part(run, name, run.training_data[name]) for name in new_first]
     if len(parts) > MOST_PARTS:
         parts = [*parts[:MOST_PARTS], "…"]
     return "; ".join(parts)

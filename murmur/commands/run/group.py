@@ -242,7 +242,7 @@ def clone_run(
     with exit_on_error(), connected(data) as client:
         clone_id = client.clone_run(run_id, init=init, renew_shared=renew_shared, **changes)
         if code := client.run(clone_id, rounds=0).run.recipe.task_sha256:
-            note = f"The clone keeps the code {short_hash(code)}. To train edited files, start a new run with --offer."
+            note = f"The clone keeps the code {short_hash(code)}. To train edited files, use `murmur run start`."
             err.print(note, soft_wrap=True)
         _report_new_run(client, clone_id, data, watch_=watch_, timeout=timeout, json_=json_)
 

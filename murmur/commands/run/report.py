@@ -225,8 +225,8 @@ def show_lineage(lineage: LineageView) -> None:
         out.print(f"first model created by {plain(lineage.creator)}")
     if arguments := RunSettings.of(lineage.run).describe_arguments():
         out.print(f"arguments: {plain(arguments)}", soft_wrap=True)
-    if data := describe_data(lineage.run):
-        out.print(f"training data: {plain(data)}", soft_wrap=True)
+    if lineage.version.n and (data := describe_data(lineage.run)):
+        out.print(f"data of its run: {plain(data)}", soft_wrap=True)
     digests = {"recipe": lineage.recipe, "code": lineage.code_sha256, "round manifest": lineage.manifest}
     for label, digest in digests.items():
         if digest:

@@ -141,6 +141,15 @@ def test_a_run_with_noise_lets_no_new_row_into_a_masked_one(tmp_path: Path):
         assert np.count_nonzero(site.train("masked again", range(41))) == 40
 
 
+def test_data_keeps_its_name_when_it_returns_and_while_rows_wait(tmp_path: Path):
+    with closing(Site(tmp_path, TASK)) as site:
+        names = []
+        for run, rows in (("x", 40), ("x", 50), ("x", 40), ("y", 50), ("z", 42)):
+            site.train(run, range(rows))
+            names.append(TrainedRows(site.record).name_of(run))
+    assert names == ["x", "x#2", "x", "x#2", "x"]
+
+
 def test_the_runs_seed_changes_the_batches_of_a_trainer_that_has_its_own(tmp_path: Path):
     with closing(Site(tmp_path, SOURCES["trainer"])) as site:  # the last batch has six rows, which count more
         first, again, other = (
