@@ -239,6 +239,9 @@ def test_a_run_says_where_its_data_is_new_and_not_where_rows_wait(project: Proje
 
     compared = json.loads(project.admin("run", "compare", first.id, second.id, "--json").out)
     assert [key for key in compared["settings"] if key.startswith("data")] == ["data at b"]
+    assert (
+        "The two runs differ in: data at b." in project.admin("model", "evaluate", second.id, "--against", first.id).out
+    )
 
 
 @pytest.mark.release

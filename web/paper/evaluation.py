@@ -156,6 +156,8 @@ def evaluation_section(evaluation: Evaluation, names: Mapping[str, str] | None =
                 n=evaluation.min_people,
             )
         )
+        if pooled and pooled.kind in ("binary", "classes") and not pooled.metric("accuracy"):
+            notes.append(_("The pooled accuracy is one of them."))
 
     title = _("Evaluation of {model}", model=evaluation.name)
     warnings = [*_pooled_warnings(evaluation), *_label_warnings(evaluation), *_missing_site_warnings(evaluation, names)]

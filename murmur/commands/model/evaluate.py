@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -71,6 +72,8 @@ def evaluate(
             err.print("This coordinator is too old to find thresholds: upgrade it.", style="yellow")
 
         section = evaluation_section(evaluation)
+        if not json_ and (difference := _describe_difference(client, evaluation)):
+            section = replace(section, notes=[*section.notes, difference])
         for part in section.parts:
             if figures and isinstance(part, Figure):
                 figures.mkdir(parents=True, exist_ok=True)
@@ -108,6 +111,28 @@ def _evaluate(client: Client, start: Callable[[], str], replaceable: set[str]) -
             err.print(f"{', '.join(sorted(gone))} went offline, so the sites are chosen again.")
             return _evaluate(client, start, replaceable - gone)
     return client.evaluation(run)
+
+
+def _describe_difference(client: Client, evaluation: Evaluation) -> str:
+    """Return in what the trainings of two compared models differ; "" unless they are versions of two runs."""
+    from murmur.protocol.errors import NotFound
+    from murmur.web.pages.differences import differences_between
+    from murmur.web.pages.run_labels import NOTES, SEED
+
+    versions = (evaluation.name, evaluation.against_name)
+    run_ids = [version.partition("@")[0] for version in versions if "@" in version]
+    if len({*run_ids}) < 2:
+        return ""
+    try:
+        runs = [client.run(run_id, rounds=0).run for run_id in run_ids]
+    except NotFound:  # a file with such a name
+        return ""
+
+    if keys := [key for key in differences_between(runs) if key not in (*NOTES, SEED)]:
+        return f"The two runs differ in: {'; '.join(keys)}."
+    if runs[0].training_data and runs[0].training_data == runs[1].training_data:
+        return "The two runs had the same code, settings and training rows. Only their seeds or first weights differ."
+    return ""
 
 
 def print_section(section: Section) -> None:

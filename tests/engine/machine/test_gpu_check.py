@@ -29,7 +29,7 @@ from murmur.clients.trainer.trainer import Trainer
 from murmur.protocol.recipes.training import Train
 
 job = Job(id="a", kind="create", model=Path("m"), update=Path("m"), train=Train(), mu=0, metrics=(), seed=0, round=1,
-          client="a")
+          client="a", random_only=False)
 with Trainer("task.py:Line", {}, workdir=Path()) as trainer:
     trainer.run(job)
 """
