@@ -97,7 +97,7 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
     recipe |= {
         "name": "evaluation",
         "task": task,
-        "description": f"Measure {question.name} on test data",
+        "description": f"Measure {' and '.join(filter(None, (question.name, question.against_name)))} on test data",
         # The evaluation's algorithm has up to four phases of sums: a description, labels, histograms and moments.
         "rounds": 4,
         "metrics": [],

@@ -49,6 +49,7 @@ def argument_fields(facts: RunFacts) -> dict[str, Any]:
         "changed_arguments": facts.get("changed_arguments", {}),
         "shrunk": facts.get("shrunk", ()),
         "training_data": facts.get("training_data", {}),
+        "data_first_used": facts.get("data_first_used", {}),
     }
 
 

@@ -30,6 +30,7 @@ class RunFacts(TypedDict, total=False):
     site_columns: dict[str, Any]
     shrunk: list[str]
     training_data: dict[str, list[str]]  # by the data's name
+    data_first_used: dict[str, str]  # likewise
     test_rows: dict[str, str]  # that of `RanWith`, in an evaluation
     lost_state: dict[str, int]
 

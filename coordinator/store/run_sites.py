@@ -16,13 +16,14 @@ from murmur.protocol.omitted import Omitted
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.site_arguments import why_closed
-from murmur.protocol.site_code import RanWith
+from murmur.protocol.site_code import RanWith, first_run_with
 from murmur.protocol.studies import reported_columns
 
 from .offers import is_offer, offer_waits
 from .run_arguments import argument_fields, facts_from_report
 from .run_facts import RunFacts, change_facts, lock_facts
 from .sql.database import Database, Transaction
+from .sql.times import utc
 from .tables import client, run
 
 
@@ -93,6 +94,11 @@ class RunSites:
             facts = lock_facts(transaction, run_id)
             of_run = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one().get("args", ())
             changes = facts_from_report(facts, name, report, of_run)
+            first_run = select(run.c.created_at).where(run.c.id == first_run_with(report.training_data))
+            if started_at := utc(transaction.scalar(first_run)):
+                changes["data_first_used"] = facts.get("data_first_used", {}) | {
+                    report.training_data: f"{started_at:%F}"
+                }
             if report.test_rows:
                 changes["test_rows"] = facts.get("test_rows", {}) | {name: report.test_rows}
             change_facts(transaction, run_id, **changes)

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import date, datetime
 from typing import Any, Literal
 
 from pydantic import Field
@@ -164,6 +164,7 @@ class RunView(Explained):
         changed_arguments: Those that a site has changed during the run, each with these sites.
         shrunk: The sites whose training data has less than half the examples that it had recently.
         training_data: The sites that have trained on each set of rows, by its name: the first run that used it.
+        data_first_used: The day on which that run started, in UTC, by the same name.
         other_names: The sites whose data has other columns or classes than that of most sites.
         lost_state: The sites that continued without their local state, each with the round that had made it.
         left_out: The sites whose task has left out examples, each with their number, rounded up.
@@ -203,6 +204,7 @@ class RunView(Explained):
     changed_arguments: dict[str, tuple[str, ...]] = {}
     shrunk: tuple[str, ...] = ()
     training_data: dict[str, tuple[str, ...]] = {}
+    data_first_used: dict[str, date] = {}
     other_names: tuple[NameDifference, ...] = ()
     lost_state: dict[str, int] = {}
     left_out: dict[str, int] = {}

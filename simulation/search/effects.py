@@ -41,4 +41,5 @@ def idle_settings(trials: Sequence[tuple[Mapping[str, Any], Any]]) -> Iterator[s
 
         groups = [[*results.values()] for results in results_by_others.values() if len(results) > 1]
         if groups and all(result == group[0] for group in groups for result in group):
-            yield f"every value of {key} gave the same result: check that the code uses it"
+            causes = "the code may ignore it, or the models may all predict one class"
+            yield f"every value of {key} gave the same result, so none is best: {causes}"

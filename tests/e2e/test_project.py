@@ -233,9 +233,9 @@ def test_a_run_says_where_its_data_is_new_and_not_where_rows_wait(project: Proje
             file.writelines(f"{n} 1 1\n" for n in range(added_rows))
     second = project.train()
     assert second.training_data == {first.id: ("a", "c"), second.id: ("b",)}
-    assert f"as in run {first.id} at a, c" in project.admin("run", "watch", second.id).out
+    assert f"as in run {first.id} of {first.created_at:%F} at a, c" in project.admin("run", "watch", second.id).out
     assert "new at b" in project.admin("model", "show", second.id).out
-    assert "new in this run at 1 site" in project.client.card(second.id, 2)
+    assert f"new in this run ({second.created_at:%F}) at 1 site" in project.client.card(second.id, 2)
 
     compared = json.loads(project.admin("run", "compare", first.id, second.id, "--json").out)
     assert [key for key in compared["settings"] if key.startswith("data")] == ["data at b"]

@@ -177,6 +177,8 @@ def _describe_training_data(lineage: LineageView) -> str:
     parts: list[str] = []
     for name, sites in lineage.run.training_data.items():
         source = "new in this run" if first_run_with(name) == lineage.run.id else f"as in the run `{name}`"
+        if first_used := lineage.run.data_first_used.get(name):
+            source += f" ({first_used})"
         parts.append(f"{source} at {labels.many(len(sites), 'site')}")
     return "; ".join(parts)
 

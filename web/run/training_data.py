@@ -22,7 +22,7 @@ def data_line(run: RunView) -> str:
     line = _("Training data: {description}.", description=description)
     if any(first_run_with(name) != run.id for name in run.training_data):
         # This must not depend on whether a site has left out rows, which would show that a few have changed.
-        line += " " + _("If a site has changed only a few rows, it leaves some out, and says so in its log.")
+        line += " " + _("Fewer than about five new rows at a site are not used yet; its log says so.")
     return line
 
 
@@ -38,6 +38,8 @@ def describe_data(run: RunView) -> str:
 def _describe_part(run: RunView, name: str, sites: Sequence[str]) -> str:
     if first_run_with(name) == run.id:
         return _("new at {clients}", clients=names(sites))
+    if first_used := run.data_first_used.get(name):
+        return _("as in run {run} of {date} at {clients}", run=name, date=first_used.isoformat(), clients=names(sites))
     return _("as in run {run} at {clients}", run=name, clients=names(sites))
 
 

@@ -97,13 +97,18 @@ def _evaluate(client: Client, start: Callable[[], str], replaceable: set[str]) -
 
     run = start()
     err.print(f"Started {run}.")
-    for note in notes_on_sites(client.evaluation(run, wait=False)):
+    started = client.evaluation(run, wait=False)
+    for note in notes_on_sites(started):
         err.print(plain(note), soft_wrap=True)
 
+    may_explain_code = bool(started.against)
     for event in watch_aloud(client, run):
         if not event.data.get("reason"):
             continue
         detail = client.run(run, rounds=1)
+        if may_explain_code and any(wait.why.code is Why.AWAITS_CODE for wait in detail.waits):
+            err.print("A site needs the code of both models. `murmur client code list` shows it which one waits.")
+            may_explain_code = False
         gone = replaceable & {
             wait.client for wait in detail.waits if wait.why.code in (Why.OFFLINE, Why.AGENT_SHUT_DOWN)
         }

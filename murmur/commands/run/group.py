@@ -204,6 +204,7 @@ def _follow(
         at_start: The run as this command has started it.
         printed: The warnings that the user has seen.
     """
+    from murmur.commands.run.remarks import early_warnings
     from murmur.commands.run.report import print_training_data, warn
     from murmur.commands.run.watch import watch
 
@@ -213,7 +214,7 @@ def _follow(
         at_end = client.run(run_id, rounds=WARNING_ROUNDS)  # its last rounds show whether a site is too slow
         if not json_:
             print_training_data(at_end.run)
-        followed = at_end.run.provenance.warnings if at_end.run.provenance and not json_ else ()
+        followed = () if json_ else early_warnings(at_end.run)
         warn(at_end, already_printed=[*printed, *followed])
     raise typer.Exit(exit_code)
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from murmur.commands.output import err, plain, print_warning
 from murmur.protocol.views import RunView
+from murmur.web.run.argument_warnings import argument_warnings
 from murmur.web.run.settings import RunSettings
 
 
@@ -13,17 +14,17 @@ class NewRemarks:
     """Remembers what was said about a run."""
 
     def __init__(self, seen: RunView) -> None:
-        self._said = {*_notes_of(seen), *_warnings_of(seen)}
+        self._said = {*_notes_of(seen), *(seen.provenance.warnings if seen.provenance else ())}
         self._was_loaded = seen.provenance is None or seen.provenance.profile.is_loaded
 
     def print(self, run: RunView) -> None:
         for note in _notes_of(run):
             if note not in self._said:
                 err.print(plain(note), soft_wrap=True)
-        for warning in _warnings_of(run):
+        for warning in early_warnings(run):
             if warning not in self._said:
                 print_warning(warning)
-        self._said |= {*_notes_of(run), *_warnings_of(run)}
+        self._said |= {*_notes_of(run), *early_warnings(run)}
 
         if not self._was_loaded and run.provenance and run.provenance.profile.is_loaded:
             self._was_loaded = True
@@ -35,5 +36,9 @@ def _notes_of(run: RunView) -> Iterator[str]:
         yield from (*run.provenance.preparation, *run.provenance.notes)
 
 
-def _warnings_of(run: RunView) -> tuple[str, ...]:
-    return run.provenance.warnings if run.provenance else ()
+def early_warnings(run: RunView) -> Iterator[str]:
+    """Yield the warnings that are printed while a run is followed."""
+    if run.provenance:
+        yield from run.provenance.warnings
+    if run.round:  # by then, all sites of the round have reported their arguments
+        yield from argument_warnings(run)

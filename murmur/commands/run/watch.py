@@ -82,7 +82,7 @@ def watch(
         remarks = NewRemarks(seen or detail.run)
         for event, new_state in follow(client, detail, timeout_s=timeout_s, data=data):
             state = new_state
-            if event.kind == "model" and event.data["version"] <= 1:  # later rounds change no setting
+            if _may_bring_remarks(event):
                 remarks.print(_fetch_run_when_available(client, run_id).run)
         detail = _fetch_run_when_available(client, run_id)
         remarks.print(detail.run)
@@ -99,6 +99,13 @@ def watch(
     if state != "finished":
         return FAILED
     return FAILED if _fetch_run_when_available(client, run_id).run.has_failed_extension else 0
+
+
+def _may_bring_remarks(event: EventView) -> bool:
+    """Return whether the run may have learned something about itself. After round 1, no setting changes."""
+    if event.kind == "phase":
+        return event.data.get("round") == 1 and event.data["state"] == "collecting"
+    return event.kind == "model" and event.data["version"] <= 1
 
 
 def _fetch_run_when_available(client: Client, run_id: str, before: int | None = None) -> RunDetail:
