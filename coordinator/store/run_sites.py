@@ -96,9 +96,8 @@ class RunSites:
             changes = facts_from_report(facts, name, report, of_run)
             first_run = select(run.c.created_at).where(run.c.id == first_run_with(report.training_data))
             if started_at := utc(transaction.scalar(first_run)):
-                changes["data_first_used"] = facts.get("data_first_used", {}) | {
-                    report.training_data: f"{started_at:%F}"
-                }
+                first_used = {report.training_data: f"{started_at:%F}"}
+                changes["data_first_used"] = facts.get("data_first_used", {}) | first_used
             if report.test_rows:
                 changes["test_rows"] = facts.get("test_rows", {}) | {name: report.test_rows}
             change_facts(transaction, run_id, **changes)

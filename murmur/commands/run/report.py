@@ -290,7 +290,7 @@ def show_comparison(
     if target is None:
         return out.print("none of these runs has metrics yet")
 
-    columns = ("run", f"best {metric_name}", "reached at version", "seconds", "moved", "epsilon of the run")
+    columns = ("run", f"best {metric_name}", f"version with {target:.4g}", "seconds", "moved", "epsilon of the run")
     print_table(f"Cost of reaching {metric_name} {target:.4g}", columns, map(_cost_row, run_costs))
     for run_id, clients in absent_clients.items():
         warning = f"Not comparable: the best or final version of {run_id} was measured without {', '.join(clients)}."
