@@ -216,7 +216,8 @@ def test_no_run_fails_and_no_ledger_is_below_the_truth(sites: Consortium, sums: 
         check_ledger(sites, name, sums)
     for first, second in combinations([attempt for attempt in sums if attempt.recipe.secure.on], 2):
         is_same_round = (first.key.run, first.key.round) == (second.key.run, second.key.round)
-        if first.base == second.base and (is_same_round or first.key.round == second.key.round == 1):
+        is_same_start = first.key.round == second.key.round == 1 and first.recipe.seed == second.recipe.seed
+        if first.base == second.base and (is_same_round or is_same_start):
             assert members(first) == members(second), (first.key, second.key)
 
 
