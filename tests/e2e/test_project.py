@@ -226,7 +226,7 @@ def test_a_run_says_that_a_site_has_lost_most_of_its_data(project: Project):
 def test_a_run_says_where_its_data_is_new_and_not_where_rows_wait(project: Project):
     project.install()
     first = project.train()
-    assert "Training data: new at a, b, c." in shown(project, first.id)
+    assert "prepares it: new at a, b, c." in shown(project, first.id)
 
     for name, added_rows in (("a", 3), ("b", 5)):
         with project.data(name).open("a") as file:
@@ -238,9 +238,10 @@ def test_a_run_says_where_its_data_is_new_and_not_where_rows_wait(project: Proje
     assert f"new in this run ({second.created_at:%F}) at 1 site" in project.client.card(second.id, 2)
 
     compared = json.loads(project.admin("run", "compare", first.id, second.id, "--json").out)
-    assert [key for key in compared["settings"] if key.startswith("data")] == ["data at b"]
+    assert [key for key in compared["settings"] if "data" in key] == ["prepared data at b"]
     assert (
-        "The two runs differ in: data at b." in project.admin("model", "evaluate", second.id, "--against", first.id).out
+        "The two runs differ in: prepared data at b."
+        in project.admin("model", "evaluate", second.id, "--against", first.id).out
     )
 
 

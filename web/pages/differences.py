@@ -14,7 +14,7 @@ from ..text.refusals import names
 from . import recipe_form
 
 CODE = "code"
-DATA_AT = "data at "
+DATA_AT = "prepared data at "
 
 
 def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> dict[str, list[str]]:

@@ -19,7 +19,7 @@ def data_line(run: RunView) -> str:
     description = describe_data(run)
     if not description:
         return ""
-    line = _("Training data: {description}.", description=description)
+    line = _("Training data, as the code prepares it: {description}.", description=description)
     if any(first_run_with(name) != run.id for name in run.training_data):
         # This must not depend on whether a site has left out rows, which would show that a few have changed.
         line += " " + _("Fewer than about five new rows at a site are not used yet; its log says so.")
