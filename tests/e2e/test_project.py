@@ -239,10 +239,8 @@ def test_a_run_says_where_its_data_is_new_and_not_where_rows_wait(project: Proje
 
     compared = json.loads(project.admin("run", "compare", first.id, second.id, "--json").out)
     assert [key for key in compared["settings"] if "data" in key] == ["prepared data at b"]
-    assert (
-        "The two runs differ in: prepared data at b."
-        in project.admin("model", "evaluate", second.id, "--against", first.id).out
-    )
+    evaluated = project.admin("model", "evaluate", second.id, "--against", first.id)
+    assert "The two runs differ in: prepared data at b." in evaluated.out
 
 
 @pytest.mark.release
