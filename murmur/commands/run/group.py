@@ -209,12 +209,14 @@ def _follow(
     from murmur.commands.run.watch import watch
 
     started = at_start is not None
-    exit_code = watch(client, run_id, as_json=json_, timeout_s=timeout, started=started, data=data, seen=at_start)
+    exit_code = watch(
+        client, run_id, as_json=json_, timeout_s=timeout, started=started, data=data, seen=at_start, compares_sites=True
+    )
     if exit_code == 0:
         at_end = client.run(run_id, rounds=WARNING_ROUNDS)  # its last rounds show whether a site is too slow
         if not json_:
             print_training_data(at_end.run)
-        followed = () if json_ else early_warnings(at_end.run)
+        followed = () if json_ else early_warnings(at_end.run, compares_sites=True)
         warn(at_end, already_printed=[*printed, *followed])
     raise typer.Exit(exit_code)
 

@@ -11,20 +11,22 @@ from murmur.web.run.settings import RunSettings
 
 
 class NewRemarks:
-    """Remembers what was said about a run."""
+    """Remembers what was said about a run. `compares_sites` also prints where the sites' arguments differ."""
 
-    def __init__(self, seen: RunView) -> None:
-        self._said = {*_notes_of(seen), *(seen.provenance.warnings if seen.provenance else ())}
+    def __init__(self, seen: RunView, *, compares_sites: bool) -> None:
+        self._said = {*_notes_of(seen), *early_warnings(seen, compares_sites=False)}
         self._was_loaded = seen.provenance is None or seen.provenance.profile.is_loaded
+        self._compares_sites = compares_sites
 
     def print(self, run: RunView) -> None:
+        warnings = [*early_warnings(run, compares_sites=self._compares_sites)]
         for note in _notes_of(run):
             if note not in self._said:
                 err.print(plain(note), soft_wrap=True)
-        for warning in early_warnings(run):
+        for warning in warnings:
             if warning not in self._said:
                 print_warning(warning)
-        self._said |= {*_notes_of(run), *early_warnings(run)}
+        self._said |= {*_notes_of(run), *warnings}
 
         if not self._was_loaded and run.provenance and run.provenance.profile.is_loaded:
             self._was_loaded = True
@@ -36,9 +38,9 @@ def _notes_of(run: RunView) -> Iterator[str]:
         yield from (*run.provenance.preparation, *run.provenance.notes)
 
 
-def early_warnings(run: RunView) -> Iterator[str]:
+def early_warnings(run: RunView, *, compares_sites: bool) -> Iterator[str]:
     """Yield the warnings that are printed while a run is followed."""
     if run.provenance:
         yield from run.provenance.warnings
-    if run.round:  # by then, all sites of the round have reported their arguments
+    if compares_sites and run.round:  # by then, all sites of the round have reported their arguments
         yield from argument_warnings(run)

@@ -53,6 +53,7 @@ def watch(
     started: bool = False,
     data: Path | None = None,
     seen: RunView | None = None,
+    compares_sites: bool = False,
 ) -> int:
     """Follow a run to its end, and print its progress and its outcome.
 
@@ -64,6 +65,7 @@ def watch(
         started: This command has started the run. A coordinator that does not answer at first is then waited for.
         data: The option --data, for the commands that are suggested.
         seen: The run when its notes were printed, if that was earlier.
+        compares_sites: Warn if the sites' arguments differ. They can't if one command has set up all sites.
 
     Returns:
         The exit code: 0 if the run finished, and 1 if it ended in another way, or its further rounds failed.
@@ -79,7 +81,7 @@ def watch(
             print_json(event.model_dump(mode="json"))
             state = _state_after(event, state)
     else:
-        remarks = NewRemarks(seen or detail.run)
+        remarks = NewRemarks(seen or detail.run, compares_sites=compares_sites)
         for event, new_state in follow(client, detail, timeout_s=timeout_s, data=data):
             state = new_state
             if _may_bring_remarks(event):
