@@ -33,13 +33,13 @@ def train_on_recorded_rows(job: Job, run_job: Callable[[Job], Result], record: T
                 record.give_name(selection.digest, job.run)
             return result
 
-        found = _found_rows(job)
+        found_rows = _found_rows(job)
         if not selection.left_out:
-            whole = found
-            selection = _select(job, found, record)
-        elif found == whole:
+            whole = found_rows
+            selection = _select(job, found_rows, record)
+        elif found_rows == whole:
             log.warning("a few rows have changed, and Murmur can't leave any out of this data", extra={"run": job.run})
-            selection = record.add(job.run, found, left_out=(), is_protected=True)
+            selection = record.add(job.run, found_rows, left_out=(), is_protected=True)
         else:  # the data has changed during the run
             selection = Selection()
 

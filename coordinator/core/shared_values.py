@@ -59,11 +59,12 @@ class EarlierValues(NamedTuple):
     def warning(self, why_no_sums: str) -> str:
         """Return what a run says if it has wanted new values, and gets these."""
         why = read(why_no_sums)
-        if why.code is Why.ROWS_CHANGED:  # without its remedies
-            why_no_sums = f"they would reveal the few rows that have changed at {why.values['clients']}"
+        if why.code is Why.ROWS_CHANGED:  # its own remedies are for a run that has failed
+            why_no_sums = (
+                f"they would reveal the few rows that have changed at {why.values['clients']}. "
+                f"You can renew them once {why.values['n']} rows have changed there"
+            )
         warning = f"{self.note}. There are no new ones, because {why_no_sums}"
-        if why.code is Why.ROWS_CHANGED:
-            warning += f". You can renew them once {why.values['n']} rows have changed there"
         if not self.is_current:
             warning += ". The code or its options have changed since: if that changes these values, write them into it"
         return warning

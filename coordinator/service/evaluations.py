@@ -94,10 +94,11 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
         _require_training_code(question, code_by_site)
     if not offer and (sites_keep_code or not needs_training_code):
         recipe.pop("task_sha256", None)
+    model_names = f"{question.name} and {question.against_name}" if question.against_name else question.name
     recipe |= {
         "name": "evaluation",
         "task": task,
-        "description": f"Measure {' and '.join(filter(None, (question.name, question.against_name)))} on test data",
+        "description": f"Measure {model_names} on test data",
         # The evaluation's algorithm has up to four phases of sums: a description, labels, histograms and moments.
         "rounds": 4,
         "metrics": [],

@@ -94,10 +94,8 @@ class RunSites:
             facts = lock_facts(transaction, run_id)
             of_run = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one().get("args", ())
             changes = facts_from_report(facts, name, report, of_run)
-            first_run = select(run.c.created_at).where(run.c.id == first_run_with(report.training_data))
-            if started_at := utc(transaction.scalar(first_run)):
-                first_used = {report.training_data: f"{started_at:%F}"}
-                changes["data_first_used"] = facts.get("data_first_used", {}) | first_used
+            if report.training_data and (day := _day_of_first_use(transaction, report.training_data)):
+                changes["data_first_used"] = facts.get("data_first_used", {}) | {report.training_data: day}
             if report.test_rows:
                 changes["test_rows"] = facts.get("test_rows", {}) | {name: report.test_rows}
             change_facts(transaction, run_id, **changes)
@@ -305,3 +303,10 @@ def _compare_code(
         {} if pinned_code or uses_kept_code else {name: code for name, code in codes.items() if code != run_code}
     )
     return _CodeComparison(run_code=run_code, differing=tolerated | unfit, unfit=unfit, without_offer=without_offer)
+
+
+def _day_of_first_use(transaction: Transaction, data_name: str) -> str:
+    """Return the day on which the first run with this data started; "" if that run is unknown."""
+    query = select(run.c.created_at).where(run.c.id == first_run_with(data_name))
+    started_at = utc(transaction.scalar(query))
+    return f"{started_at:%F}" if started_at else ""

@@ -280,19 +280,18 @@ class Client(Transport):
         original = self.run(run, rounds=0).run
         recipe = cloned_recipe(original, changes)
         start = partial(start_recipe, self._request, recipe, clone_of=original.id)
-        first_version = next((version for version in self.versions(run, n=0) if version.n == 0), None)
+        if init and not renew_shared:
+            return start(self.version(init).sha256)
+
+        has_first_version = any(version.n == 0 for version in self.versions(run, n=0))
+        first = self.lineage(run, 0) if has_first_version else None
         if renew_shared:
-            if init or (first_version and not self.lineage(run, 0).comes_from_code):
+            if init or (first and not first.comes_from_code):
                 raise OperatorError("given weights keep their shared values: start a new run from the code instead")
             return start(None, values=ValuesRequest(renew=True))
-        if init:
-            return start(self.version(init).sha256)
-        if first_version is None:
+        if first is None or not keeps_first_model(first, recipe, self.clients()):
             return start(None)
-        first = self.lineage(run, 0)
-        if not keeps_first_model(first, recipe, self.clients()):
-            return start(None)
-        return start(first_version.sha256, original.model_code, is_from_code=first.comes_from_code)
+        return start(first.version.sha256, original.model_code, is_from_code=first.comes_from_code)
 
     def stop_run(self, run: str) -> RunDetail:
         """End a run. Its versions stay."""

@@ -15,6 +15,7 @@ from murmur.clients.agent import agent, agent_state, catching_up
 from murmur.clients.agent.peer_journal import PeerJournal
 from murmur.clients.site import memory
 from murmur.coordinator import app
+from murmur.coordinator.core.conductor import Conductor
 from murmur.coordinator.store import site_memories
 from murmur.coordinator.store.restores import Restores
 from murmur.protocol import catch_up
@@ -157,6 +158,18 @@ def test_the_noise_of_lost_rounds_is_counted_before_the_run_continues(sites: Con
     assert sites.waits(run) == {C: Why.MEMORY_AWAITED}
     sites.join(C)
     assert sites.finish(run).privacy.spent == 5 + 3
+
+
+@pytest.mark.release
+def test_a_restored_run_names_the_awaited_sites_before_the_conductor_has_seen_it(sites: Consortium, monkeypatch):
+    run, backup = backed_up_in_round_3(sites, rounds=3, **CENTRAL)
+    for name in (A, B, C):
+        sites.leave(name)
+    monkeypatch.setattr(Conductor, "_select_cohort", lambda *_: False)
+
+    sites.restore(backup)
+    sites.service.resume_run(run, "admin")
+    assert sites.waits(run) == dict.fromkeys((A, B, C), Why.MEMORY_AWAITED)
 
 
 @pytest.mark.release

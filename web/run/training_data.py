@@ -22,7 +22,7 @@ def data_line(run: RunView) -> str:
     line = _("Training data, as the code prepares it: {description}.", description=description)
     if any(first_run_with(name) != run.id for name in run.training_data):
         # This must not depend on whether a site has left out rows, which would show that a few have changed.
-        line += " " + _("Fewer than about five new rows at a site are not used yet; its log says so.")
+        line += " " + _("A site uses new rows only when it has about five. Its log says if any are waiting.")
     return line
 
 
