@@ -189,7 +189,7 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         assert [group["rows"] for group in table["groups"]][1] == curves["events"]
         fitted = sites.told("study", "fit", "heart", formula, "--watch")
         watched = murmur("study", "fit", "heart", formula, "--watch", "--data", sites.data).out
-        assert "fitting 743 complete rows; missing values: rate 54" in watched
+        assert "743 complete rows from 3 sites" in watched and "rate 54" in watched
         assert sites.told("study", "report", "heart", "--to", "paper") == [found, table, curves, fitted]
         maps = [f"{hospital}/heart/map.toml" for hospital in HEADERS]
         assert fitted.pop("to_check")["rate"] == [*HEADERS]  # nobody has confirmed the proposed mappings
