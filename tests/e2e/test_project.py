@@ -242,6 +242,12 @@ def test_a_run_says_where_its_data_is_new_and_not_where_rows_wait(project: Proje
     evaluated = project.admin("model", "evaluate", second.id, "--against", first.id)
     assert "The two runs differ in: prepared data at b." in evaluated.out
 
+    third = project.train()
+    same_round = project.admin("model", "evaluate", third.id, "--against", second.id)
+    assert "same code, settings and training rows. Only their seeds" in same_round.out
+    other_round = project.admin("model", "evaluate", third.id, "--against", f"{second.id}@1")
+    assert "The models are from different rounds" in other_round.out
+
 
 @pytest.mark.release
 def test_a_new_class_names_its_remedy_and_a_clone_follows_it(project: Project):

@@ -88,3 +88,12 @@ def test_a_sites_comparison_says_so_too(groups):
     comparison = SiteComparison.of({ALONE: predictions, FEDERATED: predictions}, other_start=False, **fields)
     text = text_of(site_section(comparison))
     assert (INDEPENDENT in text) == ("12 examples" in text) == (groups is None)
+
+
+def test_a_suppressed_accuracy_is_named():
+    scores = scores_of("classes", 3)
+    note = "The pooled accuracy is one of them."
+    assert note not in shown(pooled=scores, hidden=True)
+
+    others = [metric for metric in scores.metrics if metric.name != "accuracy"]
+    assert note in shown(pooled=scores.model_copy(update={"metrics": others}), hidden=True)

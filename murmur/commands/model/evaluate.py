@@ -135,9 +135,14 @@ def _describe_difference(client: Client, evaluation: Evaluation) -> str:
 
     if keys := [key for key in differences_between(runs) if key not in (*NOTES, SEED)]:
         return f"The two runs differ in: {'; '.join(keys)}."
-    if runs[0].training_data and runs[0].training_data == runs[1].training_data:
-        return "The two runs had the same code, settings and training rows. Only their seeds or first weights differ."
-    return ""
+    if not runs[0].training_data or runs[0].training_data != runs[1].training_data:
+        return ""
+
+    same = "The two runs had the same code, settings and training rows."
+    rounds = {version.partition("@")[2] for version in versions}
+    if len(rounds) > 1:
+        return f"{same} The models are from different rounds, and their seeds or first weights may differ."
+    return f"{same} Only their seeds or first weights differ."
 
 
 def print_section(section: Section) -> None:

@@ -292,6 +292,7 @@ def show_comparison(
 
     columns = ("run", f"best {metric_name}", f"version with {target:.4g}", "seconds", "moved", "epsilon of the run")
     print_table(f"Cost of reaching {metric_name} {target:.4g}", columns, map(_cost_row, run_costs))
+    out.print('"moved" is for all clients, and counts each download as a whole model. They often get only the changes.')
     for run_id, clients in absent_clients.items():
         warning = f"Not comparable: the best or final version of {run_id} was measured without {', '.join(clients)}."
         out.print(plain(warning), soft_wrap=True)

@@ -351,3 +351,15 @@ def test_a_name_never_means_the_untrained_model_of_an_unfinished_run(monkeypatch
     listed.pop()
     with pytest.raises(OperatorError, match=r"no run of 'r' has trained a model.*r-new@0"):
         runs.find_version(coordinator, "r")
+
+
+def test_a_listed_run_names_the_earlier_version_that_it_has_ended_with(monkeypatch: pytest.MonkeyPatch):
+    client = Mock(Client)
+    monkeypatch.setattr("murmur.commands.run.group.connected", lambda data: nullcontext(client))
+
+    def listed(**values: Any) -> str:
+        client.run_page.return_value = Mock(runs=[view("finished", round=4, rounds=4, version=4, **values)], after="")
+        return " ".join(murmur("run", "list").out.split())
+
+    assert "4/4, keeps 2" in listed(ends_with=2)
+    assert "keeps" not in listed()
