@@ -11,6 +11,8 @@ from .curves import Array, sigmoid
 NORMAL_REACH = 1.959963984540054  # standard errors on each side of a 95 % interval
 ERROR_METRICS = ("rmse", "mae", "r2", "loss")  # their ratios are positive, without an upper bound
 COUNTED_METRICS = ("accuracy", "recall", "specificity", "precision")  # shares of correct predictions
+SHARE_METRICS = (*COUNTED_METRICS, "auc", "dice")  # from 0 to 1, so a difference is from -1 to 1
+TAIL = 0.025  # the probability on each side of a 95 % interval
 
 
 def ratio_interval(name: str, ratio: float, standard_error: float, people: int) -> Array:
@@ -29,15 +31,29 @@ def ratio_interval(name: str, ratio: float, standard_error: float, people: int) 
     return sigmoid(log_odds + np.array([-margin, margin]))
 
 
-def difference_margin(name: str, difference: float, variance: float, people: int) -> float:
-    """Return the half-width of the interval for the paired difference of two models in a metric."""
+def difference_interval(name: str, difference: float, variance: float, people: int) -> Array:
+    """Return the two ends of the interval for the paired difference of two models in a metric."""
     margin = NORMAL_REACH * variance**0.5
-    has_variation = margin > 1e-6 * abs(difference)
-    if not has_variation:
-        margin = abs(difference)  # the interval reaches 0, so it shows no difference
+    is_same_for_all = margin < 1e-6 * abs(difference)
+    if is_same_for_all and name in SHARE_METRICS:
+        return _unanimous_interval(difference, people)
+
+    if is_same_for_all:
+        margin = abs(difference)  # an error has no upper bound, so the interval must reach 0
     if name in COUNTED_METRICS:
         margin += 1 / people  # the continuity correction of McNemar's test
-    return margin
+    ends = difference + np.array([-margin, margin])
+    return ends.clip(-1, 1) if name in SHARE_METRICS else ends
+
+
+def _unanimous_interval(difference: float, people: int) -> Array:
+    """Return the interval for a difference of shares that is the same for all these people.
+
+    Some of the population may still differ from them, by as much as is possible. Clopper and Pearson's bound says how
+    many. For a difference of 1, the interval excludes 0 from six people on, as McNemar's exact test does.
+    """
+    least_agreeing = TAIL ** (1 / people)
+    return least_agreeing * difference + (1 - least_agreeing) * np.array([-1.0, 1.0])
 
 
 def wilson_interval(share: float, people: int) -> Array:

@@ -22,7 +22,7 @@ import numpy as np
 from ..fit_checks import RiskGroup
 from . import curves
 from .curves import CELLS, COUNT_TOLERANCE, EXAMPLES, HISTOGRAM_SHAPE, PEOPLE, Array
-from .intervals import difference_margin, ratio_interval
+from .intervals import difference_interval, ratio_interval
 from .predictions import Predictions
 from .results import BINARY_KINDS, MOST_CLASSES, Estimate, Scores
 
@@ -366,9 +366,9 @@ def _differences(first: dict[Key, _Measurement], other: dict[Key, _Measurement],
         estimate = measurement.estimate
         difference = estimate.value - other[key].estimate.value
         variance = summed.variance(measurement.gradient - other[key].gradient)
-        margin = difference_margin(estimate.name, difference, variance, measurement.people)
-        interval = {"value": difference, "low": difference - margin, "high": difference + margin}
-        differences.append(estimate.model_copy(update=interval))
+        people = min(measurement.people, other[key].people)  # a precision has each model's own positives
+        low, high = difference_interval(estimate.name, difference, variance, people).tolist()
+        differences.append(estimate.model_copy(update={"value": difference, "low": low, "high": high}))
     return differences
 
 

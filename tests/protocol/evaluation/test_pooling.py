@@ -79,6 +79,18 @@ def test_a_few_corrected_predictions_show_no_difference(corrected: int, verdict:
     assert measure(model, other).differences[0].verdict == verdict
 
 
+@pytest.mark.parametrize(
+    ("people", "corrected", "low", "verdict"),
+    [(5, 5, -0.044, "unclear"), (6, 6, 0.081, "better"), (14, 14, 0.537, "better"), (14, 13, 0.717, "better")],
+)
+def test_a_model_that_corrects_nearly_everyone_gains_at_most_1(people: int, corrected: int, low: float, verdict: str):
+    """If it corrects all, McNemar's exact test has p = 0.063 for five people, and 0.031 for six."""
+    logits = (np.arange(people) - wrong + 0.5 for wrong in (0, corrected))
+    gain = measure(*(Predictions.of("binary", each, [1] * people) for each in logits)).differences[0]
+    assert (gain.low, gain.high) == pytest.approx((low, 1), abs=0.001)
+    assert gain.verdict == verdict
+
+
 def test_copies_of_a_persons_examples_do_not_narrow_an_interval():
     once = Predictions.of("binary", LOGITS, LABELS)
     alone, copied = measure(once), measure(Predictions.joined([once] * 5, [f"p{n}" for n in range(N)] * 5))
