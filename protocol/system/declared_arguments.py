@@ -192,6 +192,9 @@ def _declared(flags: Sequence[str], types: Iterable[str], choices: Any, default:
     """Yield an argument if it is a number, or one of some plain words."""
     words = _plain_words(choices)
     types = {*types}
+    if types == {"str"} and type(default) in (int, float):  # the script converts the text itself
+        types = {type(default).__name__}
+
     if words:
         kind = "choice"
     elif types and types <= {"int", "float"}:

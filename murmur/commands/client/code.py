@@ -92,7 +92,7 @@ def accept(
         offers.decide(offer.sha256, "accepted", open_args=open_args)
     out.print(f"{offer.short_hash} is accepted at this site.")
     if open_args:
-        out.print(f"Runs may set and see these arguments: {plain(', '.join(open_args))}.", soft_wrap=True)
+        out.print(f"That lets runs set and see these arguments: {plain(', '.join(open_args))}.", soft_wrap=True)
 
 
 @code.command()

@@ -41,6 +41,17 @@ def test_argparse_declares_numbers_and_choices():
     assert declarations.flag_for("batch_size") == "--batch-size"
 
 
+def test_a_text_is_a_number_only_if_its_default_is_one():
+    source = b"""
+parser.add_argument("--learning_rate", type=str, default=5e-5)
+parser.add_argument("--ward", type=str, default="7")
+parser.add_argument("--debug", type=str, default=False)
+parser.add_argument("--folds", default=5)
+"""
+    (declared,) = declarations_in(source).by_name.values()
+    assert declared.argument == Argument(name="learning_rate", kind="float", default=5e-5)
+
+
 def test_dataclasses_declare_their_fields_and_the_trainers_numbers():
     by_name = declarations_in(DATACLASSES).by_name
     assert by_name.keys() == {"rank", "pooling", "lr_scheduler_type", *TRAINER_DEFAULTS}
