@@ -25,12 +25,18 @@ Score = Best | MetricPoint  # a metric's value at one version of a run
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Standing:
-    """A run's row in the legend of a chart. `score` is None if the run has no value to show."""
+    """A run's row in the legend of a chart.
+
+    Attributes:
+        score: None if the run has no value to show.
+        has_no_gain: Whether that is because no trained version has measured better than version 0.
+    """
 
     run: RunView
     label: str
     ink: str
     score: Score | None
+    has_no_gain: bool
     leads: bool
 
 
@@ -129,7 +135,14 @@ def standings(
     labels = run_labels(runs)
     leader = _leader(runs, metric, scores)
     return [
-        Standing(run=run, label=labels[run.id], ink=ink_by_run[run.id], score=scores.get(run.id), leads=run is leader)
+        Standing(
+            run=run,
+            label=labels[run.id],
+            ink=ink_by_run[run.id],
+            score=scores.get(run.id),
+            has_no_gain=run.id not in scores and run.state == "finished" and metric in run.best,
+            leads=run is leader,
+        )
         for run in runs
     ]
 

@@ -75,7 +75,7 @@ def test_a_site_that_was_no_longer_asked_has_missed_those_rounds(admin, federati
     assert admin.get("/runs/seven/model").content == model_file("seven", 7)
 
 
-def test_the_best_version_is_not_one_that_fewer_sites_measured(federation, console):
+def test_the_best_version_is_not_one_that_fewer_sites_measured(admin, federation, console):
     for run, sites, rounds in (("four", HOSPITALS, 2), ("three", HOSPITALS[:3], 5)):
         federation.now += 100
         federation.add_run(run, name="m", rounds=rounds)
@@ -89,6 +89,9 @@ def test_the_best_version_is_not_one_that_fewer_sites_measured(federation, conso
     assert model.newest.id == "three" and model.newest.best["accuracy"].value > model.best.value
     assert (model.best.run, model.best.sites, model.best.examples) == ("four", HOSPITALS, 920)
     assert model.best.value == pytest.approx(metrics(model.best.n, 1)["accuracy"][0])
+    assert "Not compared: 1 run, measured at other sites" in text_of(admin.get("/models/named/m").text)
+    assert "Not compared" not in admin.get("/models/named/heart-disease").text
+    assert "measured by 4 sites" in text_of(admin.get("/models").text)
 
 
 def test_the_versions_table_says_who_measured_each_metric(admin, federation):

@@ -114,6 +114,13 @@ def test_an_untrained_model_is_never_marked_as_the_best(admin: TestClient, feder
         assert "version 0" not in text_of(admin.get(path).text), path
 
 
+def test_a_comparison_names_a_finished_run_that_has_not_improved(admin: TestClient, federation: Federation) -> None:
+    note = "no gain over version 0"
+    assert note not in admin.get("/runs/compare?id=heart-pilot").text
+    federation.overwrite(tables.result, tables.result.c.run == "heart-pilot", best_version=0)
+    assert note in admin.get("/runs/compare?id=heart-pilot").text
+
+
 def test_the_card_of_a_recipe_lists_every_setting_that_differs_from_its_default(
     admin: TestClient, federation: Federation
 ) -> None:
