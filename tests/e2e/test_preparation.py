@@ -64,6 +64,7 @@ def test_a_command_starts_a_script_that_does_not_run_on_its_machine(federation: 
     done = federation.start()
     assert done.code == 0, done.out
     assert "The sites will prepare the run" in done.err and "Computed from all sites' sums: classes, scaler" in done.err
+    assert "has failed" not in done.err
     assert "round 4 of 4 committed" in done.out and "accuracy" in done.out
     assert federation.values()["scaler"].mean_ == pytest.approx([49.5])
 

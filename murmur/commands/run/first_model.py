@@ -24,7 +24,8 @@ from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.shared_values import value_names, without_sums
 from murmur.protocol.tensors import copy_with_values
 
-_LACKS_ARGUMENTS = "the following arguments are required"  # as argparse says
+# How a script fails on a machine without its data. The first is what argparse says.
+_LACKS_DATA = ("the following arguments are required", "FileNotFoundError")
 
 
 class FirstModel(NamedTuple):
@@ -159,14 +160,21 @@ def first_model_if_possible(
             lacks_module = is_offer and isinstance(error.__cause__, ImportError)  # the sites may lack it too
             if names_sample or lacks_module or not error.facts.get("before_loop"):
                 raise
-            note = f"The sites will prepare the run, because {Path(code).name} doesn't run here."
-            err.print(plain(note), soft_wrap=True)
-            if _LACKS_ARGUMENTS not in error.detail:  # the sites have them, such as the path of their data
-                err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)
+            _explain_preparation_at_sites(code, error)
 
         if first is None and init:
             first = stack.enter_context(prepare("", {}))
         yield first or FirstModel(file=None)
+
+
+def _explain_preparation_at_sites(code: str, error: OperatorError) -> None:
+    """Say why a script doesn't run here. Its error is of interest only if the cause is not the usual one."""
+    script = Path(code).name.partition(":")[0]
+    lacks_data = any(words in error.detail for words in _LACKS_DATA)
+    cause = "lacks a file or an argument" if lacks_data else "doesn't run"
+    err.print(plain(f"The sites will prepare the run, because {script} {cause} here."), soft_wrap=True)
+    if not lacks_data:
+        err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)
 
 
 def with_unused_seed(recipe: Recipe, client: Client) -> Recipe:

@@ -209,6 +209,8 @@ def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
 
 def _new_version_line(data: Mapping[str, Any]) -> str:
     """Return the first remark that applies to the data of a new version's event, or "" if none does."""
+    if data.get("client") == "coordinator":
+        return "added the shared values to the first model"
     if "client" in data:
         return f"first model created by {plain(data['client'])}"
     if "unmoved" in data:
