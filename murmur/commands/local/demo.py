@@ -275,8 +275,8 @@ class Demo:
             steps["Describe the patients"] = _command("study", "stats", STUDY_NAME, "--data", data)
         else:
             steps["Simulate a neural network"] = _command("simulate", example, "--baselines")
-        steps["Train your own PyTorch task; docs/tutorials/pytorch.md shows how"] = _command(
-            "up", "task.py:Task", "--sites", "4"
+        steps["Train your own PyTorch script; docs/scripts.md shows how"] = _command(
+            "up", "train.py", "--sites", "4", "--strategy", "auto"
         )
 
         self._say("\n[bold]Try next[/], in another terminal:" if stay else "\n[bold]Try next:[/]")
