@@ -15,7 +15,7 @@ from murmur.protocol.views.run_lists import RunQuery
 
 from ..federation import HOSPITALS, metrics, model_file
 from ..harness import ONLY_USERS
-from ..markup import Tags
+from ..markup import Tags, text_of
 
 pytestmark = pytest.mark.slow
 
