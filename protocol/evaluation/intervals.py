@@ -13,6 +13,7 @@ ERROR_METRICS = ("rmse", "mae", "r2", "loss")  # their ratios are positive, with
 COUNTED_METRICS = ("accuracy", "recall", "specificity", "precision")  # shares of correct predictions
 SHARE_METRICS = (*COUNTED_METRICS, "auc", "dice")  # from 0 to 1, so a difference is from -1 to 1
 TAIL = 0.025  # the probability on each side of a 95 % interval
+ROUNDING = 1e-6  # a relative margin below this means that all people have the same difference
 
 
 def ratio_interval(name: str, ratio: float, standard_error: float, people: int) -> Array:
@@ -34,23 +35,36 @@ def ratio_interval(name: str, ratio: float, standard_error: float, people: int) 
 def difference_interval(name: str, difference: float, variance: float, people: int) -> Array:
     """Return the two ends of the interval for the paired difference of two models in a metric."""
     margin = NORMAL_REACH * variance**0.5
-    is_same_for_all = margin < 1e-6 * abs(difference)
-    if is_same_for_all and name in SHARE_METRICS:
+    if name in SHARE_METRICS and margin < ROUNDING:
         return _unanimous_interval(difference, people)
 
-    if is_same_for_all:
+    if margin < ROUNDING * abs(difference):
         margin = abs(difference)  # an error has no upper bound, so the interval must reach 0
     if name in COUNTED_METRICS:
-        margin += 1 / people  # the continuity correction of McNemar's test
+        difference, margin = _with_two_more_people(difference, variance, people)
     ends = difference + np.array([-margin, margin])
     return ends.clip(-1, 1) if name in SHARE_METRICS else ends
+
+
+def _with_two_more_people(difference: float, variance: float, people: int) -> tuple[float, float]:
+    """Return the centre and the margin for a difference of proportions, as if each model had won for one more person.
+
+    Without them, ten correct predictions of ten would add nothing to the variance.
+    Source: Bonett and Price 2012, "Adjusted Wald confidence interval for a difference of binomial proportions based on
+    paired data".
+    """
+    sum_of_squares = people * ((people - 1) * variance + difference**2)
+    centre = people * difference / (people + 2)
+    spread = (sum_of_squares + 2) / (people + 2) - centre**2
+    return centre, NORMAL_REACH * math.sqrt(spread / (people + 2))
 
 
 def _unanimous_interval(difference: float, people: int) -> Array:
     """Return the interval for a difference of shares that is the same for all these people.
 
     Some of the population may still differ from them, by as much as is possible. Clopper and Pearson's bound says how
-    many. For a difference of 1, the interval excludes 0 from six people on, as McNemar's exact test does.
+    many. For a difference of 1, the interval excludes 0 from six people on, as McNemar's exact test does. Two models
+    that agree on 30 people can still differ by 0.116.
     """
     least_agreeing = TAIL ** (1 / people)
     return least_agreeing * difference + (1 - least_agreeing) * np.array([-1.0, 1.0])

@@ -81,7 +81,7 @@ def test_a_few_corrected_predictions_show_no_difference(corrected: int, verdict:
 
 @pytest.mark.parametrize(
     ("people", "corrected", "low", "verdict"),
-    [(5, 5, -0.044, "unclear"), (6, 6, 0.081, "better"), (14, 14, 0.537, "better"), (14, 13, 0.717, "better")],
+    [(5, 5, -0.044, "unclear"), (6, 6, 0.081, "better"), (14, 14, 0.537, "better"), (14, 13, 0.554, "better")],
 )
 def test_a_model_that_corrects_nearly_everyone_gains_at_most_1(people: int, corrected: int, low: float, verdict: str):
     """If it corrects all, McNemar's exact test has p = 0.063 for five people, and 0.031 for six."""
@@ -89,6 +89,21 @@ def test_a_model_that_corrects_nearly_everyone_gains_at_most_1(people: int, corr
     gain = measure(*(Predictions.of("binary", each, [1] * people) for each in logits)).differences[0]
     assert (gain.low, gain.high) == pytest.approx((low, 1), abs=0.001)
     assert gain.verdict == verdict
+
+
+def test_ten_correct_alarms_do_not_show_a_better_precision():
+    """With a precision of 0.8, one sample in nine has no false alarm among ten."""
+    labels = np.arange(500) < 320
+    model, other = (Predictions.of("binary", alarms - 0.5 - np.arange(500), labels) for alarms in (10, 400))
+    (gain,) = (one for one in measure(model, other).differences if one.name == "precision")
+    assert (gain.value, gain.verdict) == (pytest.approx(0.2), "unclear")
+
+
+def test_models_that_agree_on_everyone_can_differ_in_the_population():
+    """A model that is better for 11.6 % of the population agrees on 30 people in 2.5 % of all samples."""
+    model, other = (Predictions.of("binary", np.arange(30) - shift, [1] * 30) for shift in (9.5, 9.4))
+    gain = measure(model, other).differences[0]
+    assert (gain.low, gain.value, gain.high) == pytest.approx((-0.116, 0, 0.116), abs=0.001)
 
 
 def test_copies_of_a_persons_examples_do_not_narrow_an_interval():
