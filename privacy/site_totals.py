@@ -94,7 +94,7 @@ def _refuse_small_sites(
     examples = dict(published.measured_examples) | _counts([*earlier, (pool, findings)])["examples"]
     enough_examples = max(ENOUGH_PEOPLE, findings.min_people) * _examples_per_person(findings.pooled)
     for group in _small_groups(examples, enough_examples):
-        small_sites |= exposed & group
+        small_sites |= (exposed & group) - _large_sites(findings, pool)
 
     if small_sites:
         raise PrivacyRefusal(
@@ -102,6 +102,17 @@ def _refuse_small_sites(
             f"subtracting this model's earlier results would reveal the metrics of too few people at "
             f"{', '.join(sorted(small_sites))}: evaluate a model that was measured at exactly the pooled sites",
         )
+
+
+def _large_sites(findings: Findings, pool: Sites) -> Sites:
+    """Return the pooled sites that are known to have enough people, whatever subtraction suggests.
+
+    It gives a wrong number if the other sites now leave out rows that have trained a model.
+    """
+    assert findings.pooled
+    if findings.pooled.kind == "findings":  # such a site may be withheld because it has few labels
+        return pool.intersection(findings.by_site)
+    return pool.intersection([*findings.by_site, *findings.withheld])
 
 
 def _without_remeasured_cells(findings: Findings, question: Question, evaluations: Sequence[Evaluation]) -> Findings:

@@ -26,6 +26,7 @@ class Task:
         self._labels = {site: np.repeat(range(classes), sizes.get(site, 40)) for site in "abcdefg"}
         self._classes = classes
         self._as_findings = as_findings
+        self.missing_labels: dict[str, tuple[slice, slice]] = {}  # by site, the people and their findings
         self.results: list[Evaluation] = []
 
     def evaluate(
@@ -54,7 +55,10 @@ class Task:
         scores = np.random.default_rng([ord(site), model]).normal(size=(len(labels), self._classes))
         scores += np.eye(self._classes)[labels]
         if self._as_findings:
-            return Predictions.of("binary", scores, np.eye(self._classes)[labels])
+            findings = np.eye(self._classes)[labels]
+            if site in self.missing_labels:
+                findings[self.missing_labels[site]] = np.nan
+            return Predictions.of("findings", scores, findings)
         if self._classes == 2:
             return Predictions.of("binary", scores[:, 1] - scores[:, 0], labels)
         return Predictions.of("classes", scores, labels)
@@ -160,6 +164,25 @@ def test_the_metrics_of_a_site_with_few_people_are_refused():
     with pytest.raises(PrivacyRefusal, match="too few people at d"):
         Task().evaluate("abc", 1, agreed="d", exposed="d", measured={"abcd": 249})
     assert Task().evaluate("abc", 1, agreed="d", exposed="d", measured={"abcd": 250}).pooled.has_totals
+
+
+def test_a_new_site_is_not_small_because_the_others_leave_out_rows():
+    """The three others have 240 of their 315 examples left, and d adds 80."""
+    result = Task().evaluate("abcd", 1, agreed="abcd", sharing="abcd", exposed="d", measured={"abc": 315})
+    assert "d" in result.by_site
+
+
+def test_a_site_with_few_labels_of_the_pooled_findings_is_small():
+    """Only d has labels of the last finding, so that one is not pooled. Three of its people have the other two."""
+    task = Task(3, as_findings=True)
+    task.missing_labels = dict.fromkeys("abc", np.s_[:, 2:]) | {"d": np.s_[3:, :2]}
+    with pytest.raises(PrivacyRefusal, match="too few people at d"):
+        task.evaluate("abcd", 1, agreed="abcd", sharing="abcd", exposed="d", measured={"abc": 360})
+
+
+def test_an_external_site_that_has_grown_keeps_its_few_earlier_people_hidden():
+    with pytest.raises(PrivacyRefusal, match="too few people at d"):
+        Task().evaluate("abc", 1, agreed="abcd", sharing="abcd", exposed="d", external="d", measured={"abcd": 243})
 
 
 def test_values_follow_from_differences_and_combinations():
