@@ -6,9 +6,10 @@ import ast
 import inspect
 import linecache
 from functools import lru_cache
+from itertools import pairwise
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -49,6 +50,7 @@ class CallSite:
         self._frame = frame
         self._tree = _parse("".join(linecache.getlines(frame.f_code.co_filename)))
         self._argument: ast.expr | None = None
+        self._statement_before: ast.stmt | None = None
         target: ast.expr | None = None
         is_assigned = False
         position = inspect.getframeinfo(frame).positions
@@ -63,6 +65,7 @@ class CallSite:
                     if any(map(is_this_call, ast.walk(node))):
                         target = assigned
                         is_assigned = is_this_call(_before_fit(node.value))
+                        self._statement_before = _statement_before(node, self._tree) if is_assigned else None
                 case ast.Call(args=[argument, *_]) if is_this_call(node):
                     self._argument = argument
                 case _:
@@ -73,13 +76,21 @@ class CallSite:
         if column := self._column_in(target) or self._column_in(self._argument):
             self.variable += f"[{column}]"
 
-    def occurrences(self) -> Any:
+    def occurrences(self, *, needs_sums: bool) -> Any:
         """Return `labels` for an argument such as `sorted(set(labels))`, whose value doesn't show which names are rare.
 
         It is None for any other argument, and if reading `labels` again might have side effects.
+
+        The statement before may have removed the duplicates, as `names = set(labels)` does. An argument such as
+        `sorted(names)` then counts only if the run `needs_sums`. Otherwise it comes from the sample, like any list.
         """
-        source = _deduplicated(self._argument)
-        if source is None or not all(map(_only_reads, ast.walk(source))):
+        source = self._deduplicated(self._argument)
+        if source is not None:
+            source = self._deduplicated_before(source) or source
+        elif needs_sums:
+            source = self._deduplicated_before(self._argument)
+
+        if source is None or not _is_readable(source):
             return None
         return self._evaluate(source)
 
@@ -91,7 +102,7 @@ class CallSite:
             case _:
                 return None
         function = function.removeprefix("nan")
-        if function not in FUNCTIONS or not all(_only_reads(node) for part in parts for node in ast.walk(part)):
+        if function not in FUNCTIONS or not all(map(_is_readable, parts)):
             return None
 
         data, *others = map(self._evaluate, (owner, *arguments))
@@ -101,6 +112,32 @@ class CallSite:
         if inspect.ismodule(data) and others:
             data, *others = others
         return Statistic.of(value, function, data, others, options)
+
+    def _deduplicated(self, node: ast.expr | None) -> ast.expr | None:
+        """Return the expression for the rows of which this one has the distinct values."""
+        match _unconverted(node):
+            case ast.Call(func=ast.Attribute(value=table, attr="unique"), args=[column]) if self._is_text(column):
+                is_dataset = _is_readable(table) and hasattr(self._evaluate(table), "column_names")  # Hugging Face's
+                return ast.copy_location(ast.Subscript(table, column, ast.Load()), table) if is_dataset else None
+            case ast.Call(func=ast.Name(id="set") | ast.Attribute(attr="unique"), args=[source], keywords=[]):
+                return _unconverted(source)
+            case ast.Call(func=ast.Attribute(value=source, attr="unique"), args=[], keywords=[]):
+                return _unconverted(source)
+            case _:
+                return None
+
+    def _deduplicated_before(self, node: ast.expr | None) -> ast.expr | None:
+        """Do the same for a variable that the statement before has set. After an earlier one, the rows might differ."""
+        match _unconverted(node), self._statement_before:
+            case ast.Name(id=name), ast.Assign(targets=[ast.Name(id=assigned)], value=value) if name == assigned:
+                needs_old_value = any(isinstance(part, ast.Name) and part.id == name for part in ast.walk(value))
+                source = None if needs_old_value else self._deduplicated(value)
+                return source if source and _is_readable(source) else None
+            case _:
+                return None
+
+    def _is_text(self, node: ast.expr) -> bool:
+        return _is_readable(node) and isinstance(self._evaluate(node), str)
 
     def _evaluate(self, source: ast.expr) -> Any:
         code = compile(ast.Expression(source), self._frame.f_code.co_filename, "eval")
@@ -121,6 +158,10 @@ class CallSite:
     def _is_loop_variable(self, name: str) -> bool:
         targets = (node.target for node in ast.walk(self._tree) if isinstance(node, ast.For | ast.comprehension))
         return any(isinstance(part, ast.Name) and part.id == name for target in targets for part in ast.walk(target))
+
+
+def _is_readable(expression: ast.expr) -> bool:
+    return all(map(_only_reads, ast.walk(expression)))
 
 
 def _only_reads(node: ast.AST) -> bool:
@@ -155,14 +196,11 @@ def _variable_in(node: ast.expr | None) -> str:
             return ""
 
 
-def _deduplicated(node: ast.expr | None) -> ast.expr | None:
-    match _unconverted(node):
-        case ast.Call(func=ast.Name(id="set") | ast.Attribute(attr="unique"), args=[source], keywords=[]):
-            return _unconverted(source)
-        case ast.Call(func=ast.Attribute(value=source, attr="unique"), args=[], keywords=[]):
-            return _unconverted(source)
-        case _:
-            return None
+def _statement_before(statement: ast.stmt, tree: ast.AST) -> ast.stmt | None:
+    """Return the statement before this one in the same block."""
+    blocks = (getattr(node, field, None) for node in ast.walk(tree) for field in ("body", "orelse"))
+    neighbours = (pair for block in blocks if isinstance(block, list) for pair in pairwise(cast(list[ast.stmt], block)))
+    return next((before for before, after in neighbours if after is statement), None)
 
 
 def _unconverted(node: ast.expr | None) -> ast.expr | None:

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.site_errors import ONLY_DISTINCT_NAMES
 
 from .encoding import is_instance
 from .sums import Sums, count_names, plain_name
@@ -20,10 +21,7 @@ def pool_names(names: Any, occurrences: Any, sums: Sums) -> Any:
     counts = count_names(occurrences)
     (pooled,) = sums.names([{name: counts[name] for name in count_names(names)}])
     if not pooled and len(counts) > 1 and max(counts.values()) == 1:
-        raise OperatorError(
-            "each name for murmur.shared occurs only once, so it might be one person's: instead of the distinct names, "
-            "give it the label of every row, as in murmur.shared(sorted(set(labels_of_all_rows)))"
-        ).without_data()
+        raise OperatorError(ONLY_DISTINCT_NAMES).without_data()
     sums.require_rows(has_rows=bool(pooled), some_are_withheld=False)
     if isinstance(names, list | tuple | set | frozenset):
         return type(names)(pooled)

@@ -138,7 +138,7 @@ class Values:
         elif isinstance(value, Counter):
             pool = partial(pool_counter, value)
             sketch = partial(sketch_counts, value)
-        elif (occurrences := call.occurrences()) is not None:
+        elif (occurrences := call.occurrences(needs_sums=not self._uses_own_data)) is not None:
             pool = partial(pool_names, value, occurrences)
             sketch = partial(sketch_names, count_names(occurrences))
             own_names = set(count_names(value))
@@ -244,11 +244,7 @@ class Values:
         if self._uses_own_data:
             return OwnSums()
         if sketch is None:
-            raise OperatorError(
-                f"{NOT_FROM_SUMS} in line {line}: if it follows from other shared values, "
-                "add derived=True. Otherwise write it as in docs/shared-values.md, or start the run with a sample, as "
-                "in `murmur run start train.py -- SAMPLE`"
-            ).without_data()
+            raise OperatorError(f"line {line}: {NOT_FROM_SUMS}").without_data()
         if self._sites is None:
             raise ValuesMissing(
                 f"the run's model has no value for murmur.shared in line {line}: start from a new model, or name the "

@@ -25,6 +25,7 @@ from murmur.engine.shared.tasks import sharer_of
 from murmur.engine.shared.values import Values
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.shared_values import parse_values, without_sums
+from murmur.protocol.site_errors import USUAL_CAUSES
 from murmur.protocol.tensors import Layout, read_layout, write_file
 from murmur.simulation.shared_values import pool
 
@@ -159,6 +160,82 @@ def test_a_value_is_not_named_after_what_is_computed_from_it(pooled):
         return sd
 
     assert pooled(share, CODES)[1].keys() == {"for_sd"}
+
+
+class Dataset(dict):
+    """The part of Hugging Face's class that scripts use to list their labels."""
+
+    column_names = ("label",)
+
+    def unique(self, column: str) -> list:
+        return [*dict.fromkeys(self[column])]
+
+
+def of_a_dataset(rows):
+    splits = {"train": Dataset(label=rows.tolist())}
+    return murmur.shared(sorted(splits["train"].unique("label")))
+
+
+def after_a_set(rows):
+    names = list(set(rows))
+    classes = murmur.shared(sorted(names))
+    return classes
+
+
+def with_a_second_set(rows):
+    names = np.unique(rows)
+    classes = murmur.shared(sorted(set(names)))
+    return classes
+
+
+@pytest.mark.parametrize("share", [of_a_dataset, after_a_set, with_a_second_set])
+def test_classes_are_counted_in_the_rows_however_a_script_lists_them(share):
+    sites = [Site(share, np.append(labels, ["rare"] * 4)) for labels in LABELS]
+    values = pool(dict(enumerate(map(sharer_of, sites))), "")
+    sharer_of(sites[0]).use_values(values)
+    assert sites[0].data("train") == sorted(set(np.concatenate(LABELS)))
+
+
+def after_replacing_the_table(rows):
+    labels = pd.DataFrame({"label": rows})
+    labels = sorted(labels["label"].unique())
+    classes = murmur.shared(labels)
+    return classes
+
+
+def of_an_index(rows):
+    names = pd.Index(rows, name="label")
+    labels = names.unique("label")
+    classes = murmur.shared(sorted(labels))
+    return classes
+
+
+@pytest.mark.parametrize("share", [after_a_set, after_replacing_the_table, of_an_index])
+def test_a_list_from_the_statement_before_comes_from_the_sample_if_there_is_one(share, pooled):
+    classes, _ = pooled(share, LABELS)
+    assert classes == ["asthma", "copd"]
+
+
+def test_rows_that_may_have_changed_since_their_names_were_listed_are_not_counted():
+    def share(rows):
+        names = set(rows)
+        rows = np.repeat(rows, 5)
+        classes = murmur.shared(sorted(names))
+        return classes
+
+    with pytest.raises(OperatorError, match="compute it inside the call"):
+        sent_by_one_site(share, np.array(["rare"]))
+
+
+def test_distinct_names_are_refused_in_words_that_offered_code_may_send():
+    def share(rows):
+        names = set(map(str.lower, rows))
+        classes = murmur.shared(sorted(set(names)))
+        return classes
+
+    with pytest.raises(OperatorError, match="occurs only once") as refusal:
+        sent_by_one_site(share, LABELS[0])
+    assert refusal.value.detail in USUAL_CAUSES
 
 
 def sent_by_one_site(share, rows) -> list[list[int]]:
