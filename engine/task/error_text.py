@@ -42,7 +42,7 @@ def headline(error: BaseException) -> str:
     message = str(origin).rstrip(".")
     line = type(origin).__name__
     if in_loader := loader_error(origin):
-        line = in_loader.text.partition("\n")[0].rstrip(".")
+        line = in_loader.first_error.rstrip(".")
     elif message:
         line += f": {message}"
     if frame:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 _HEADER = re.compile(r"Caught \w+ in DataLoader worker process \d+\.\nOriginal Traceback \(most recent call last\):\n")
 ORIGINAL = "original_error"  # an attribute of an error from a script's process, with its `LoaderError`
+_NEXT_ERROR = re.compile(r"\n\n(?:During handling of the above|The above exception was)")
 _FRAME = re.compile(r'  File "(.+)", line (\d+), in (\S+)')
 
 
@@ -21,6 +22,12 @@ class LoaderError(NamedTuple):
 
     frames: list[traceback.FrameSummary]
     text: str
+
+    @property
+    def first_error(self) -> str:
+        """The class and the message on one line. Libraries often name the cause in a message's second paragraph."""
+        first_error = _NEXT_ERROR.split(self.text)[0]
+        return " ".join(first_error.split())
 
 
 def loader_error(error: BaseException) -> LoaderError | None:

@@ -24,6 +24,7 @@ from murmur.simulation import simulate
 
 # A cell that looks like a line of a traceback.
 CELL = 'patient 7\n  File "patient.py", line 7, in positive'
+CELL_ON_ONE_LINE = 'patient 7 File "patient.py", line 7, in positive'
 
 
 class Plain:
@@ -72,7 +73,7 @@ class FailsInLoader(Plain):
         (MissingFile, "FileNotFoundError: [Errno 2]", 'in data: `return open("no-such-table.csv")`'),
         (WrongWidth, "RuntimeError: mat1 and mat2 shapes", "in round 1 at a"),
         (FloatClasses, "RuntimeError: expected", "in round 1 at a"),
-        (FailsInLoader, "ValueError: patient 7 at test_task_errors.py", "in __getitem__: `raise ValueError(CELL)`"),
+        (FailsInLoader, f"ValueError: {CELL_ON_ONE_LINE} at test_task", "in __getitem__: `raise ValueError(CELL)`"),
     ],
 )
 def test_the_first_line_has_the_error(
@@ -94,7 +95,8 @@ def test_the_coordinator_learns_the_line_of_an_error_in_a_loader_process_but_not
 
     told = describe_failure(caught.value, world=1)
     failed = TrainerFailed(0, told["kind"], told["detail"], headline=told["headline"], public=told["public"])
-    assert describe(failed, share=True)[1].startswith(f"ValueError: patient 7 at test_task_errors.py, line {line}")
+    _, shared_text = describe(failed, share=True)
+    assert shared_text.startswith(f"ValueError: {CELL_ON_ONE_LINE} at test_task_errors.py, line {line}")
 
 
 @pytest.mark.parametrize("train", [{}, {"warmup": 0.5}], ids=["in memory", "as at a site"])

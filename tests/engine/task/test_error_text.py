@@ -12,6 +12,7 @@ import torch
 from murmur.engine.data.sources import read
 from murmur.engine.model.files import refuse_diverged
 from murmur.engine.processes.rank_process import describe_failure
+from murmur.engine.script.link import describe_error, rebuild_error
 from murmur.engine.task.error_text import headline, public_text, traceback_text
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal, without_markers
@@ -103,6 +104,12 @@ def _raise(error: Exception) -> None:
 @pytest.mark.parametrize("error", [BadUpdate(CELL), KeyError(CELL)])
 def test_an_error_that_was_never_raised_has_a_kind_only(error: Exception) -> None:
     assert public_text(error) == f"{error.title if isinstance(error, BadUpdate) else 'KeyError'}; {SEE_SITE}"
+
+
+def test_the_site_reads_the_whole_message_of_a_scripts_error() -> None:
+    error = rebuild_error(describe_error(ValueError("An error occurred\n\nThe file lacks the column text.")))
+    assert headline(error) == "ValueError: An error occurred The file lacks the column text"
+    assert "column" not in public_text(error)
 
 
 def test_tracebacks_have_no_lines_of_markers() -> None:
