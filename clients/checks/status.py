@@ -22,6 +22,7 @@ from ..site.record import Record
 from ..site.run_requests import request_in_words
 from ..site.stop_switch import FILE as STOPPED
 from ..site.stop_switch import Switch
+from ..site.trained_rows import TrainedRows
 from .connection_check import check_connection
 
 _NEEDED_FOR_WORK = ("agent", "coordinator", "stopped")  # even a warning about these subjects means that no work is done
@@ -34,7 +35,7 @@ def check_status(settings: Settings, report: Report) -> bool:
     """
     identity = load_identity(settings.key_file)
     report.add(green("client", f"{settings.name}, key {identity.fingerprint}"))
-    for check in (_check_agent, _check_stop_switch, _check_partners, _check_requests, _check_tasks):
+    for check in (_check_agent, _check_stop_switch, _check_partners, _check_requests, _check_tasks, _check_rows):
         report.add(*check(settings))
     check_connection(settings, report, bandwidth=False)  # a transfer would slow down a current upload
 
@@ -106,6 +107,19 @@ def _check_tasks(settings: Settings) -> Iterator[CheckResult]:
     else:
         remedy = _command(settings, "task", "add", "NAME=file.py:Class")
         yield red("tasks", "none installed, so no run can use this site", remedy)
+
+
+def _check_rows(settings: Settings) -> Iterator[CheckResult]:
+    """Yield a warning if the last training has left out rows. Only the site may know that."""
+    with closing(Record(settings.directory / RECORD)) as record:
+        trained_rows = TrainedRows(record)
+        run = trained_rows.newest_run()
+        left_out = trained_rows.selection_of(run).left_out
+
+    if left_out:
+        problem = f"run {run} left out {len(left_out)} of your rows, to hide the few that have changed"
+        remedy = f"new and corrected rows are used once about {settings.policy.min_people} have changed"
+        yield yellow("rows", problem, remedy)
 
 
 def _command(settings: Settings, *words: str) -> str:

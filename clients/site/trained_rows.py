@@ -44,6 +44,11 @@ class TrainedRows:
         rows = self._file.read("SELECT digest, left_out FROM run_rows WHERE run = ? ORDER BY rowid DESC LIMIT 1", run)
         return Selection(rows[0][0], tuple(json.loads(rows[0][1]))) if rows else Selection()
 
+    def newest_run(self) -> str:
+        """Return the run whose rows were recorded last; "" before the first."""
+        rows = self._file.read("SELECT run FROM run_rows ORDER BY rowid DESC LIMIT 1")
+        return rows[0][0] if rows else ""
+
     def give_name(self, digest: str, run: str) -> None:
         """Name a set after a run that has trained on it, unless it has a name, or its rows were only counted."""
         statement = (

@@ -106,14 +106,19 @@ def add_remarks(transaction: Transaction, run_id: str, notes: Sequence[str], war
     record_provenance(transaction, run_id, stored.model_copy(update=remarks))
 
 
-def add_first_version(transaction: Transaction, run_id: str, outcome: Outcome, *, by: str) -> None:
-    """Give a run the version 0 that the client `by` has created, store its completed recipe, and open round 1."""
+def add_first_version(transaction: Transaction, run_id: str, outcome: Outcome, *, client: str | None) -> None:
+    """Give a run its version 0, store its completed recipe, and open round 1.
+
+    `client` has created that version. Without one, it is the chosen model, with the run's shared values if any.
+    """
     assert outcome.recipe is not None and outcome.sha256 is not None
     files = {"sha256": outcome.sha256, "bytes": outcome.bytes, "optimizer": outcome.optimizer}
     add_version(transaction, {"run": run_id, "n": 0, "contributors": [], **files})
-    transaction.append_event("model", run_id, version=0, sha256=outcome.sha256, client=by)
+    origin = {"client": client} if client else {"chosen": True}
+    transaction.append_event("model", run_id, version=0, sha256=outcome.sha256, **origin)
 
     recipe_sha256 = begin_training(transaction, run_id, outcome.recipe, outcome.plan)
+    by = client or "coordinator"
     append_audit_entry(transaction, "first model created", run_id, by=by, recipe=recipe_sha256, model=outcome.sha256)
 
 

@@ -228,7 +228,9 @@ def _show_search(search: Search, folder: Path) -> None:
     if search.stopped:
         out.print(f"[yellow]stopped[/] before its last trial: {plain(search.stopped)}", soft_wrap=True)
     if search.best:
-        if best_arguments := script_arguments(search.best.params):
+        values = [trial.value for trial in search.trials if trial.state == "complete"]
+        is_tie = len(values) > 1 and len({*values}) == 1
+        if not is_tie and (best_arguments := script_arguments(search.best.params)):
             flags = " ".join(f"--{name} {value}" for name, value in best_arguments.items())
             out.print(f"the best arguments are [bold]{plain(flags)}[/]")
         out.print(f"the best recipe is in [bold]{plain(str(folder / BEST_RECIPE_FILE))}[/]", soft_wrap=True)

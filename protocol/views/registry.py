@@ -67,12 +67,17 @@ class AliasView(View):
 
 
 class BestVersion(VersionRef):
-    """The version with the best value of a metric."""
+    """The version with the best value of a metric.
+
+    Attributes:
+        not_compared: The number of the model's runs that could not compete, because other sites measured them.
+    """
 
     metric: str
     value: float
     sites: tuple[str, ...] = ()
     examples: float = 0
+    not_compared: int = 0
 
     @property
     def is_validated(self) -> bool:

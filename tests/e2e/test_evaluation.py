@@ -59,6 +59,9 @@ def test_a_version_is_measured_under_masks_and_at_an_external_site(tmp_path: Pat
         assert first["pooled"]["differences"][1]["value"] == pytest.approx(2 * accuracy - 1)
         assert (first["model"], first["by_site"], first["withheld"]) == (version.sha256, {}, ["a"])
 
+        watched = murmur("run", "watch", first["run"], "--data", sites.data)
+        assert watched.code == 0 and f"{auc:.3f} (" in watched.out
+
         alerts = first["precision_recall"][0]
         exact_precision = metrics.average_precision_score(labels[:240], logits[:240])
         assert alerts["average_precision"] == pytest.approx(exact_precision, abs=1e-3)

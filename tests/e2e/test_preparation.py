@@ -63,7 +63,8 @@ def test_a_command_starts_a_script_that_does_not_run_on_its_machine(federation: 
     federation.install(WHOLE_JOB, b="create_models = false")
     done = federation.start()
     assert done.code == 0, done.out
-    assert "The sites will prepare the run" in done.err and "Computed from all sites' sums: classes, scaler" in done.err
+    assert "The sites will prepare the run, because train.py lacks patients.csv here." in done.err
+    assert "Computed from all sites' sums: classes, scaler" in done.err
     assert "has failed" not in done.err
     assert "round 4 of 4 committed" in done.out and "accuracy" in done.out
     assert federation.values()["scaler"].mean_ == pytest.approx([49.5])
@@ -87,7 +88,8 @@ def test_a_first_model_that_describes_its_site_stays_there_and_each_remedy_works
 
     weights = federation.sites.folder / "weights.safetensors"
     save_file({"weight": torch.zeros(3, 1), "bias": torch.zeros(3)}, weights)
-    assert federation.start("--init", weights, "--", federation.files[1]).code == 0
+    done = federation.start("--init", weights, "--", federation.files[1])
+    assert done.code == 0 and "first model created from the chosen one" in done.out
     assert federation.values()["scaler"].mean_ == pytest.approx([49.5])
 
     federation.sites.end("c")

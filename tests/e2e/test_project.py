@@ -353,9 +353,12 @@ def test_a_late_site_is_offered_the_code_of_a_model_that_it_must_compare(project
     accept_newest_offer(project, *NAMES, "d")
     new = project.finished(project.newest().id)
 
-    evaluation = project.client.start_evaluation(new.id, against=old.id)
+    project.sites.begin("admin", "model", "evaluate", new.id, "--against", old.id, "--data", project.sites.data)
+    printed = (project.sites.folder / "admin.log").read_text
+    project.sites.until(lambda: "A site needs the code of both models" in printed(), "the remedy")
+    project.sites.until(lambda: old_code[:12] in project.staff("d", "code", "list").out, "the old code")
     accept(project, old_code, "d")
-    assert project.finished(evaluation).state == "finished"
+    assert project.sites.wait_for_exit("admin") == 0 and "Accuracy" in printed()
     assert project.admin("run", "clone", new.id, "--sites", "3").code == 0
     assert project.newest().recipe.cohort.min == 3
 

@@ -106,10 +106,13 @@ def test_one_new_patient_changes_no_shared_value_and_no_sum(hospitals: Hospitals
     assert hospitals.run("clone", first).code == 0
     assert hospitals.examples() == 120
     assert "leaves out rows" in (hospitals.sites.folder / "b.log").read_text()
+    status = murmur("client", "status", "--dir", hospitals.sites.folder / "b")
+    assert status.code == 0 and f"run {hospitals.newest().id} left out 1 of your rows" in status.out
 
     hospitals.add_patients("b", 4)
     assert hospitals.run("clone", first).code == 0
     assert hospitals.examples() == 125
+    assert "left out" not in murmur("client", "status", "--dir", hospitals.sites.folder / "b").out
 
 
 @pytest.mark.release

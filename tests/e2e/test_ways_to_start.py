@@ -308,4 +308,5 @@ def test_searches_vary_a_scripts_arguments(inputs: dict[str, Input]):
 
     [swept] = json.loads(output("sweep", *script, "--set", "args.lr=[0.1]"))["trials"]
     assert [swept["final"]["loss"]] == [trial["value"] for trial in trials if trial["params"] == swept["params"]]
-    assert "args.typo gave the same result" in murmur("tune", *script, "--set", "args.typo=[1, 2]", "--dir=b").err
+    tie = murmur("tune", *script[:-1], "--set", "args.typo=[1, 2]", "--dir=b")
+    assert "args.typo gave the same result" in tie.err and "the best arguments" not in tie.out

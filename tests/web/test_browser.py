@@ -467,7 +467,6 @@ def test_a_version_is_promoted_and_rolled_back_by_its_buttons(window: Callable, 
     other.get_by_text("Live", exact=True).wait_for()
     page.goto(f"{address}{RUN}/versions/17")
     page.locator("summary", has_text="Promote").click()
-    page.get_by_label("Alias").fill("production")
     page.get_by_role("button", name="Promote version 17").click()
     page.get_by_role("heading", name="heart-disease").wait_for()
     moved = other.locator(".candidate", has_text="production")

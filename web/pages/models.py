@@ -17,8 +17,7 @@ from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadRequest, NotFound
 from murmur.protocol.evaluation.question import Request as EvaluationRequest
 from murmur.protocol.mistakes import in_one_line
-from murmur.protocol.views import RunView
-from murmur.protocol.views.registry import ALIAS_RULE, Alias, AliasView, BestVersion, LineageView, Retention, VersionRef
+from murmur.protocol.views.registry import ALIAS_RULE, Alias, AliasView, LineageView, Retention, VersionRef
 from murmur.protocol.views.roles import Right
 from murmur.protocol.views.run_lists import RunQuery
 
@@ -201,7 +200,6 @@ class Registry:
             "most": MOVES_SHOWN,
             "runs": runs,
             "best": best if best and best.n else None,  # not an untrained one
-            "not_compared": _count_at_other_sites(runs.runs, best) if best else 0,
         }
         return self._html(request, "model.html", **values)
 
@@ -247,12 +245,6 @@ class Registry:
     def remove(self, request: Request, name: str, alias: NameField, seen: SeenChange) -> Response:
         self._console.remove_alias(name, alias, request.state.account.name, seen)
         return _redirect_to_model(name)
-
-
-def _count_at_other_sites(runs: Sequence[RunView], best: BestVersion) -> int:
-    """Return how many of these runs could not compete with the best version, because other sites measured them."""
-    groups = [run.best[best.metric].sites for run in runs if best.metric in run.best]
-    return sum(1 for sites in groups if sites and best.sites and set(sites) != set(best.sites))
 
 
 def _undo_targets(moves: Sequence[AliasView]) -> dict[str, VersionRef]:

@@ -317,7 +317,9 @@ def versions_table(evaluations: Sequence[Evaluation]) -> Section | None:
     if not main_metric:
         return None
 
-    sites = {site for by_site in scores_by_version.values() for site in by_site}
+    sites = {
+        site for by_site in scores_by_version.values() for site, scores in by_site.items() if scores.metric(main_metric)
+    }
     rows = [["", *scores_by_version]]
     for site in sorted(sites, key=lambda site: (site != pooled_label, site)):
         row = [site]

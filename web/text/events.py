@@ -41,8 +41,9 @@ EVENTS = {
     ("phase", "aggregating"): ("mute", "{where}: aggregating"),
     ("phase", "committed"): ("ok", "{where} committed"),
     ("phase", "withheld"): (
-        "warn",
-        "{where} committed. The first model's metrics are withheld: with its earlier ones, they would reveal a site's",
+        "ok",
+        "{where} committed. The first model's metrics are not shown: nearly the same sites have measured it before, "
+        "and the difference would reveal a site's results",
     ),
     ("phase", "failed"): ("bad", "{where} failed: {reason}"),
     ("client", "working"): ("mute", "{client} started its part of {round}"),
@@ -72,6 +73,7 @@ EVENTS = {
     ("client", "prepared"): ("mute", "{client} has done its part before round 1"),
     ("phase", "prepared"): ("mute", "{where}: the sites have answered"),
     ("model", "first"): ("ok", "Version 0 created by {client}"),
+    ("model", "chosen"): ("ok", "Version 0 created from the chosen model"),
     ("model", "clipped"): (
         "warn",
         "Version {version} created from {contributors} updates; {clipped} of their values were clipped to "
@@ -252,6 +254,8 @@ def _event_variant(view: EventView, *, is_final_evaluation: bool) -> str:
     if kind == "model":
         if "client" in data:
             return "first"
+        if "chosen" in data:
+            return "chosen"
         if "unmoved" in data:
             return "unmoved"
         # "clipped" is the largest share of one tensor's values that were clipped. Above `CLIPPED`, it is a warning.

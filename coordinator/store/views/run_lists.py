@@ -116,9 +116,10 @@ def best_of(connection: Connection, newest: RunView) -> BestVersion | None:
     # A result's `sites` are those that measured its best version. They are None if unknown, and then always compete.
     newest_sites = set(newest.best[metric].sites) if metric else set[str]()
     groups = results.with_only_columns(result.c.sites).where(result.c.name == metric, result.c.sites.is_not(None))
-    site_groups = connection.scalars(groups.order_by(run.c.created_at.desc()))
+    site_groups = connection.scalars(groups.order_by(run.c.created_at.desc())).all()
     including_groups = [group for group in site_groups if newest_sites and newest_sites <= set(group)]
     usual_sites = max(including_groups, key=len, default=None)
+    not_compared = sum(group != usual_sites for group in site_groups) if usual_sites else 0
 
     ranked = results.where(result.c.name == metric, result.c.best < _BEYOND_ANY_METRIC)  # without NaN
     is_untrained = result.c.best_version == 0  # such a version is only returned if there is no other
@@ -132,7 +133,7 @@ def best_of(connection: Connection, newest: RunView) -> BestVersion | None:
 
     best_point = (points.c.run == best.run, points.c.version == best.best_version, points.c.name == metric)
     examples = connection.scalar(select(points.c.count).where(*best_point)) or 0
-    basis: dict[str, Any] = {"sites": best.sites or (), "examples": examples}
+    basis: dict[str, Any] = {"sites": best.sites or (), "examples": examples, "not_compared": not_compared}
     return BestVersion(run=best.run, n=best.best_version, metric=metric, value=best.best, **basis)
 
 

@@ -111,7 +111,9 @@ def enroll(
     out.print(f"  [bold]{enrolled['fingerprint']}[/]")
     if not (study or tasks or new_key):
         add_command = shell_command("murmur", "client", "task", "add", "NAME=file.py:Class", "--dir", directory)
+        open_command = shell_command("murmur", "client", "task", "open", "NAME", "--data", "PATH", "--dir", directory)
         out.print(f"No task is installed yet. Add one before you start the agent: {add_command}", soft_wrap=True)
+        out.print(f"If its code will be offered to you: {open_command}", soft_wrap=True)
 
     if study:
         next_step = "Prepare your table"

@@ -107,7 +107,7 @@ def _evaluate(client: Client, start: Callable[[], str], replaceable: set[str]) -
             continue
         detail = client.run(run, rounds=1)
         if may_explain_code and any(wait.why.code is Why.AWAITS_CODE for wait in detail.waits):
-            err.print("A site needs the code of both models. `murmur client code list` shows it which one waits.")
+            err.print("A site needs the code of both models. Its staff find it with `murmur client code list`.")
             may_explain_code = False
         gone = replaceable & {
             wait.client for wait in detail.waits if wait.why.code in (Why.OFFLINE, Why.AGENT_SHUT_DOWN)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tempfile
 from collections.abc import Callable, Generator, Sized
 from contextlib import ExitStack, closing, contextmanager, nullcontext
@@ -24,8 +25,9 @@ from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.shared_values import value_names, without_sums
 from murmur.protocol.tensors import copy_with_values
 
-# How a script fails on a machine without its data. The first is what argparse says.
-_LACKS_DATA = ("the following arguments are required", "FileNotFoundError")
+# How a script fails on a machine without its data, as an error's headline and argparse say it.
+_MISSING_FILE = re.compile(r"FileNotFoundError: [^'`]*'(.+?)'")
+_MISSING_ARGUMENTS = re.compile(r"the following arguments are required: ([\w-]+(?:, [\w-]+)*)")
 
 
 class FirstModel(NamedTuple):
@@ -170,10 +172,10 @@ def first_model_if_possible(
 def _explain_preparation_at_sites(code: str, error: OperatorError) -> None:
     """Say why a script doesn't run here. Its error is of interest only if the cause is not the usual one."""
     script = Path(code).name.partition(":")[0]
-    lacks_data = any(words in error.detail for words in _LACKS_DATA)
-    cause = "lacks a file or an argument" if lacks_data else "doesn't run"
+    missing = _MISSING_FILE.search(error.detail) or _MISSING_ARGUMENTS.search(error.detail)
+    cause = f"lacks {missing[1]}" if missing else "doesn't run"
     err.print(plain(f"The sites will prepare the run, because {script} {cause} here."), soft_wrap=True)
-    if not lacks_data:
+    if not missing:
         err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)
 
 

@@ -205,7 +205,7 @@ def _follow(
         printed: The warnings that the user has seen.
     """
     from murmur.commands.run.remarks import early_warnings
-    from murmur.commands.run.report import print_training_data, warn
+    from murmur.commands.run.report import warn
     from murmur.commands.run.watch import watch
 
     started = at_start is not None
@@ -215,10 +215,23 @@ def _follow(
     if exit_code == 0:
         at_end = client.run(run_id, rounds=WARNING_ROUNDS)  # its last rounds show whether a site is too slow
         if not json_:
-            print_training_data(at_end.run)
+            _print_result(client, at_end.run)
         followed = () if json_ else early_warnings(at_end.run, compares_sites=True)
         warn(at_end, already_printed=[*printed, *followed])
     raise typer.Exit(exit_code)
+
+
+def _print_result(client: Client, finished: RunView) -> None:
+    """Print what an evaluation has measured, or on which data another run has trained."""
+    from murmur.commands.model.evaluate import print_section
+    from murmur.commands.run.report import print_training_data
+    from murmur.protocol.run_kinds import RunKind
+    from murmur.web.paper.evaluation import evaluation_section
+
+    if finished.recipe.run_kind is RunKind.EVALUATION:
+        print_section(evaluation_section(client.evaluation(finished.id)))
+    else:
+        print_training_data(finished)
 
 
 @run.command("clone")

@@ -15,6 +15,7 @@ SETTINGS_SUFFIXES = (*ONLY_SETTINGS_SUFFIXES, ".json")
 # What most projects have, and no task reads.
 _PROJECT_FILES = (
     *(".*", "__pycache__", "*.egg-info", "*.ipynb", "*.lock", "*.log", "*.md", "*.rst"),
+    "murmur-data",  # a coordinator's keys and database
     *("LICEN[CS]E*", "README*", "Dockerfile", "Makefile", "pyproject.toml", "requirements*.txt"),
 )
 

@@ -42,7 +42,8 @@ def divide_arguments(
     sites = sites_with_task(recipe, clients)
     declarations = declarations_of(code)
     open_names = {*open_at_any(sites, recipe.task)}
-    if is_offer and all(has_run_code(site.info) for site in sites):
+    connected = [site for site in sites if site.info.get("knows")]  # a new site has not listed its features yet
+    if is_offer and all(has_run_code(site.info) for site in connected):
         open_names |= declarations.by_name.keys()
 
     words = own_words(options)

@@ -184,8 +184,11 @@ def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
     # "final" marks the final evaluation of a run that was extended later.
     data = event.data
     round_n = event.data.get("round", 0)
-    if event.kind == "phase" and "withheld" in data:  # a similar cohort has measured this first model in another run
-        yield "[yellow]version 0[/]: its metrics are withheld, because with its earlier ones they would reveal a site's"
+    if event.kind == "phase" and "withheld" in data:
+        yield (
+            "before training: not shown. Nearly the same sites have measured this model before, and the difference "
+            "would reveal a site's results. The training is not affected"
+        )
     elif event.kind == "phase" and not live:
         if round_n > rounds or "final" in data:
             round_name = "final evaluation"
@@ -209,8 +212,8 @@ def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
 
 def _new_version_line(data: Mapping[str, Any]) -> str:
     """Return the first remark that applies to the data of a new version's event, or "" if none does."""
-    if data.get("client") == "coordinator":
-        return "added the shared values to the first model"
+    if "chosen" in data:
+        return "first model created from the chosen one"
     if "client" in data:
         return f"first model created by {plain(data['client'])}"
     if "unmoved" in data:

@@ -200,7 +200,7 @@ def test_only_versions_of_the_same_sites_compete(world: World, versions: Any, si
 def test_a_run_without_a_site_is_not_the_best_of_its_model(world: World) -> None:
     complete, _, newest = (measured(world, one) for one in (("abcd", 0.8), ("abc", 0.9), ("abc", 0.85)))
     best = world.store.runs.best_of(world.store.runs.view(newest))
-    assert best is not None and (best.run, best.value) == (complete, 0.8)
+    assert best is not None and (best.run, best.value, best.not_compared) == (complete, 0.8, 2)
 
 
 def test_early_stopping_counts_only_versions_of_the_same_sites(world: World, agents: list[Agent]) -> None:

@@ -206,6 +206,13 @@ def test_a_suspended_site_leaves_its_round_until_it_is_reinstated(world: World, 
         service(world).suspend("c", "ada", suspended=False)
 
 
+def test_a_site_that_was_just_approved_does_not_lack_the_task(world: World, three: list[Agent]):
+    world.approved_agent("d")
+    run = world.start(**(PLAIN | {"cohort": {"min": 4}}))
+    world.tick()
+    assert waits(world, run) == ["d: its agent is offline"]
+
+
 def test_the_coordinator_names_what_a_site_lacks(world: World, three: list[Agent]):
     other_task, algorithm = world.start(**PLAIN, task="u"), world.start(**PLAIN, strategy={"name": "counted"})
     world.tick()

@@ -68,6 +68,12 @@ def test_the_sites_are_those_of_the_run_and_no_model_appears(world: World, conso
     assert f"| site 4 (external) | 50 | {cell} |" in console.card("run0", 0)
 
 
+def test_a_site_without_the_main_metric_has_no_row_of_dashes(world: World, console: Service):
+    finish(world, start(console), pooled=SCORES, by_site={"d": SCORES.model_copy(update={"metrics": []})})
+    rows = versions_table(console.model_evaluations("t")).parts[0].rows
+    assert [row[0] for row in rows] == ["", "Pooled"]
+
+
 def test_classes_have_the_names_of_the_recipe(world: World, console: Service):
     finish(world, run := start(console), pooled=SCORES.model_copy(update={"kind": "binary", "outputs": 1}))
     with world.store.db.write() as t:

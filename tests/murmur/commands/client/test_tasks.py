@@ -1,12 +1,17 @@
 """Tasks of a site: `enroll` asks for what is missing, and `task add` installs one later."""
 
+import re
+import shlex
 from pathlib import Path
 
 import pytest
 
+from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.settings import change_settings, load_settings
 from murmur.commands.client import enroll
+from murmur.protocol.messages import Enrolled
 
+from ....bubblewrap import needs_bubblewrap
 from ....command import murmur
 
 SITE = '# our notes\nname = "a"\ncoordinator = "https://coordinator.example"\n'
@@ -44,6 +49,18 @@ def test_a_task_is_added_with_paths_from_the_current_folder(home):
 def test_a_wrong_task_changes_nothing(home, task, message):
     assert message in " ".join(murmur("client", "task", "add", task).err.split())
     assert (home / "client.toml").read_text() == SITE
+
+
+@needs_bubblewrap
+def test_a_site_without_a_task_is_told_how_to_open_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(Link, "enrol", lambda *_: Enrolled(client="a", state="pending", fingerprint="f"))
+    done = murmur("client", "enroll", f"murmur+http://{'t' * 20}@127.0.0.1:9", "--name", "a", "--dir", tmp_path / "a")
+    (command,) = re.findall(r"offered to you: murmur (.+)", done.out)
+
+    data = tmp_path / "rows.csv"
+    data.touch()
+    assert murmur(*shlex.split(command.replace("NAME", "t").replace("PATH", str(data)))).code == 0
+    assert [*load_settings(tmp_path / "a").tasks] == ["t"]
 
 
 def test_a_name_alone_leads_to_questions(home, monkeypatch):

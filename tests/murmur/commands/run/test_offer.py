@@ -48,7 +48,7 @@ def start(*options: str):
 
 @pytest.mark.release
 def test_nothing_is_said_about_the_usual_files_of_a_project(offers):
-    write({"task.py": TASK + "    def __init__(self, data): pass\n", "rows.csv": ""})
+    write({"task.py": TASK + "    def __init__(self, data): pass\n", "rows.csv": "", "murmur-data/ca.key": ""})
     assert start("-o", "data=rows.csv").err == "" and [*offers[0].files] == ["task.py"]
 
 
