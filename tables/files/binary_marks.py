@@ -64,7 +64,7 @@ def is_percent(format_id: int, formats: Mapping[int, str]) -> bool:
 
 
 def xls_marks(path: Path) -> dict[str, Marks]:
-    """Return the percent cells, errors and hidden rows of an .xls file, by the name of the sheet.
+    """Return the percent cells, errors, merged ranges and hidden rows of an .xls file, by the name of the sheet.
 
     Raises:
         OperatorError: xlrd is not installed, or can't read the file.
@@ -85,6 +85,8 @@ def xls_marks(path: Path) -> dict[str, Marks]:
     for sheet in book.sheets():
         marks = Marks(hidden={row for row, row_info in sheet.rowinfo_map.items() if row_info.hidden})
         marks_by_sheet[sheet.name] = marks
+        for top, row_below, left, column_after in sheet.merged_cells:
+            marks.merged.append(((top, left), (row_below - 1, column_after - 1)))
         for row, cells in enumerate(sheet.get_rows()):
             for column, cell in enumerate(cells):
                 if cell.ctype == xlrd.XL_CELL_ERROR:

@@ -1,4 +1,4 @@
-"""What python-calamine doesn't report of a workbook: percent formats, errors, hidden rows and totals."""
+"""What a workbook has besides its values: percent formats, errors, merged ranges, hidden rows and totals."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MAX_HIDDEN_RUN = 1 << 20  # hidden rows that one repeated row of an .ods file c
 
 
 def sheet_marks(path: Path) -> dict[str, Marks]:
-    """Return the percent cells, errors, hidden rows and totals of a workbook, by the name of the sheet.
+    """Return the `Marks` of a workbook, by the name of the sheet.
 
     The content decides whether the file is read as .xls, .ods, .xlsb or .xlsx. All but .xls are ZIP files.
 
@@ -117,7 +117,7 @@ def _percent_styles(archive: zipfile.ZipFile) -> set[str]:
 
 
 def _xlsx_sheet_marks(archive: zipfile.ZipFile, part: str, percent_styles: set[str], subject: str) -> Marks:
-    """Return the hidden rows, errors, totals and percent cells of one sheet of an .xlsx file.
+    """Return the hidden rows, merged ranges, errors, totals and percent cells of one sheet of an .xlsx file.
 
     A cell is an element `c` with the attributes `r` (reference), `t` (type) and `s` (style). It contains its formula
     in `f`, followed by its value in `v`, or in `is` for inline text. Rows and cells without `r` follow the last one.
@@ -143,6 +143,9 @@ def _xlsx_sheet_marks(archive: zipfile.ZipFile, part: str, percent_styles: set[s
                 row, column = _parse_reference(cell["r"])
             else:
                 column += 1
+        elif tag == "mergeCell":
+            corners = attributes["ref"].split(":")
+            marks.merged.append((_parse_reference(corners[0]), _parse_reference(corners[-1])))
 
     def on_end(tag: str, text: str) -> None:
         nonlocal width

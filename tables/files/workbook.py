@@ -45,7 +45,8 @@ def read_sheets(path: Path, sheet: str = "") -> list[Grid]:
             raise OperatorError(f"{path.name} has no sheet {sheet!r}; it has: {', '.join(names)}")
 
         chosen_names = [sheet] if sheet else names
-        return [_sheet_grid(book.get_sheet_by_name(name), marks.get(name, Marks())) for name in chosen_names]
+        sheets = (book.get_sheet_by_name(name, load_merged_cells=False) for name in chosen_names)  # `marks` has them
+        return [_sheet_grid(loaded, marks.get(loaded.name, Marks())) for loaded in sheets]
     except PasswordError:
         raise OperatorError(f"{path.name} is protected by a password: save a copy without one") from None
     except (CalamineError, *_DAMAGED_FILE_ERRORS) as error:
@@ -91,7 +92,7 @@ def _sheet_grid(sheet: Any, marks: Marks) -> Grid:
             rows[row][column] = error_text
 
     notes = list[str]()
-    filled_ranges = _fill_merged_ranges(rows, [*(sheet.merged_cell_ranges or ()), *marks.merged])
+    filled_ranges = _fill_merged_ranges(rows, marks.merged)
     if filled_ranges:
         notes.append(f"{filled_ranges} merged ranges: each of their cells has the value")
 
