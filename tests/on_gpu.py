@@ -26,7 +26,8 @@ def main(command: list[str]) -> None:
     if not command:
         sys.exit(__doc__)
 
-    if REQUIREMENTS["torch_has_gpu_support"]() and (names := find_gpus()):
+    has_stand_in = str(STAND_IN) in os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    if REQUIREMENTS["torch_has_gpu_support"]() and not has_stand_in and (names := find_gpus()):
         os.environ.pop("STAND_IN_GPUS", None)  # tests take it to mean that they run on the stand-in
         print(f"Running on real GPUs: {', '.join(names)}.", file=sys.stderr)
     else:

@@ -17,8 +17,10 @@ from murmur.engine.machine.gpus import Cuda
 from ...command import TASK
 
 TOO_OLD = "The NVIDIA driver on your system is too old (found version 12000)."
-TWO_DEVICE_FILES = """
-import os
+CPU_BUILD_BESIDE_GPUS = """
+import os, torch
+torch.version.cuda = None
+torch.cuda.is_available = lambda: False
 listdir = os.listdir
 os.listdir = lambda path=".": ["nvidia0", "nvidia1"] if path == "/dev" else listdir(path)
 """
@@ -33,7 +35,6 @@ job = Job(id="a", kind="create", model=Path("m"), update=Path("m"), train=Train(
 with Trainer("task.py:Line", {}, workdir=Path()) as trainer:
     trainer.run(job)
 """
-needs_cpu_build = pytest.mark.skipif(torch.version.cuda is not None, reason="PyTorch is not the CPU build")
 needs_gcc = pytest.mark.skipif(shutil.which("gcc") is None, reason="gcc is not installed")
 
 
@@ -75,7 +76,7 @@ def test_an_unused_gpu_is_noticed_in_wsl(monkeypatch, tmp_path: Path):
 
 def run_beside_two_gpus(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run Python on a machine that seems to have two GPUs."""
-    (folder / "sitecustomize.py").write_text(TWO_DEVICE_FILES)
+    (folder / "sitecustomize.py").write_text(CPU_BUILD_BESIDE_GPUS)
     (folder / "task.py").write_text(TASK)
     environment = os.environ | {"PYTHONPATH": str(folder)}
     environment.pop("CUDA_VISIBLE_DEVICES", None)
@@ -84,7 +85,6 @@ def run_beside_two_gpus(folder: Path, *arguments: str) -> subprocess.CompletedPr
 
 
 @pytest.mark.release
-@needs_cpu_build
 def test_client_check_warns_that_the_cpu_build_leaves_the_gpus_unused(tmp_path: Path):
     output = run_beside_two_gpus(tmp_path, "-m", "murmur", "client", "check", "--task", "task.py:Line").stdout
     warning, remedy, *_, verdict = output.splitlines()
@@ -94,7 +94,6 @@ def test_client_check_warns_that_the_cpu_build_leaves_the_gpus_unused(tmp_path: 
     assert verdict.startswith("ready only on the CPU")
 
 
-@needs_cpu_build
 @pytest.mark.release
 def test_a_trainer_logs_at_its_start_that_the_gpus_stay_unused(tmp_path: Path):
     (line,) = run_beside_two_gpus(tmp_path, "-c", ONE_JOB).stderr.splitlines()

@@ -1,4 +1,4 @@
-// Gives PyTorch's CPU build the device type "cuda". Python calls the two functions at the end.
+// Gives PyTorch the device type "cuda", or replaces that of a CUDA build. Python calls the two functions at the end.
 //
 // This is the only translation unit, because compiling torch's headers takes most of the time. So the headers beside
 // it hold definitions too.
@@ -71,6 +71,8 @@ void register_operators() {
   for (const OperatorHandle& op : operators_in("aten")) {
     if (needs_dense_kernel(op)) {
       register_kernel(dense, op, kernel_for<DispatchKey::CPU>(op));
+    } else if (op.hasKernelForDispatchKey(DispatchKey::CUDA)) {
+      register_kernel(dense, op, CppFunction::makeFromBoxedFunction<call_composite>());
     }
     if (op.hasKernelForDispatchKey(DispatchKey::SparseCPU)) {
       register_kernel(sparse, op, kernel_for<DispatchKey::SparseCPU>(op));
@@ -91,7 +93,7 @@ void register_collectives() {
   }
   // DDP times its steps with a timer for the model's device.
   auto cpu_timer = [](Device device) { return c10d::TimerRegistry()->Create(c10::kCPU, device); };
-  c10d::TimerRegistry()->Register(c10::kCUDA, cpu_timer);
+  c10d::TimerRegistry()->Register(c10::kCUDA, cpu_timer, c10::REGISTRY_PREFERRED);
 }
 
 void register_generators() {
@@ -104,7 +106,7 @@ void register_generators() {
 }
 
 void register_runtime() {
-  // Torch has already cached its hooks for a build without CUDA, so ours are constructed in their place.
+  // Torch has already cached its own hooks, so ours are constructed in their place.
   static_assert(sizeof(Hooks) == sizeof(at::CUDAHooksInterface));
   auto* cached_hooks = const_cast<at::CUDAHooksInterface*>(&at::detail::getCUDAHooks());
   new (cached_hooks) Hooks;

@@ -197,4 +197,15 @@ void call_unchanged(const OperatorHandle& op, Stack* stack) {
   op.callBoxedForDispatchKey(cpu_key, *stack);
 }
 
+// Replaces a real kernel of a CUDA build with what the CPU build runs: torch's code for any device, if there is some.
+void call_composite(const OperatorHandle& op, Stack* stack) {
+  for (DispatchKey key : {DispatchKey::CompositeExplicitAutogradNonFunctional, DispatchKey::CompositeExplicitAutograd,
+                          DispatchKey::CompositeImplicitAutograd}) {
+    if (op.hasKernelForDispatchKey(key)) {
+      return op.callBoxedForDispatchKey(key, *stack);
+    }
+  }
+  TORCH_CHECK_NOT_IMPLEMENTED(false, "Could not run '", op.operator_name(), "' with arguments from the 'CUDA' backend");
+}
+
 }  // namespace stand_in

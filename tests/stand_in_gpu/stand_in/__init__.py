@@ -1,4 +1,4 @@
-"""A stand-in GPU: the device type "cuda" for PyTorch's CPU build. docs/contributing/testing.md says what it can show.
+"""A stand-in GPU: the device type "cuda" without the hardware. docs/contributing/testing.md says what it can show.
 
 Its memory is host memory, and the CPU's kernels compute. The C++ code in ../device registers the device with torch's
 dispatcher. This package compiles that code, and adds what a CUDA build has in Python. Autograd, autocast, DDP and most
@@ -16,7 +16,6 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
-from .requirements import torch_has_gpu_support
 from .settings import Settings, read_settings
 
 
@@ -24,9 +23,6 @@ def activate() -> None:
     """Add the devices to /dev now, and to torch when it is imported."""
     settings = read_settings()
     if not settings.visible_gpus:
-        return
-    if torch_has_gpu_support():
-        print("The stand-in GPU is not used: this PyTorch is built for real GPUs.", file=sys.stderr)
         return
     sys.meta_path.insert(0, _InstallAfterTorch())
     _add_device_files(settings.gpus)

@@ -6,9 +6,9 @@ import importlib.util
 import sys
 from pathlib import Path
 
-TORCH_RELEASE = "2.13"  # the C++ code uses torch's internal interfaces, which change between releases
+TORCH_RELEASE = "2.15"  # the C++ code uses torch's internal interfaces, which change between releases
 GPU_LIBRARIES = ("libtorch_cuda.so", "libtorch_hip.so", "torch_cuda.dll")
-INSTALL_TORCH = f"pip install --force-reinstall 'torch=={TORCH_RELEASE}.*' -i https://download.pytorch.org/whl/cpu"
+INSTALL_TORCH = f"pip install 'torch=={TORCH_RELEASE}.*'"
 
 
 def torch_has_gpu_support() -> bool:
@@ -27,8 +27,6 @@ def find_obstacle() -> str | None:
 
     if sys.platform != "linux":
         return "it needs Linux. Run the tests in a Linux container"
-    if torch_has_gpu_support():
-        return f"it needs PyTorch's CPU build. Repair the GPU's driver, or run: {INSTALL_TORCH}"
     if not version("torch").startswith(f"{TORCH_RELEASE}."):
         return f"it is written for PyTorch {TORCH_RELEASE}, and {version('torch')} is installed. Run: {INSTALL_TORCH}"
     if shutil.which("g++") is None:
