@@ -10,7 +10,7 @@ import ast
 import inspect
 import textwrap
 from argparse import Namespace
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import partial
@@ -55,17 +55,40 @@ def fingerprint(algorithm: Algorithm, *, with_settings: bool = False) -> str:
     """
     module = type(algorithm).__module__
     content = _ContentWithSettings(module) if with_settings else _Content(module)
+    return _hash_content(algorithm, content)
+
+
+def has_fingerprint(algorithm: Algorithm, stored: str | None) -> bool:
+    """Return whether a run has stored this algorithm's hash, under any version of Python.
+
+    Up to release 0.6.0, the hash had the text of `ast.dump`, which changed in Python 3.12 and again in 3.13.
+    """
+    module = type(algorithm).__module__
+    tree_writers = (_tree_text, partial(ast.dump, show_empty=True), ast.dump)
+    return any(_hash_content(algorithm, _Content(module, write_tree)) == stored for write_tree in tree_writers)
+
+
+def _hash_content(algorithm: Algorithm, content: _Content) -> str:
     content.add_algorithm(algorithm)
     options = sorted((name, repr(value)) for name, value in vars(algorithm).items())
     return sha256_hex(repr([*content.parts, options]).encode())
 
 
+def _tree_text(tree: ast.AST) -> str:
+    """Return a syntax tree as Python 3.11 wrote it: with empty lists, except for those of type parameters."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) and not node.type_params:
+            del node.type_params
+    return ast.dump(tree, show_empty=True)
+
+
 class _Content:
     """Collects descriptions of everything that a class depends on in its own module, as `parts`."""
 
-    def __init__(self, module: str) -> None:
+    def __init__(self, module: str, write_tree: Callable[[ast.AST], str] = _tree_text) -> None:
         self.parts: list[tuple[Any, ...]] = []
         self._module = module
+        self._write_tree = write_tree
         self._seen = set[Any]()
 
     def add_algorithm(self, algorithm: Algorithm) -> None:
@@ -117,13 +140,15 @@ class _Content:
         self.parts.append((name, repr(value) if isinstance(value, _HASHED_BY_REPR) else type(value).__qualname__))
 
     def _add_function(self, function: FunctionType, name: str) -> None:
-        """Add a function's syntax tree, its defaults, its closure and the globals that it uses, unless it was added."""
+        """Add a function once: its syntax tree or else its bytecode, its defaults, its closure and its globals."""
         code = function.__code__
         if code in self._seen:
             return
         self._seen.add(code)
 
-        self.parts.append((name, _describe_code(function)))
+        tree = _syntax_tree(function)
+        description = self._write_tree(tree) if tree else repr((code.co_code, code.co_names))
+        self.parts.append((name, description))
         self._add_value(function.__defaults__ or (), f"{name}()")
         for variable, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             if variable != "__class__":
@@ -218,15 +243,10 @@ def _attributes(value: Any) -> dict[str, Any]:
     return {**getattr(value, "__dict__", {}), **in_slots}
 
 
-def _describe_code(function: FunctionType) -> str:
-    """Return the function's syntax tree as text, or its bytecode if the source can't be parsed."""
-    return _syntax_tree(function) or repr((function.__code__.co_code, function.__code__.co_names))
-
-
-def _syntax_tree(function: FunctionType) -> str | None:
+def _syntax_tree(function: FunctionType) -> ast.Module | None:
     try:
-        return ast.dump(ast.parse(textwrap.dedent(inspect.getsource(function))))
-    except (OSError, SyntaxError, TypeError):  # no source, or a lambda inside an expression
+        return ast.parse(textwrap.dedent(inspect.getsource(function)))
+    except OSError, SyntaxError, TypeError:  # no source, or a lambda inside an expression
         return None
 
 

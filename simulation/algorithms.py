@@ -13,7 +13,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.rounds import BUILT_IN, Strategy
 from murmur.rounds.algorithms import complete_strategy, resolve_installed
 
-from .algorithm_identity import fingerprint
+from .algorithm_identity import fingerprint, has_fingerprint
 
 # The keys of [strategy] that an algorithm replaces.
 ALGORITHM_KEYS = {"name", "options", "sha256", "measuring_rounds", "variant", "mu", "population", "population_weight"}
@@ -111,7 +111,7 @@ def algorithm_for_resume(strategy: Strategy, passed: Algorithm | None) -> Algori
         raise OperatorError(
             f"the run has a custom algorithm, {strategy.name!r}: pass the same object as algorithm= again{other_remedy}"
         )
-    elif fingerprint(passed) == strategy.sha256:
+    elif has_fingerprint(passed, strategy.sha256):
         return passed
 
     raise OperatorError(
