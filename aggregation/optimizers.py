@@ -12,7 +12,6 @@ from torch import nn
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.optimizers import REFUSED, suggest_names, why_unusable
 from murmur.protocol.system.kernels import settle
-from murmur.protocol.system.torch_version import require_torch
 
 settle()
 
@@ -59,8 +58,6 @@ def build(
     Raises:
         OperatorError: The name or an option is unknown (the message has suggestions), or a value is invalid.
     """
-    if name == "Muon":
-        require_torch("2.9", "the optimizer Muon", alternative="choose another one")
     if name not in names():
         raise OperatorError(why_unusable(name, names()))
 

@@ -67,7 +67,7 @@ def _parse_model(values: torch.Tensor, sender: str) -> Any:
     try:
         model = json.loads(values.numpy().tobytes())
         _forest(model)["iteration_indptr"]  # raises for other boosters and for older formats
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise ValueError(f'{sender} has no gbtree model from save_raw("json") of XGBoost 2 or newer') from None
     return model
 

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -23,7 +22,6 @@ from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import masked_layout, write_chunks
 from murmur.protocol.thresholds import default_threshold
 
-Found = TypeVar("Found")
 DIGEST = "0" * 64
 BLOCK = Block()
 
@@ -46,7 +44,7 @@ class Stopwatch:
     def __init__(self) -> None:
         self.spent_s = 0.0
 
-    def __call__(self, work: Callable[[], Found]) -> Found:
+    def __call__[Found](self, work: Callable[[], Found]) -> Found:
         start_s = time.process_time()
         try:
             return work()

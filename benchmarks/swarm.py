@@ -17,7 +17,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from sqlalchemy import insert
@@ -34,8 +34,6 @@ CONNECTING = 256  # connections being opened at a time; the listener's queue hol
 TOKEN_S = 86_400.0
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.I)
 _HEAD = f"Host: coordinator\r\nMurmur-Protocol: {PROTOCOL_VERSION}\r\nUser-Agent: murmur-agent\r\n"
-
-T = TypeVar("T")
 
 
 class Refused(Exception):
@@ -212,7 +210,9 @@ def _client(agent: Agent, seen_at: float) -> dict[str, Any]:
     return {"id": agent.name, "public_key": key, "state": "active", "info": INFO, "decided_by": "benchmark", **times}
 
 
-async def each(agents: Iterable[Agent], do: Callable[[Agent], Awaitable[T]], *, at_once: int = CONNECTING) -> list[T]:
+async def each[T](
+    agents: Iterable[Agent], do: Callable[[Agent], Awaitable[T]], *, at_once: int = CONNECTING
+) -> list[T]:
     """Call a function for every agent, at most `at_once` at a time."""
     turn = asyncio.Semaphore(at_once)
 
@@ -223,7 +223,7 @@ async def each(agents: Iterable[Agent], do: Callable[[Agent], Awaitable[T]], *, 
     return list(await asyncio.gather(*map(limited, agents)))
 
 
-def run(main: Awaitable[T]) -> T:
+def run[T](main: Awaitable[T]) -> T:
     """Run with uvloop if it is installed, because the agents share the machine with the coordinator."""
     try:
         import uvloop

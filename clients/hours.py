@@ -55,7 +55,7 @@ def checked_timezone(name: str) -> str:
     """Return a time zone's name, which may be empty, or raise ValueError if this machine does not know it."""
     try:
         return name and ZoneInfo(name).key
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         raise ValueError(f"this machine knows no time zone {name!r}: use a name such as Europe/Paris") from None
 
 

@@ -88,7 +88,7 @@ def load_identity(path: Path) -> Identity:
 
     try:
         key = serialization.load_pem_private_key(pem, password=None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise OperatorError(f"{path} is not a private key in PEM") from None
     if not isinstance(key, Ed25519PrivateKey):
         raise OperatorError(f"{path} holds a {type(key).__name__}, an Ed25519 key is needed")

@@ -61,7 +61,7 @@ def _certificates_in(file: Path) -> str:
     """Return a file's root certificates in PEM, and nothing else: it may have a private key too."""
     try:
         certificates = x509.load_pem_x509_certificates(file.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise OperatorError(f'next_ca is neither "{SYSTEM}" nor a readable certificate in PEM: {file}') from None
 
     roots = [certificate for certificate in certificates if certificate.issuer == certificate.subject]

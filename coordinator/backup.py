@@ -364,7 +364,7 @@ def _copy_blobs(path_of: Callable[[str], Path], to: Blobs, hashes: Collection[st
         with to.new() as path:
             try:
                 shutil.copyfile(path_of(sha256), path)
-            except (FileNotFoundError, NotFound):
+            except FileNotFoundError, NotFound:
                 continue
 
             if file_sha256(path) == sha256:

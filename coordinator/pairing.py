@@ -196,7 +196,7 @@ def _connect_if_exists(url: str) -> Generator[Connection | None]:
     """Yield a consistent view of a database; None for a SQLite file that connecting would create."""
     try:
         parsed_url = make_url(url)
-    except (ArgumentError, ValueError):  # the text is not repeated, because it may contain a password
+    except ArgumentError, ValueError:  # the text is not repeated, because it may contain a password
         raise OperatorError("the database is not a URL: use postgresql://USER@HOST/NAME or sqlite:///FILE") from None
     if parsed_url.get_backend_name() == "sqlite" and not Path(parsed_url.database or "").is_file():
         yield None

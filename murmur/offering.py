@@ -17,7 +17,6 @@ from murmur.engine.task.task_code import code_files
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.offers import MAX_BYTES, Offer
 from murmur.protocol.recipes.inputs import Feature, InputKind
-from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.task_references import split_reference
 
 ONLY_SETTINGS_SUFFIXES = (".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml")  # not JSON, which often holds data
@@ -66,7 +65,7 @@ def task_file(reference: str) -> Path:
 
 def python_trees(files: Mapping[str, str]) -> list[ast.AST]:
     """Return the syntax of the Python files among an offer's."""
-    return [parse_source(text.encode()) for name, text in files.items() if name.endswith(".py")]
+    return [ast.parse(text.encode()) for name, text in files.items() if name.endswith(".py")]
 
 
 def _included_files(path: Path) -> list[Path]:
@@ -103,7 +102,7 @@ def _read(path: Path) -> str:
     try:
         with tokenize.open(path) as file:
             return file.read()
-    except (SyntaxError, UnicodeError):
+    except SyntaxError, UnicodeError:
         raise OperatorError(f"{path} can't be offered: an offer has only text in UTF-8") from None
 
 

@@ -94,7 +94,7 @@ def check_statement(statement: Mapping[str, Any], signature: bytes, key: bytes, 
     """Raise PrivacyRefusal, naming the signer, unless `signature` is this Ed25519 key's signature on the statement."""
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(signature, _DOMAIN + canonical_json(statement))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         kind = statement["kind"]
         raise refusal("bad_signature", f"{signer} did not sign this {kind}", clients=[signer]) from None
 

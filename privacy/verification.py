@@ -379,7 +379,7 @@ def _check_agreements(
         try:
             signature = bodies.parse_bytes(encoded, bodies.SIGNATURE_BYTES, "signature")
             bodies.check_statement(statement, signature, adverts[u].identity, u)
-        except (PrivacyRefusal, BadRequest):
+        except PrivacyRefusal, BadRequest:
             raise _Broken("bad_agreement", f"what stands there for {u} is no signature of it on this list") from None
     if len(masked_sum.agrees) < context.threshold:
         raise _Broken("too_few", f"{len(masked_sum.agrees)} clients signed the list, {context.threshold} are needed")

@@ -124,7 +124,7 @@ def unpack(packed: str) -> bytes:
     stream = zlib.decompressobj()
     try:
         content = stream.decompress(unb64(packed), MAX_FILE_BYTES)
-    except (BadRequest, zlib.error):
+    except BadRequest, zlib.error:
         raise BadUpdate("a file in the model's header is damaged") from None
     if not stream.eof:
         raise BadUpdate(f"a file in the model's header is incomplete, or has more than {MAX_FILE_BYTES} bytes")

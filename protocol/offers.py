@@ -105,7 +105,7 @@ def _check_file(name: str, text: str) -> None:
     try:
         encoding, _ = tokenize.detect_encoding(io.BytesIO(text.encode()).readline)
         encoding = codecs.lookup(encoding).name
-    except (SyntaxError, UnicodeError):
+    except SyntaxError, UnicodeError:
         encoding = ""
     if encoding != "utf-8" or "\r" in text or "\0" in text:
         raise ValueError(f"{name} can't be offered: save it as UTF-8, and remove a line that names another coding")

@@ -55,7 +55,7 @@ def describe_analysis(run: RunView) -> str:
     kind = run.recipe.strategy.name.removeprefix(ANALYSIS)
     try:
         parts = _describe_model(kind, options)
-    except (LookupError, TypeError, ValueError, AttributeError, OperatorError):
+    except LookupError, TypeError, ValueError, AttributeError, OperatorError:
         parts = [kind]  # a recipe that was written by hand can have any options
 
     for option, words in (("by", "by"), ("where", "where"), ("weights", "weighted by")):

@@ -101,4 +101,4 @@ class RowSketch(BaseModel, frozen=True):
 
     def _unpacked(self) -> list[_Bucket]:
         numbers = _PACKED.unpack(unb64(self.buckets))
-        return [*map(_Bucket, numbers[:BUCKETS], numbers[BUCKETS:])]
+        return [*map(_Bucket, numbers[:BUCKETS], numbers[BUCKETS:], strict=False)]

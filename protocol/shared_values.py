@@ -59,7 +59,7 @@ def format_values(values: Mapping[str, SharedValue]) -> str:
 def parse_values(text: str) -> dict[str, SharedValue]:
     try:
         return {name: SharedValue(**fields) for name, fields in json.loads(text or "{}").items()}
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         raise OperatorError("the shared values in the model's file are damaged").without_data() from None
 
 

@@ -56,7 +56,7 @@ class SignedAnswer(Message):
         signed = _signed_bytes(self.site, self.answer, self.number)
         try:
             Ed25519PublicKey.from_public_bytes(public_key).verify(unb64(self.signature), signed)
-        except (BadRequest, InvalidSignature, ValueError):
+        except BadRequest, InvalidSignature, ValueError:
             return False
         return self.public_key == b64(public_key)
 

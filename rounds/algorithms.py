@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import CodeType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -48,7 +48,6 @@ from .steps import ClientUpdate, Mean
 if TYPE_CHECKING:
     from torch import nn
 
-T = TypeVar("T")
 MAX_REPEATED_VALUES = 10_000_000  # up to this many values, the first step runs twice to check that it can be repeated
 
 
@@ -402,7 +401,7 @@ class AlgorithmServer:
 
         return move
 
-    def _call_seeded(self, method_name: str, function: Callable[[], T]) -> T:
+    def _call_seeded[T](self, method_name: str, function: Callable[[], T]) -> T:
         """Call a method of the algorithm with the global random generators seeded by the recipe, then restore them.
 
         Its exceptions become OperatorError, except for a MurmurError, which passes unchanged.

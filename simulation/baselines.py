@@ -331,7 +331,7 @@ class _Pooled:
     def sampling_weights(self, split: str) -> torch.Tensor | None:
         """Return the weight of each example of the joined data, or None. Each task is drawn from by its size."""
         datasets = self._datasets(split)
-        weights_by_task = list(map(read_sampling_weights, self._tasks, datasets))
+        weights_by_task = list(map(read_sampling_weights, self._tasks, datasets, strict=False))
         if all(weights is None for weights in weights_by_task):
             return None
 

@@ -73,7 +73,9 @@ class Curves(RiskModel):
         model = server.model
         state = server.state
         _, hessian_KB, people_KB = total["sums"].unbind(2)
-        penalty_KBB = torch.stack([*map(self._penalty, self.columns.values(), count_bins(model["edges"]))])
+        penalty_KBB = torch.stack(
+            [*map(self._penalty, self.columns.values(), count_bins(model["edges"]), strict=False)]
+        )
         penalty_gradient_KB = torch.einsum("kab,kb->ka", penalty_KBB, model["curve"])
 
         loss = float(total["loss"] + (model["curve"] * penalty_gradient_KB).sum() / 2)

@@ -7,7 +7,6 @@ level's estimate means nothing, and neither does a comparison with it if it is t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.fit_checks import Heterogeneity, JointTest, SiteEstimate
@@ -16,8 +15,6 @@ from murmur.protocol.study_results.labels import merged_name
 from murmur.tables.columns import has_given_order
 
 from .formulas.variables import Variable
-
-Entry = TypeVar("Entry", Estimate, Heterogeneity, JointTest, SiteEstimate)
 
 
 def no_partner(name: str) -> str:
@@ -32,7 +29,7 @@ def without_unordered_merges(fit: Fit, asked_variables: Sequence[Variable]) -> F
         return fit
     withheld_terms = set[str]().union(*terms_by_variable.values())
 
-    def kept(entries: list[Entry]) -> list[Entry]:
+    def kept[Entry: (Estimate, Heterogeneity, JointTest, SiteEstimate)](entries: list[Entry]) -> list[Entry]:
         return [entry for entry in entries if entry.term not in withheld_terms]
 
     if not any(estimate.column for estimate in kept(fit.estimates)):

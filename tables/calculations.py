@@ -29,7 +29,7 @@ def calculated_range(formula: str, ranges: Mapping[str, Range]) -> Range | None:
         expression = ast.parse(_as_python(formula), mode="eval").body
         low, high = _expression_range(expression, ranges)
         return (math.floor(low), math.ceil(high)) if low < high else None
-    except (SyntaxError, ValueError, KeyError, ArithmeticError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, KeyError, ArithmeticError, RecursionError, MemoryError:
         return None
 
 

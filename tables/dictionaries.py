@@ -292,7 +292,7 @@ def _import_table_schema(path: Path) -> Imported:
         imported = Imported()
         for schema_field in cast("list[dict[str, Any]]", schema["fields"]):
             _add_schema_field(imported, schema_field, schema)
-    except (ValueError, KeyError, TypeError, IndexError, AttributeError, RecursionError):  # JSON of another shape
+    except ValueError, KeyError, TypeError, IndexError, AttributeError, RecursionError:  # JSON of another shape
         raise OperatorError(
             f'{path.name} is not a Table Schema: it needs a list of "fields", each with a name'
         ) from None

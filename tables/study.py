@@ -8,7 +8,7 @@ from collections.abc import Generator, Sequence
 from collections.abc import Mapping as Dict
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
@@ -26,7 +26,6 @@ from .redcap_export import select_with_redcap_rules
 from .units import find_conversion, unit_in_name
 from .values import Codes, Value, category_codes, convert
 
-Model = TypeVar("Model", bound=BaseModel)
 ROLES = ("outcome", "time", "event", "person")  # keys of a study that name a column
 
 
@@ -216,11 +215,11 @@ def mark_confirmed(source: Source) -> Source:
     return source.model_copy(update={"guess": "", "confirmed": True})
 
 
-def _load(path: Path, model: type[Model], missing_message: str) -> Model:
+def _load[Model: BaseModel](path: Path, model: type[Model], missing_message: str) -> Model:
     return _validate(toml.read(path, missing=missing_message.format(path)), model, path.name)
 
 
-def _validate(values: Dict[str, Any], model: type[Model], subject: str) -> Model:
+def _validate[Model: BaseModel](values: Dict[str, Any], model: type[Model], subject: str) -> Model:
     try:
         return model.model_validate(values)
     except ValidationError as error:

@@ -262,7 +262,7 @@ class Images(Classifier):
         stated = self._stated_normalization
         try:
             processor = self.from_base("AutoImageProcessor")
-        except (ImportError, ValueError):
+        except ImportError, ValueError:
             problem = f"transformers can't load the image processor of {self.base}"
             raise OperatorError(f"{problem}: install torchvision, or choose another base").without_data() from None
         return measure_normalization(processor, stated)

@@ -6,7 +6,7 @@ import hashlib
 import importlib
 import re
 from collections.abc import Iterable, Sequence
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import torch
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -16,8 +16,6 @@ from murmur.protocol.encoding import canonical_json
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.mistakes import mistakes
 from murmur.protocol.recipes.built_in import built_in_defaults
-
-M = TypeVar("M", bound=nn.Module)
 
 # For each flip of an image or a scan, the words in a class's name whose meaning it would reverse.
 SIDES = {
@@ -59,7 +57,7 @@ class Options(BaseModel):
         """Return the settings for a recipe that has none of its own."""
         return built_in_defaults(self.name, self.model_dump(include={"tune", "outcome"}))
 
-    def stamped(self, module: M) -> M:
+    def stamped[M: nn.Module](self, module: M) -> M:
         """Add the hash of `agreed()` to a module as a frozen tensor, so that its versions need the same options."""
         defaults = type(self).model_fields
         unchanged = [name for name in self.newer_options if getattr(self, name) == defaults[name].default]

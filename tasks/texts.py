@@ -286,6 +286,6 @@ def _with_joined_columns(rows: Rows, names: list[str]) -> Rows:
 def _read_text(file: Path) -> str:
     try:
         text, _ = decode(file.read_bytes())
-    except (OperatorError, OSError):
+    except OperatorError, OSError:
         raise Unusable("a file can't be read as text", "save it as UTF-8, or remove it") from None
     return text

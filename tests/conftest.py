@@ -57,14 +57,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Exclude imported modules from garbage collection, which takes a quarter of a worker's start."""
+    """Import the tests without garbage collection, which takes a quarter of a worker's start."""
     gc.disable()
     try:
         return (yield)
     finally:
-        # with later versions, Hypothesis considers random generators in frozen modules garbage
-        if sys.version_info < (3, 14):
-            gc.freeze()
         gc.set_threshold(50_000, 20, 100)  # as in a coordinator
         gc.enable()
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Run this checkout's last commit on a fresh Debian, with that release's own Python, as root:
 #
-#     tests/on_debian.sh trixie                                   # Python 3.13: make test
-#     tests/on_debian.sh testing make demo ARGS="--exit --json"   # Python 3.14
+#     tests/on_debian.sh testing    # make test
+#     tests/on_debian.sh testing make demo ARGS="--exit --json"
 #
 # Needs the package mmdebstrap. The system is unpacked into $ROOTS (default /var/tmp/murmur-debian) and kept for the
 # next call; the clone and its environment are new each time.

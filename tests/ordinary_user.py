@@ -47,7 +47,8 @@ def _become_nobody(folder: Path) -> None:
     subprocess.run(["chown", "-hR", f"{NOBODY}:{NOBODY}", folder], check=True)
     assert ctypes.CDLL(None).unshare(CLONE_NEWNS) == 0
     _mount("--make-rprivate", "/")
-    needed = {Path(path).resolve() for path in (folder, CHECKOUT, sys.prefix, sys.base_prefix)}
+    paths = [Path(path) for path in (folder, CHECKOUT, sys.prefix, sys.base_prefix)]
+    needed = {*paths, *(path.resolve() for path in paths)}  # Python's folder may be a link in a closed one
     _open_the_way(sorted(needed), scratch=folder)
 
     os.setgroups([])

@@ -131,7 +131,7 @@ def _as_real_tensor(value: Any, error_prefix: str) -> Tensor:
     """Convert a tensor, number, array or mask to a CPU tensor; raise OperatorError for anything else, or if complex."""
     try:
         tensor = torch.as_tensor(value).detach().cpu()
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise OperatorError(f"{error_prefix} as a {type(value).__name__}, which is not a tensor") from None
     if tensor.is_complex():
         raise OperatorError(f"{error_prefix} as complex numbers: send torch.view_as_real(...), which can be summed")

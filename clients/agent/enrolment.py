@@ -251,6 +251,6 @@ def _gpu_names() -> tuple[str, ...]:
     command = ["nvidia-smi", "--query-gpu=name", "--format=csv,noheader"]
     try:
         process = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ()
     return tuple(line.strip()[:200] for line in process.stdout.splitlines()[:64] if line.strip())

@@ -233,7 +233,7 @@ def _read_keys(path: Path) -> dict[str, bytes]:
         return {}
     except OSError as error:
         raise OperatorError(f"cannot read {path}, where this agent keeps its state: {error}") from None
-    except (BadRequest, ValueError, TypeError, AttributeError):
+    except BadRequest, ValueError, TypeError, AttributeError:
         remedy = "restore it. Deleting it would confirm its keys" if path.name == LATER_FILE else "restore or delete it"
         raise OperatorError(f"{path} is damaged: {remedy}") from None
 

@@ -24,7 +24,7 @@ def arguments_for(assignment: Assignment, site: AgentState) -> SiteArguments:
 def has_permission(assignment: Assignment, site: AgentState) -> bool:
     try:
         require_permission(assignment, site)
-    except (PrivacyRefusal, NotAllowed):
+    except PrivacyRefusal, NotAllowed:
         return False
     return True
 

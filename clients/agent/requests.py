@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 import httpx
 from pydantic import BaseModel
@@ -35,7 +35,6 @@ from .retries import Retries, jitter
 READ_S = 60.0  # long polls are answered within 25 s unless longer ones were requested
 TO_ALLOW_INSPECTION = "name its CA's file with --proxy-ca when you enroll, or later as proxy_ca in client.toml"
 
-M = TypeVar("M", bound=BaseModel)
 Body = bytes | Callable[[], Iterator[bytes]]
 
 
@@ -133,11 +132,11 @@ class Channel:
         """The number of outages and refused tokens so far. The coordinator may have been restored in one."""
         return self._retries.interruptions
 
-    def signed(self, path: str, body: bytes, kind: type[M], *, tries: int | None = None) -> M:
+    def signed[M: BaseModel](self, path: str, body: bytes, kind: type[M], *, tries: int | None = None) -> M:
         """Send a signed POST request, and return the response as a `kind`. By default, `tries` has no limit."""
         return self._retries.persist(lambda: self._post_signed(path, body, kind), tries=tries)
 
-    def bearer(
+    def bearer[M: BaseModel](
         self,
         method: str,
         path: str,
@@ -195,7 +194,7 @@ class Channel:
         self.abort()
         self._clients.close()
 
-    def _post_signed(self, path: str, body: bytes, kind: type[M]) -> M:
+    def _post_signed[M: BaseModel](self, path: str, body: bytes, kind: type[M]) -> M:
         """Send a POST request once, signed with this client's key and a new nonce, and parse the response."""
         headers = {"Content-Type": "application/json", KNOWS_HEADER: FEATURES}
         request = self._http.build_request("POST", path, content=body, headers=headers)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import email.utils
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from pydantic import BaseModel, ValidationError
@@ -30,10 +30,8 @@ ANSWER_BYTES = 16 << 20  # a roster with 10,000 clients has 4 MB
 SMALL_BYTES = 16 << 10  # no proxy has a lower limit, so a 413 to a smaller request has another, perhaps temporary cause
 TRY_LATER = frozenset({429, 502, 503, 504, 507})  # 507: disk full, until someone frees space
 
-M = TypeVar("M", bound=BaseModel)
 
-
-def parse_answer(response: httpx.Response, kind: type[M]) -> M:
+def parse_answer[M: BaseModel](response: httpx.Response, kind: type[M]) -> M:
     """Parse a response; raises PeerError if it is not the expected message or too long."""
     try:
         return kind.model_validate(parse_json(_read_body(response), limit_bytes=ANSWER_BYTES))

@@ -11,7 +11,6 @@ import math
 import random
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from murmur.protocol.errors import InternalError, MurmurError, Unavailable
 
@@ -23,8 +22,6 @@ BACKOFF_MAX_S = 30.0
 LEAST_PAUSE_S = 2.0  # of a longer pause that ends early, because another request has got through
 MAX_FAULTS = 5  # consecutive 500 responses before a request fails, because the coordinator has a bug
 CONNECTED_S = 15.0  # an attempt that has not failed by then has a connection
-
-T = TypeVar("T")
 
 
 def backoff_s(attempt: int, draw: float) -> float:
@@ -72,7 +69,9 @@ class Retries:
         error, until = self._last_error_and_expiry
         return error if self._monotonic() < until else None
 
-    def persist(self, call: Callable[[], T], *, tries: int | None = None, mark: Callable[[], int] | None = None) -> T:
+    def persist[T](
+        self, call: Callable[[], T], *, tries: int | None = None, mark: Callable[[], int] | None = None
+    ) -> T:
         """Repeat a call, with growing pauses, until the coordinator has answered, and return its result.
 
         Pauses start from the minimum again after an attempt that made progress. They also do after an attempt that

@@ -110,5 +110,5 @@ class PeerAnswers:
             return SignedAnswers.model_validate_json(self._file.read_bytes()).answers
         except FileNotFoundError:
             return ()
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             raise OperatorError(f"{self._file} is damaged: restore or delete it") from None

@@ -240,7 +240,7 @@ class WorkStore:
         for folder in self._lasting_root.glob(_FOLDERS):
             try:
                 facts = WorkFacts.model_validate_json(folder.joinpath(_FACTS).read_bytes())
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 _delete(folder)
                 continue
             for path in (*folder.glob("upload.*"), *folder.glob(PROGRESS)):

@@ -205,7 +205,7 @@ def _check_certificate(settings: Settings, report: Report) -> None:
         todo = f"check with the admin that this is the right machine; trusted is {trusted_ca}"
         report.add(red("TLS", f"its certificate is not trusted: {error.verify_message}", todo))
         return
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # the next check reports it
 
     remaining_s = certificate.not_valid_after_utc.timestamp() - time.time()

@@ -34,7 +34,7 @@ def _read_loads() -> dict[str, tuple[int, int, int]]:
     """Return each GPU's utilization in percent and its used and free memory in MiB, by UUID."""
     try:
         output = subprocess.run(QUERY, capture_output=True, text=True, timeout=QUERY_S, check=True).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return {}
 
     loads: dict[str, tuple[int, int, int]] = {}

@@ -213,5 +213,5 @@ def _listen(port: int) -> socket.socket:
 def _addresses_of(name: str) -> set[str]:
     try:
         return {str(address[0]) for *_, address in socket.getaddrinfo(name, None)}
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return set()

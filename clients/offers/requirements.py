@@ -18,5 +18,5 @@ def _is_met(requirement: Requirement) -> bool:
         if requirement.marker and not requirement.marker.evaluate():
             return True
         return requirement.specifier.contains(version(requirement.name), prereleases=True)
-    except (PackageNotFoundError, ValueError):
+    except PackageNotFoundError, ValueError:
         return False

@@ -213,6 +213,6 @@ def is_trusted_review(review: Review, sha256: str, policy: SitePolicy) -> bool:
     try:
         public_key = unb64(review.public_key)
         Ed25519PublicKey.from_public_bytes(public_key).verify(unb64(review.signature), review_bytes(sha256))
-    except (BadRequest, InvalidSignature, ValueError):
+    except BadRequest, InvalidSignature, ValueError:
         return False
     return policy.key_is_trusted(review.site, public_key) is True

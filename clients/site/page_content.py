@@ -248,7 +248,7 @@ class Boards:
         path = self.site.settings.workdir / "models" / f"{assignment.model}.safetensors"
         try:
             layout = read_layout(path)
-        except (OSError, MurmurError):
+        except OSError, MurmurError:
             return size
 
         numbers = many(sum(tensor.numel for tensor in layout.tensors), "number")

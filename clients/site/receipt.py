@@ -92,7 +92,7 @@ def verify_receipt(data: bytes) -> dict[str, Any]:
         public_key = unb64(receipt["public_key"])
         signature = unb64(receipt["signature"])
         is_known_format = receipt["format"] == FORMAT
-    except (BadRequest, KeyError, TypeError, AttributeError):
+    except BadRequest, KeyError, TypeError, AttributeError:
         raise OperatorError("this is not a receipt of a Murmur client") from None
     if not is_known_format:
         raise OperatorError(
@@ -101,7 +101,7 @@ def verify_receipt(data: bytes) -> dict[str, Any]:
 
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, _signed(body))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise OperatorError("the signature is wrong: this receipt was changed, or cut short") from None
     return body | {"fingerprint": fingerprint(public_key)}
 

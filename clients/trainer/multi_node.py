@@ -140,7 +140,7 @@ class NodeRanks:
                 return True
             # Between two jobs, rank 0 only reports failed ranks or its own end.
             self._link.recv_bytes()
-        except (OSError, EOFError):
+        except OSError, EOFError:
             pass
         return False
 
@@ -164,7 +164,7 @@ class NodeRanks:
             while self._link.poll(0.0 if messages else timeout_s):
                 message = json.loads(self._link.recv_bytes())
                 messages.append((int(message.get("rank", 0)), message))
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._ended = True
             messages.append((0, {"died": "the ranks on this client's nodes are gone", "signal": 1}))
         return messages

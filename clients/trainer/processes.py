@@ -85,7 +85,7 @@ class RankProcesses:
             try:
                 while process.link.poll():  # even an ended process's last messages may still be in the socket
                     messages.append((rank, json.loads(process.link.recv_bytes())))
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 has_ended = True
 
             if has_ended:

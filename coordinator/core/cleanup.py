@@ -106,7 +106,7 @@ class Janitor:
                 self._blobs.require(2 * self._store.runs.newest_bytes(run))  # space for a version and for updates
                 if why.code is Why.STORAGE_DENIED and not self._may_resume_after_denial(run):
                     continue
-            except (Unavailable, StorageDenied):
+            except Unavailable, StorageDenied:
                 continue
             if self._store.runs.resume(run):
                 log.info("run resumed: its storage works again", extra={"run": run})

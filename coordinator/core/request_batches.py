@@ -12,11 +12,10 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from ..store.sql.database import Database
 
-T = TypeVar("T")
 BATCH_S = 0.02  # after this time, a batch takes no more requests
 
 
@@ -38,7 +37,7 @@ class RequestBatches:
         self._thread = threading.Thread(target=self._serve, name="requests", daemon=True)
         self._thread.start()
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Return the result of `work` once its writes are on disk. It must be short, because all others wait for it."""
         done = asyncio.get_running_loop().create_future()
         self._queue.put(_Call(work, done, time.monotonic()))

@@ -6,9 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NamedTuple
 
 WAIT_S = 15.0  # for a result, per request; proxies wait for 30 s or more
 EXPIRY_S = 600.0  # results that no caller fetches are dropped this long after the call began
@@ -28,7 +26,7 @@ class LongCalls:
         self._lock = threading.Lock()
         self._threads = ThreadPoolExecutor(4, thread_name_prefix="long call")
 
-    def result(self, key: str, work: Callable[[], T]) -> T | None:
+    def result[T](self, key: str, work: Callable[[], T]) -> T | None:
         """Start `work` unless a call with this key exists, and wait a limited time for its result.
 
         The result is forgotten once it is returned. A response can be lost and requested again, so repeating `work`

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Collection
 from contextlib import aclosing, suppress
-from typing import TypeVar
 
 from murmur.protocol.errors import Unavailable
 
@@ -13,8 +12,6 @@ from ..store.access.credentials import Credentials
 from .sign_in import hash_token
 
 CHECK_S = 1.0  # maximum delay until a stream ends after its credential expired or was revoked by another process
-
-T = TypeVar("T")
 
 
 class _OpenStream:
@@ -44,7 +41,7 @@ class OpenStreams:
         self._checking: asyncio.Task[None] | None = None
         credentials.on_end = self._on_end
 
-    async def while_valid(self, token: str, stream: AsyncGenerator[T], last: T | None = None) -> AsyncGenerator[T]:
+    async def while_valid[T](self, token: str, stream: AsyncGenerator[T], last: T | None = None) -> AsyncGenerator[T]:
         """Forward a stream until the session or API token `token` ends; then yield `last`, if given.
 
         The first open stream starts the periodic check of credentials, and the last one to close cancels it.
@@ -73,7 +70,7 @@ class OpenStreams:
                 self._checking = None
 
     @staticmethod
-    async def _next_item(open_stream: _OpenStream, stream: AsyncGenerator[T]) -> T | None:
+    async def _next_item[T](open_stream: _OpenStream, stream: AsyncGenerator[T]) -> T | None:
         """Return the stream's next item, or None if the stream is exhausted or its credential has ended."""
         item = None
         try:

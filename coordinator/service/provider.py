@@ -267,7 +267,7 @@ def _read_json(response: httpx.Response) -> dict[str, Any]:
     _require_success(response)
     try:
         return dict(response.json())
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ValueError(f"{response.url} did not answer with a JSON object") from None
 
 

@@ -45,6 +45,6 @@ def _parse_retry_after(header: str) -> float:
         else:
             retry_at = parsedate_to_datetime(header)
             wait_s = (retry_at - datetime.now(UTC)).total_seconds()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return 0.0
     return min(max(wait_s, 0.0), MAX_RETRY_AFTER_S)

@@ -220,7 +220,7 @@ def _used_columns(recipe: Recipe) -> set[str]:
     """Return the columns in an analysis' part of the dictionary; none if it is invalid, which the sites refuse."""
     try:
         return {*json.loads(str(recipe.strategy.options["dictionary"]))["columns"]}
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return set()
 
 

@@ -47,8 +47,7 @@ def caller_keeps_rules() -> Generator[None]:
     """Restore the caller's TF32 settings and CUDA's own rules after the block."""
     cudnn: Any = torch.backends.cudnn
     had_kernels = lenient_kernels.cache_info().currsize > 0
-    operations = (cudnn.conv, cudnn.rnn) if hasattr(cudnn, "conv") else ()  # torch 2.8 has only allow_tf32
-    precisions = [(operation, operation.fp32_precision) for operation in operations]
+    precisions = [(operation, operation.fp32_precision) for operation in (cudnn.conv, cudnn.rnn)]
     try:
         allowed_tf32 = cudnn.allow_tf32
     except RuntimeError:  # torch refuses to read it once the newer settings above contradict it

@@ -101,7 +101,7 @@ def _movable_copy(value: Any) -> Any:
 def _takes_non_blocking(batch_class: Any) -> bool:
     try:
         return "non_blocking" in inspect.signature(batch_class.to).parameters
-    except (TypeError, ValueError):  # it is written in C
+    except TypeError, ValueError:  # it is written in C
         return False
 
 

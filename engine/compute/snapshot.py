@@ -311,9 +311,9 @@ def write_state(part: Any, state: Any) -> None:
 def _is_identical(saved: Any, current: Any) -> bool:
     """Return whether two states refer to the very same objects. Copied values never do."""
     if isinstance(saved, dict):
-        return saved.keys() == current.keys() and all(map(operator.is_, saved.values(), current.values()))
+        return saved.keys() == current.keys() and all(map(operator.is_, saved.values(), current.values(), strict=True))
     if isinstance(saved, list):
-        return len(saved) == len(current) and all(map(operator.is_, saved, current))
+        return len(saved) == len(current) and all(map(operator.is_, saved, current, strict=True))
     return False
 
 

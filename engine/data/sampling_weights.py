@@ -71,7 +71,7 @@ def _weights_of_set(values: Any, rows: int) -> Tensor:
         values = values.detach().cpu().double().numpy()
     try:
         weights = torch.from_numpy(np.array(values, dtype=np.float64))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise OperatorError(f"{CALL} must be numbers: return a tensor, an array or a list").without_data() from None
 
     if weights.shape not in ((rows,), (rows, 1)):

@@ -54,4 +54,6 @@ def _look_identical(first: Dataset[Any], second: Dataset[Any]) -> bool:
     second_values = leaves_of(move([second[row] for row in rows], CPU))
     if first is second:
         return True
-    return len(first_values) == len(second_values) and all(map(np.array_equal, first_values, second_values))
+    if len(first_values) != len(second_values):
+        return False
+    return all(map(np.array_equal, first_values, second_values, strict=True))

@@ -54,7 +54,7 @@ def _app_folders(reference: str) -> tuple[str, ...]:
         return (f"{Path(source).expanduser().resolve().parent}{os.sep}",)
     try:
         spec = importlib.util.find_spec(source.partition(".")[0])
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         spec = None
     if spec is None:
         return ()

@@ -102,7 +102,7 @@ class StandInGrid(Grid):
     def push_messages(self, messages: Any) -> list[str]:
         return []
 
-    def pull_messages(self, message_ids: Any) -> list[Any]:
+    def pull_messages(self, reply_to_message_ids: Any = None, *, message_ids: Any = None) -> list[Any]:
         return []
 
     def send_and_receive(self, messages: Any, *, timeout: float | None = None) -> list[Any]:

@@ -25,7 +25,7 @@ def passes_through(method: Callable[..., Any], options: Collection[str]) -> bool
     """
     try:
         function = ast.parse(textwrap.dedent(inspect.getsource(method))).body[0]
-    except (OSError, TypeError, SyntaxError):
+    except OSError, TypeError, SyntaxError:
         return False
     if not isinstance(function, ast.FunctionDef) or function.decorator_list:
         return False

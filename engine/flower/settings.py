@@ -208,7 +208,7 @@ class Config(ConfigRecord):
 
     def get(self, key: str, default: Any = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         self.__dict__["_keys_read"].add(key)
-        return self[key] if key in self else default  # noqa: SIM401  # this is `get`
+        return self[key] if key in self else default  # this is `get`
 
     def items(self) -> ItemsView[str, Any]:
         self.__dict__["_keys_read"].update(self.keys())

@@ -13,7 +13,6 @@ from pathlib import Path
 from murmur.protocol.optimizers import OPTIMIZERS
 from murmur.protocol.recipes.choices import DEFAULTS
 from murmur.protocol.recipes.profile import MAX_REPORTED_METRICS, TaskProfile, TaskReport
-from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.task_references import FLOWER
 
 from ..flower.project import app_files
@@ -74,7 +73,7 @@ class _Code:
 
     def __init__(self, reference: str) -> None:
         files = code_files(reference) or _files_of_app(reference)
-        self._nodes = [node for file in files for node in ast.walk(parse_source(file.read_bytes()))]
+        self._nodes = [node for file in files for node in ast.walk(ast.parse(file.read_bytes()))]
         self._bindings = [binding for node in self._nodes for binding in _bindings(node)]
 
     def values_of(self, name: str) -> list[object]:

@@ -79,6 +79,6 @@ def _finds_python_headers(compiler: str) -> bool:
     command = [compiler, "-fsyntax-only", f"-I{headers}", "-x", "c", "-"]
     try:
         subprocess.run(command, input=b"#include <Python.h>\n", capture_output=True, timeout=COMPILER_S, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return False
     return True

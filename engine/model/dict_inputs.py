@@ -49,7 +49,7 @@ def select_keys(task: Task, example: Any) -> SelectKeys | None:
         whole_dict, _ = as_pair(stack([example, example]))
         if accepts(model, whole_dict):
             return None
-    except (TypeError, RuntimeError):  # a further value can't be stacked
+    except TypeError, RuntimeError:  # a further value can't be stacked
         pass
     return selecting if accepts(model, selecting([example, example])[0]) else None
 

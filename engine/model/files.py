@@ -350,7 +350,7 @@ def _forward_parameters(module: nn.Module) -> tuple[tuple[str, ...], int]:
     """Return the names of the parameters of forward(), and how many have no default."""
     try:
         parameters = inspect.signature(module.forward).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return (), 0
 
     variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)

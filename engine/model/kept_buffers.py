@@ -104,7 +104,7 @@ class KeptBuffers:
             self._module.eval()
             self._reset([name])
             as_saved = self._outputs(batch)
-        return len(as_trained) != len(as_saved) or not all(map(_are_close, as_trained, as_saved))
+        return len(as_trained) != len(as_saved) or not all(map(_are_close, as_trained, as_saved, strict=True))
 
     def _reset(self, names: Iterable[str]) -> None:
         for path in {name.rpartition(".")[0] for name in names}:

@@ -28,7 +28,7 @@ def build_without_weights(task: Task) -> nn.Module:
             model = build_model(task, seed="model")
             other = build_model(task, seed="another")
         has_random_attributes = attributes(model) != attributes(other)
-    except (NotImplementedError, RuntimeError, OperatorError):  # the last one is raised for a base that must be mapped
+    except NotImplementedError, RuntimeError, OperatorError:  # the last one is raised for a base that must be mapped
         return _drop_weights(build_model(task))
 
     state = model.state_dict(keep_vars=True)

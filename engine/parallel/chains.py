@@ -74,7 +74,7 @@ def _meta_passes(layers: Sequence[nn.Module], inputs: Any) -> list[_Pass]:
                 with FlopCounterMode(display=False) as counter:
                     activations = copy.deepcopy(layer).to("meta").eval()(activations)
                 passes.append(_Pass(counter.get_total_flops(), activations))
-    except (NotImplementedError, RuntimeError, TypeError, ValueError):
+    except NotImplementedError, RuntimeError, TypeError, ValueError:
         outputs = [known.output for known in passes] + [torch.empty(0)] * (len(layers) - len(passes))
         return [_Pass(0, output) for output in outputs]
     return passes

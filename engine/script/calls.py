@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from .host import Host, Loop, host
 
-T = TypeVar("T")
 
-
-def epochs(
+def epochs[T](
     numbers: Iterable[T],
     model: Any,
     data: Any,
@@ -45,7 +43,7 @@ def epochs(
     return _Epochs(loop, script_host)
 
 
-def loader(train_loader: T) -> T:
+def loader[T](train_loader: T) -> T:
     """Give a script's training loader the length that an epoch really has, and return it.
 
     With `auto`, a site repeats its data until it has the batches of pooled training. After this call, `len` and each
@@ -84,7 +82,7 @@ def report(**metrics: Any) -> None:
         script_host.report(metrics)
 
 
-def join(trainer: T) -> T:
+def join[T](trainer: T) -> T:
     """Let a trainer of Lightning or Hugging Face train in the rounds of a federated run, and return it.
 
     Call it before `fit` or `train`. The trainer's own validation measures each shared model. Without Murmur, it does

@@ -27,7 +27,7 @@ def totals_of(metrics: Mapping[Any, Any], examples: int) -> Totals:
         try:
             total, count = value if isinstance(value, tuple) else (_number(value) * examples, examples)
             pair = (_number(total), _number(count))
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             raise OperatorError(
                 f"the script's metric {name!r} is a {type(value).__name__}: report a number, or a pair (sum, count)"
             ) from None

@@ -102,7 +102,7 @@ class ScriptProcess:
     def can_continue(self, given: str, totals: Sequence[Integers], min_people: int, history: History) -> bool:
         """Return whether it computes shared values on these terms, and its sums so far are the first of these."""
         has_terms = (self.command.values, self.command.min_people, self.command.history) == (given, min_people, history)
-        has_same_sums = len(self.totals) <= len(totals) and all(map(np.array_equal, self.totals, totals))
+        has_same_sums = len(self.totals) <= len(totals) and all(map(np.array_equal, self.totals, totals, strict=False))
         return self.is_paused and has_terms and has_same_sums
 
     def give_total(self, total: Integers) -> None:

@@ -234,7 +234,7 @@ class Rounds:
 
         try:
             self._ask("end", context, keep_site_in_round)
-        except (Cancelled, SecondLoop):
+        except Cancelled, SecondLoop:
             raise
         except Exception as error:
             problem = f"the code after the script's loop has failed: {headline(error)}"

@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.murmur_calls import murmur_calls
-from murmur.protocol.system.syntax import parse_source
 
 from ..shared.pipelines import MODULES
 from ..task.check_result import CheckResult
@@ -59,7 +58,7 @@ def read_script(file: Path) -> Source:
     project = _project_of(file) if files else None
     if project is not None:
         files |= code_files(str(file), imports_from=project)
-    tree_by_file = {path: parse_source(path.read_bytes()) for path in files}
+    tree_by_file = {path: ast.parse(path.read_bytes()) for path in files}
     trees = [*tree_by_file.values()]
     calls = [call for tree in trees for call in murmur_calls(tree)]
     if trees and not any(name in ("epochs", "join") for name, _ in calls):  # without trees, Python reports the error
@@ -92,7 +91,7 @@ def read_script(file: Path) -> Source:
 def _project_of(file: Path) -> Path | None:
     """Return the folder above `src` for a script `src/models/train.py` with an import such as `src.data`."""
     packages = set[str]()
-    for node in ast.walk(parse_source(file.read_bytes())):
+    for node in ast.walk(ast.parse(file.read_bytes())):
         if isinstance(node, ast.Import):
             packages |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module:

@@ -13,8 +13,6 @@ from typing import Any, cast
 
 import numpy as np
 
-from murmur.protocol.system.syntax import parse_source
-
 from .statistics import FUNCTIONS, Statistic
 
 _CONVERSIONS = ("astype", "dropna", "fillna", "lower", "strip", "numpy", "to_numpy", "tolist")
@@ -173,9 +171,9 @@ def _only_reads(node: ast.AST) -> bool:
 @lru_cache(maxsize=4)
 def _parse(source: str) -> ast.AST:
     try:
-        return parse_source(source.encode())
+        return ast.parse(source.encode())
     except SyntaxError:  # a notebook's cell with commands
-        return parse_source(b"")
+        return ast.parse(b"")
 
 
 def _before_fit(node: ast.expr | None) -> ast.expr | None:

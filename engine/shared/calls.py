@@ -6,7 +6,7 @@ import sys
 from contextvars import ContextVar
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from safetensors import safe_open
 
@@ -16,12 +16,10 @@ from .encoding import decode
 from .pipelines import restore
 from .values import Values
 
-T = TypeVar("T")
-
 current_values: ContextVar[Values | None] = ContextVar("current_values", default=None)
 
 
-def shared(value: T, name: str = "", *, mean_of: Any = None, sum_of: Any = None, derived: bool = False) -> T:
+def shared[T](value: T, name: str = "", *, mean_of: Any = None, sum_of: Any = None, derived: bool = False) -> T:
     """Return a value as it is for all sites' data together. Without Murmur, it returns `value`.
 
     Call it before a script's loop, or in a task's `data`. The result is stored with the model.

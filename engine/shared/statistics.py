@@ -47,7 +47,7 @@ class Statistic(NamedTuple):
         try:
             is_pandas = hasattr(data, "iloc")  # whose nullable columns have another mark for gaps
             array = data.to_numpy(np.float64, na_value=np.nan) if is_pandas else as_array(data).astype(np.float64)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return None
         axis = options.get("axis", options.get("dim"))
         axes = [*range(array.ndim)] if axis is None else (np.atleast_1d(axis) % array.ndim).tolist()

@@ -77,7 +77,7 @@ def read_headers(total: Integers) -> NextSum:
         return sites * squares == values**2  # their variance is 0
 
     where = f" in line {lines // sites}" if lines and are_equal(lines, squared_lines) else ""
-    if not all(map(are_equal, hashes[:HASHES], hashes[HASHES:])):
+    if not all(map(are_equal, hashes[:HASHES], hashes[HASHES:], strict=False)):
         raise OperatorError(
             f"the sites give murmur.shared different columns, types or settings{where}: select the columns by one "
             "list, and share categories before you expand them. A derived value must follow from shared ones alone"

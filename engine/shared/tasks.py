@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import sys
 from collections.abc import Sequence
@@ -12,7 +13,6 @@ from typing import Any, cast
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.murmur_calls import murmur_calls
-from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.tensors import read_layout
 
 from ..compute.code_names import names_in
@@ -148,7 +148,7 @@ def _calls_shared(task_class: type) -> bool:
 
     file = getattr(sys.modules.get(task_class.__module__), "__file__", None)
     sources = [path.read_bytes() for path in code_files(file)] if file else []
-    trees = (parse_source(source) for source in sources if b"shared" in source)
+    trees = (ast.parse(source) for source in sources if b"shared" in source)
     has_call = any(name == "shared" for tree in trees for name, _ in murmur_calls(tree)) if sources else bool(callers)
     if has_call and (misplaced := callers & {"__init__", "model"}):
         raise OperatorError(f"the task calls murmur.shared in {min(misplaced)}(): move that to data()").without_data()

@@ -34,7 +34,7 @@ class ActivityFile:
         try:
             text = self._path.read_text()
             _, *values = json.loads(text)
-        except (OSError, ValueError):  # it is just being written
+        except OSError, ValueError:  # it is just being written
             return None
 
         is_new = text != self._last_read

@@ -215,7 +215,7 @@ def _is_dispensable(state: Path) -> bool:
 
     try:
         names = {spec.name for spec in read_layout(state).tensors}
-    except (BadUpdate, FileNotFoundError):
+    except BadUpdate, FileNotFoundError:
         return False
     prefixes = (KEPT, SCALER, CONTROL) if CORRECTED_ROUND in names else (KEPT, SCALER)
     return all(name.startswith(prefixes) for name in names)

@@ -11,7 +11,6 @@ from functools import lru_cache
 from importlib.metadata import entry_points
 from pathlib import Path
 
-from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.task_references import BUILT_IN, FLOWER, GROUP, OFFERS, names_code, split_reference
 
 from .revisions import identity
@@ -83,7 +82,7 @@ def code_files(
             digests[file], imported = _hash_and_imports(file, root, package, (status.st_mtime_ns, status.st_size))
             files += [other for other in imported if other not in files]
         return digests
-    except (OSError, ImportError, SyntaxError, ValueError, IndexError):
+    except OSError, ImportError, SyntaxError, ValueError, IndexError:
         return {}
 
 
@@ -137,7 +136,7 @@ def _hash_and_imports(file: Path, root: Path, package: str, _stamp: tuple[int, i
     """
     text = file.read_bytes().replace(b"\r\n", b"\n")
     imported = set[Path]()
-    for node in ast.walk(parse_source(text)):
+    for node in ast.walk(ast.parse(text)):
         if (module := _imported_by_call(node)) and package in ("", module.partition(".")[0]):
             imported.update(_files_of(root, module))
         if not isinstance(node, ast.Import | ast.ImportFrom):

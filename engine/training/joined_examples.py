@@ -39,7 +39,7 @@ def join_examples(parts: Sequence[Examples]) -> list[Examples]:
     sizes = [len(rows) for _, rows in parts]
     for position, leaves in enumerate(zip(*(leaves_of(pair) for pair, _ in parts), strict=True)):
         first = leaves[0]
-        if not isinstance(first, Tensor) or all(map(_has_rows, leaves, sizes)):
+        if not isinstance(first, Tensor) or all(map(_has_rows, leaves, sizes, strict=False)):
             continue
         if not all(first.equal(leaf) for leaf in leaves):
             return [*parts]

@@ -91,7 +91,7 @@ def fill_state(stored: Any, current: Any) -> Any:
         case list() if isinstance(current, np.ndarray):
             return np.array(stored, dtype=current.dtype)
         case list() | tuple() if isinstance(current, list | tuple) and len(current) == len(stored):
-            return type(stored)(map(fill_state, stored, current))
+            return type(stored)(map(fill_state, stored, current, strict=False))
         case dict() if isinstance(current, dict):
             filled = copy(current)  # such as a Counter
             filled.clear()

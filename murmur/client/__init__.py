@@ -707,7 +707,7 @@ class Client(Transport):
                             return
                     if deadline is not None and time.monotonic() >= deadline:
                         break
-            except (httpx.TransportError, Unavailable):
+            except httpx.TransportError, Unavailable:
                 self._reload_access()  # the coordinator may have restarted, with a new address or token
             except NotAuthenticated:
                 if not self._has_newer_access(used_access):

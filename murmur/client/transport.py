@@ -7,7 +7,7 @@ import ssl
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 from pydantic import BaseModel
@@ -27,7 +27,6 @@ from murmur.protocol.system.files import whole_file
 from murmur.protocol.system.proxies import proxy_for, transport_to
 from murmur.protocol.views import EventView
 
-V = TypeVar("V", bound=BaseModel)
 READ_S = 60.0  # the default timeout for reading from a response
 TO_TRUST = "To trust a CA, set MURMUR_CA to its PEM file, such as a copy of the coordinator's tls/ca.pem"
 TIMEOUT = httpx.Timeout(30, read=READ_S)
@@ -100,7 +99,7 @@ class Transport:
         """Send a request, and return the JSON document in its response."""
         return parse_json(self._request(method, path, **options))
 
-    def _get_many(self, view_type: type[V], path: str, **options: Any) -> list[V]:
+    def _get_many[V: BaseModel](self, view_type: type[V], path: str, **options: Any) -> list[V]:
         """Get a JSON list, and return its elements as objects of this type."""
         return [view_type.model_validate(row) for row in self._request_json("GET", path, **options)]
 
@@ -161,7 +160,7 @@ class Transport:
             return
         try:
             access = read_access(self._access.file)
-        except (OSError, ValueError):  # the file is being written
+        except OSError, ValueError:  # the file is being written
             return
 
         self._access = access

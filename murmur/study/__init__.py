@@ -6,7 +6,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 from pydantic import PrivateAttr
 
@@ -41,8 +41,6 @@ if TYPE_CHECKING:
     from murmur.studies.plan import Analysis
     from murmur.studies.site import StudySite
     from murmur.tables.study import Study
-
-R = TypeVar("R", bound=StudyResult)
 
 
 class Analyses(ABC):
@@ -463,7 +461,7 @@ class PublishedStudy(StudyView, Analyses):
         return newest.id
 
 
-def _expect_kind(result: StudyResult, kind: type[R]) -> R:
+def _expect_kind[R: StudyResult](result: StudyResult, kind: type[R]) -> R:
     """Return the result, narrowed to this type for the type checker."""
     assert isinstance(result, kind), "an analysis has a result of its own kind"
     return result

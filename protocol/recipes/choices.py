@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic_core import to_jsonable_python
 
@@ -17,7 +17,6 @@ from .base import Section
 from .recipe import Recipe, apply_changes, parse_recipe
 
 Settings = Mapping[str, Any]
-S = TypeVar("S", bound=Section)
 
 TABLES = tuple(name for name, table in Recipe.model_fields.items() if isinstance(table.default, Section))
 # `resolve` ignores what a recipe has there.
@@ -171,7 +170,7 @@ def _stored_keys(recipe: Recipe) -> set[str]:
     return keys
 
 
-def _unnamed(section: S, name: str) -> S:
+def _unnamed[S: Section](section: S, name: str) -> S:
     return section.model_construct(section.model_fields_set - {name}, **dict(section))
 
 

@@ -73,7 +73,7 @@ def read_result(version: Mapping[str, Any]) -> Summary | SurvivalCurves | Fit | 
         result_class = _CLASS_BY_KIND[fields["kind"]]
         defaults = _fields_of_earlier_releases(fields, dictionary)
         return result_class.model_validate({**defaults, **fields, "dictionary": dictionary})
-    except (ValidationError, LookupError, ValueError):
+    except ValidationError, LookupError, ValueError:
         raise OperatorError("this release of Murmur can't read the result: upgrade it") from None
 
 

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from ..studies import SiteStatus, StudyView, reported_columns
 from ..views import ClientView, RunView
 from .base import Result
 from .outdated import Outdated
 
-R = TypeVar("R", bound=Result)
-
 # The keys of a column's definition that change no number. A result names its own event.
 _DESCRIPTIVE_KEYS = ("label", "labels", "usual", "event", "ordered")
 
 
-def with_history(result: R, run: RunView, study: StudyView, clients: Sequence[ClientView]) -> R:
+def with_history[R: Result](result: R, run: RunView, study: StudyView, clients: Sequence[ClientView]) -> R:
     """Return a run's result with the warnings that it was computed with, and marked if a later change outdated it.
 
     Args:

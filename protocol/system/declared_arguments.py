@@ -21,7 +21,6 @@ from ..arguments import (
 )
 from ..offers import Offer
 from ..task_references import names_script
-from .syntax import parse_source
 
 # The numbers of Hugging Face's TrainingArguments that decide a training, with their defaults.
 TRAINER_DEFAULTS: dict[str, int | float] = {
@@ -95,7 +94,7 @@ def declarations_in(*sources: bytes) -> Declarations:
     trees: list[ast.Module] = []
     for source in sources:
         with suppress(SyntaxError, ValueError, RecursionError, MemoryError):
-            trees.append(parse_source(source))
+            trees.append(ast.parse(source))
 
     by_name: dict[str, Declared] = {}
     for declared in _Reader(trees).declared():

@@ -10,7 +10,7 @@ def installed_bytes() -> int | None:
     """Return the size of the main memory, or None if the system does not report it."""
     try:
         return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    except (AttributeError, ValueError, OSError):
+    except AttributeError, ValueError, OSError:
         return None
 
 

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from ..errors import OperatorError
-from .syntax import parse_source
 
 
 def task_files(paths: Iterable[Path]) -> dict[Path, Path]:
@@ -88,7 +87,7 @@ def _imported_modules(file: Path, *, nested: bool = True) -> set[str]:
         nested: Whether to include imports within functions, `if` and `try`.
     """
     try:
-        tree = parse_source(file.read_bytes(), file.name)
+        tree = ast.parse(file.read_bytes(), file.name)
     except (SyntaxError, ValueError) as error:
         raise OperatorError(f"{file} is not valid Python: {error}") from None
 

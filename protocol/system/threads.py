@@ -7,10 +7,6 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from threading import local
-from typing import TypeVar
-
-Piece = TypeVar("Piece")
-Output = TypeVar("Output")
 
 
 def processors() -> int:
@@ -20,7 +16,7 @@ def processors() -> int:
     return os.cpu_count() or 1
 
 
-def in_order(
+def in_order[Piece, Output](
     make: Callable[[], Callable[[Piece], Output]], pieces: Iterable[Piece], *, threads: int = 0
 ) -> Generator[Output]:
     """Process pieces in several threads, and yield the results in the order of the pieces.

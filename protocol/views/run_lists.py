@@ -6,7 +6,7 @@ import base64
 import binascii
 import json
 import re
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
@@ -21,7 +21,6 @@ BEST = "best."  # before the name of a metric: its best value
 
 State = Literal["", "running", "paused", "interrupted", "finished", "failed", "stopped", "going", "over"]
 NO_CURSOR = "the cursor is not one of this list: open its first page"
-SortKey = TypeVar("SortKey", str, float)
 SORT = re.compile(r"-?(created|name|task|state|(metric|best)\..{1,64})")
 
 
@@ -83,12 +82,12 @@ def cursor(key: str | float, run: str) -> str:
     return base64.urlsafe_b64encode(position).decode().rstrip("=")
 
 
-def decode_cursor(cursor: str, kind: type[SortKey]) -> tuple[SortKey, str]:
+def decode_cursor[SortKey: (str, float)](cursor: str, kind: type[SortKey]) -> tuple[SortKey, str]:
     """Decode a cursor into its sort key, of the type `kind`, and its run's id. Raise BadRequest if it is invalid."""
     padded = cursor + "=" * (-len(cursor) % 4)
     try:
         key, run = json.loads(base64.urlsafe_b64decode(padded), parse_int=float)
-    except (ValueError, TypeError, binascii.Error, RecursionError):
+    except ValueError, TypeError, binascii.Error, RecursionError:
         raise BadRequest(NO_CURSOR) from None
     if not isinstance(key, kind) or not isinstance(run, str) or not f"{key}{run}".isprintable():
         raise BadRequest(NO_CURSOR)

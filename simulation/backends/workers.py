@@ -85,7 +85,7 @@ class WorkerTrainer:
             self._vectorized = Vectorized(self._federation, self._recipe, self._layout, common=self._common)
         try:
             return self._vectorized.part(work)
-        except (MurmurError, Unsuited):
+        except MurmurError, Unsuited:
             raise
         except Exception as error:  # if the task itself fails, sequential training reports that with the client's name
             raise Unsuited(f"{type(error).__name__}: {error}") from None

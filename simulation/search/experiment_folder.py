@@ -60,7 +60,7 @@ def read_record(folder: Path) -> ExperimentRecord:
     """Return a folder's record, or raise OperatorError if it is missing or damaged."""
     try:
         return ExperimentRecord.model_validate_json((folder / FILE).read_bytes())
-    except (FileNotFoundError, ValidationError):
+    except FileNotFoundError, ValidationError:
         raise OperatorError(
             f"{folder} has results, but no readable {FILE} that says of which settings: use another folder"
         ) from None

@@ -6,7 +6,7 @@ import json
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from .sweep import SweepResult, Value
 
@@ -25,16 +25,13 @@ class Point(Protocol):
         ...
 
 
-P = TypeVar("P", bound=Point)
-
-
-class Runner(Protocol[P]):
+class Runner[P: Point](Protocol):
     """Simulates points, and yields each one with its result as soon as it ends."""
 
     def __call__(self, points: Sequence[P], /) -> Generator[tuple[P, SweepResult]]: ...
 
 
-def run_points(points: Sequence[P], folder: Path | None, runner: Runner[P]) -> list[SweepResult]:
+def run_points[P: Point](points: Sequence[P], folder: Path | None, runner: Runner[P]) -> list[SweepResult]:
     """Return the result of each point, in their order, and simulate only those that have none in the folder yet.
 
     Failures are not kept, so the next call repeats them. Without a folder, all points are simulated.

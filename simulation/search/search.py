@@ -301,7 +301,7 @@ def _run_trial(
         running_trial.set_attribute("version", running_trial.final_version)  # the version that `value` belongs to
     except Pruned as pruned:
         reason = str(pruned)
-    except (Unavailable, NotAuthenticated, NotAllowed):
+    except Unavailable, NotAuthenticated, NotAllowed:
         raise  # not the trial's fault: it resumes when the coordinator is back
     except MurmurError as error:
         # Reported as pruned, because the sampler ignores failed trials and would try similar values again.

@@ -133,7 +133,7 @@ def as_numeric(node: Node, variable: Variable, argument: Node) -> Variable:
     codes = sorted(column.categories, key=lambda code: code != variable.reference)
     readings = {"positions, as in R": [str(position) for position in range(1, len(codes) + 1)]}
     for reading, texts in (("codes", codes), ("labels", [column.labels.get(code, code) for code in codes])):
-        is_new = not any(all(map(is_same_value, texts, known)) for known in readings.values())
+        is_new = not any(all(map(is_same_value, texts, known, strict=False)) for known in readings.values())
         if is_new and all(map(_is_number, texts)):
             readings[reading] = texts
 

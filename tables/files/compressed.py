@@ -25,5 +25,5 @@ def open_unpacked(path: Path) -> Generator[IO[bytes]]:
     try:
         with gzip.open(path) if is_compressed(path) else path.open("rb") as file:
             yield cast(IO[bytes], file)
-    except (gzip.BadGzipFile, EOFError, zlib.error):
+    except gzip.BadGzipFile, EOFError, zlib.error:
         raise OperatorError(f"{path.name} is damaged or incomplete: copy it again") from None

@@ -183,7 +183,7 @@ def read_dataset_file(
         site_classes = mapped_classes if label_map else _class_names_by_label(dataset["labels"])
         channel_names = dataset.get("channel_names") or dataset["modality"]
         site_channels = [channel_names[str(number)].casefold() for number in range(len(channel_names))]
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         example = example_of_dataset_file(classes, channels)
         raise OperatorError(f"the site's folder needs a dataset.json such as {example}").without_data() from None
 

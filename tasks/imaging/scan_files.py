@@ -32,7 +32,7 @@ def reading(remedy: str) -> Generator[None]:
     try:
         with warnings.catch_warnings(action="ignore"):
             yield
-    except (Unusable, OperatorError, MemoryError):
+    except Unusable, OperatorError, MemoryError:
         raise
     except UnusableFile as error:
         raise Unusable(*error.args) from None

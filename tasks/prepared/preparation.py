@@ -104,7 +104,7 @@ class Preparation:
 def _size_and_time(file: Path) -> str:
     try:
         status = os.stat(file)
-    except (OSError, ValueError):  # reading it will say what is wrong
+    except OSError, ValueError:  # reading it will say what is wrong
         return ""
     return f"{status.st_size}@{status.st_mtime_ns}"
 

@@ -64,7 +64,7 @@ def _read_lines(content: bytes, file_name: str) -> JsonRows:
         if line.strip():
             try:
                 rows[number] = {**_parse_json(line, f"line {number} of {file_name}")}
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 raise OperatorError(f"line {number} of {file_name} is not a JSON object in UTF-8") from None
     return JsonRows(rows, notes=[])
 

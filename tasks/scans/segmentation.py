@@ -46,7 +46,7 @@ class Windows(nn.Module):
         """Return the logits of images. For images with their masks, return only the (B, S, K) `Sums`."""
         if isinstance(inputs, Tensor):
             return self._logits(inputs)
-        return torch.stack([*map(self._sums_of_scan, inputs["image"], inputs["mask"])])
+        return torch.stack([*map(self._sums_of_scan, inputs["image"], inputs["mask"], strict=False)])
 
     def _sums_of_scan(self, image_CXYZ: Tensor, mask_XYZ: Tensor) -> Tensor:
         planes = zip(logits_by_plane(self.network, image_CXYZ, self.patch), mask_XYZ, strict=True)

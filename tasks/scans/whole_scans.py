@@ -25,7 +25,7 @@ def logits_by_plane(network: nn.Module, image_CXYZ: Tensor, patch: Sequence[int]
     """
     inside = [_centered(length, side) for length, side in zip(image_CXYZ.shape[1:], patch, strict=True)]
     image_CXYZ = _padded(image_CXYZ, patch)
-    x_starts, y_starts, z_starts = map(_window_starts, image_CXYZ.shape[1:], patch)
+    x_starts, y_starts, z_starts = map(_window_starts, image_CXYZ.shape[1:], patch, strict=False)
     depth, height, width = patch
     weights_XYZ: Tensor = library("monai.data.utils").compute_importance_map(
         patch, "gaussian", device=image_CXYZ.device

@@ -35,12 +35,6 @@ def test_whole_numbers_stay_whole_and_booleans_stay_booleans() -> None:
     assert build("SGD", parameters(), 0.1, {"momentum": 0.9, "nesterov": True}).defaults["nesterov"] is True
 
 
-def test_muon_names_the_version_of_torch_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("murmur.protocol.system.torch_version.version", lambda _: "2.8.0+cpu")
-    with pytest.raises(OperatorError, match=r"Muon needs PyTorch 2\.9 or newer, but 2\.8\.0\+cpu is installed"):
-        build("Muon", parameters(), 0.1, {})
-
-
 @pytest.mark.parametrize(
     ("name", "options", "said"),
     [

@@ -45,7 +45,7 @@ def serve(handle: Handle, *, certificate: Path | None = None) -> Iterator[str]:
                     self.send_header("Content-Length", str(len(response.content)))
                 self.end_headers()
                 self.wfile.write(response.content)
-            except (ConnectionError, httpx.TransportError):
+            except ConnectionError, httpx.TransportError:
                 self.close_connection = True
 
         do_GET = do_POST = do_PATCH = _any

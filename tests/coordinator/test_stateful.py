@@ -190,7 +190,7 @@ class Coordinator(RuleBasedStateMachine):
         try:
             self.world.conversation.complete(name, a.id, message)
             self.model.accepted(a.id, a.fence, digest, value, weight)
-        except (TooLate, NotFound, Conflict, BadUpdate):  # BadUpdate: the upload is incomplete
+        except TooLate, NotFound, Conflict, BadUpdate:  # BadUpdate: the upload is incomplete
             self.model.refused(a.id, digest)
 
     @rule(name=CLIENTS, value=VALUES, weight=st.integers(1, 9))

@@ -111,7 +111,7 @@ class Door:
                 return
             opened, inside = await asyncio.open_connection(*self.target)
             await self._pass(self.weather, reader, writer, opened, inside)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass
         finally:
             self._open.discard(task)
@@ -184,7 +184,7 @@ class Door:
                     self.seen.repeated += 1
                 finally:
                     _reset(writer)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return
 
 

@@ -27,7 +27,7 @@ class Inside(Coordinator):
         super().__init__(data, port=free_port())
         self.ahead_s = 0.0
 
-    def start(self) -> "Inside":
+    def start(self) -> Inside:
         settings = Settings(data=self.data, port=self.port, insecure_http=True)
         app = create_app(settings, wall_clock=lambda: time.time() + self.ahead_s)
         config = uvicorn.Config(app, port=self.port, log_config=None, ws="none", timeout_graceful_shutdown=2)

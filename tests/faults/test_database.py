@@ -28,7 +28,7 @@ class Visitor:
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
-    def __enter__(self) -> "Visitor":
+    def __enter__(self) -> Visitor:
         self._thread.start()
         return self
 

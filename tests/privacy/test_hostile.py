@@ -119,7 +119,7 @@ def resigned(body, forge):
     """The body with a valid signature of c01; None if it can't be signed."""
     try:
         return forge(body, {}, by="c01")
-    except (TypeError, ValueError, KeyError, AttributeError, RecursionError):
+    except TypeError, ValueError, KeyError, AttributeError, RecursionError:
         return None
 
 
@@ -145,7 +145,7 @@ def test_no_body_makes_a_client_fail_in_another_way(fleet, block):
         for body in mutants(good, rng, 250):
             try:
                 step(body)
-            except (BadRequest, PrivacyRefusal):
+            except BadRequest, PrivacyRefusal:
                 refused += 1
         assert refused > 200
         for phase in phases:

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Iterable, Mapping
 from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import numpy as np
 import torch
@@ -32,6 +33,7 @@ class LocalGrid(Grid):
         set_task_identity()
         self._app = app
         self._one_at_a_time = threading.Lock()  # a legacy server sends from threads
+        self._replies: dict[str, Message] = {}
         self.evaluated: list[np.ndarray] = []  # the arrays of the latest message that asked for an evaluation
         self.contexts = {
             number + 2: Context(
@@ -46,10 +48,16 @@ class LocalGrid(Grid):
         return self.contexts
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        raise NotImplementedError
+        ids = []
+        for message in sorted(messages, key=lambda message: message.metadata.dst_node_id):
+            message_id = uuid4().hex
+            vars(message.metadata)["_message_id"] = message_id  # as Flower's own grids do
+            (self._replies[message_id],) = self.send_and_receive([message])
+            ids.append(message_id)
+        return ids
 
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        raise NotImplementedError
+    def pull_messages(self, reply_to_message_ids: Iterable[str]) -> Iterable[Message]:
+        return [self._replies.pop(message_id) for message_id in reply_to_message_ids]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
         replies = []

@@ -80,7 +80,7 @@ def test_a_column_of_labels_is_divided_as_the_labels_are(method: str):
     assert made[method].facts(labels) == made[method].facts(LABELS)
 
 
-@pytest.mark.parametrize("none", [np.nan, None, np.datetime64("NaT")])
+@pytest.mark.parametrize("none", [np.nan, None, np.datetime64("NaT", "D")])
 @pytest.mark.parametrize("divide_by", [lambda y: dirichlet(y, 3, 0.5), lambda y: shards(y, 3), by_group])
 def test_examples_without_a_label_are_refused_and_not_left_out(divide_by: Callable[..., Partition], none: Any):
     values = {type(None): ["a", "b"], float: [0.0, 1.0]}.get(type(none), [np.datetime64("2026-01-01")] * 2)

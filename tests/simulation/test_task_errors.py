@@ -71,7 +71,7 @@ class FailsInLoader(Plain):
     ("task", "beginning", "code"),
     [
         (MissingFile, "FileNotFoundError: [Errno 2]", 'in data: `return open("no-such-table.csv")`'),
-        (WrongWidth, "RuntimeError: mat1 and mat2 shapes", "in round 1 at a"),
+        (WrongWidth, "RuntimeError: addmm: mat1 and mat2 shapes", "in round 1 at a"),
         (FloatClasses, "RuntimeError: expected", "in round 1 at a"),
         (FailsInLoader, f"ValueError: {CELL_ON_ONE_LINE} at test_task", "in __getitem__: `raise ValueError(CELL)`"),
     ],

@@ -32,7 +32,7 @@ class Site(NamedTuple):
     def job_with(self, **train: Any) -> Job:
         return replace(self.job, train=self.job.train.model_copy(update=train))
 
-    def train(self, device: str, **train: Any) -> "Outcome":
+    def train(self, device: str, **train: Any) -> Outcome:
         """Run the round in this process."""
         return outcome_of(run_job(self.load(), self.job_with(**train), session=Session(Ranks.alone(device))))
 
@@ -43,7 +43,7 @@ class Outcome(NamedTuple):
     update: torch.Tensor
     loss: float
 
-    def error(self, expected: "Outcome") -> float:
+    def error(self, expected: Outcome) -> float:
         """The larger of the relative differences in update and loss."""
         update_error = float((self.update - expected.update).norm() / expected.update.norm())
         return max(update_error, abs(self.loss / expected.loss - 1))

@@ -211,4 +211,4 @@ def test_a_large_array_is_mapped_from_any_offset(monkeypatch):
     file = stored_arrays.ArrayFile.temporary()
     arrays = [np.arange(3, dtype=np.uint8), np.zeros((0, 3), int), np.arange(3000.0).reshape(3, -1).T, np.arange(99)]
     places = [file.append(array) for array in arrays]
-    assert all(map(np.array_equal, map(file.read, places), arrays))
+    assert all(map(np.array_equal, map(file.read, places), arrays, strict=True))

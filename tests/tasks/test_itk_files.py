@@ -88,7 +88,7 @@ def test_a_folder_of_nnunet_gives_the_same_examples(tmp_path: Path, suffix: str)
 
     task = Volumes(folder=folder, test_share=0, **PLAN)
     for example, original in zip(task.examples_of("train"), expected, strict=True):
-        assert all(map(np.array_equal, example.arrays, original.arrays))
+        assert all(map(np.array_equal, example.arrays, original.arrays, strict=True))
     has_raw_file = tmp_path / "labelsTr" / "miller0.raw" in task.input_files(task.examples_of("train")[0].case)
     assert has_raw_file == (suffix == ".mhd")
 

@@ -122,7 +122,7 @@ class Live:
                 if messages:
                     yield b"".join(messages)  # one write to the socket
 
-                # Wait for a change or the next ping. In Python 3.11, wait_for can swallow the stream's cancellation.
+                # Wait for a change or the next ping.
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(max(0.0, ping_at - loop.time())):
                         await changed.wait()
@@ -133,7 +133,7 @@ class Live:
                     await self._refresh_timed(channel)
 
     @contextlib.asynccontextmanager
-    async def _join(self, page: str, subject: str, language: str) -> AsyncGenerator[Channel, None]:
+    async def _join(self, page: str, subject: str, language: str) -> AsyncGenerator[Channel]:
         """Count a viewer in the channel of its page during the block, and make sure that the follower runs.
 
         A channel is removed when its last viewer leaves, and the follower is cancelled when no channel remains.

@@ -12,7 +12,6 @@ from pydantic import ValidationError
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.offers import Offer
 from murmur.protocol.system.murmur_calls import murmur_calls
-from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.task_references import SCRIPT
 
 from ..text.language import _
@@ -44,13 +43,13 @@ def _text_of(name: str, content: bytes) -> str:
     try:
         encoding, _lines = tokenize.detect_encoding(io.BytesIO(content).readline)
         return io.TextIOWrapper(io.BytesIO(content), encoding).read()
-    except (SyntaxError, UnicodeError):
+    except SyntaxError, UnicodeError:
         raise OperatorError(_("{file} is not text in UTF-8. An offer has only code and settings.", file=name)) from None
 
 
 def _syntax_of(name: str, text: str) -> ast.Module:
     try:
-        return parse_source(text.encode())
+        return ast.parse(text.encode())
     except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
         raise OperatorError(_("{file} is not valid Python: {why}", file=name, why=error)) from None
 

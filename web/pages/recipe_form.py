@@ -315,7 +315,7 @@ def _parse_value(text: str) -> Any:
     try:
         document = toml.parse(f"value = {text}")
         toml.value(document)  # raises for dates, which recipes don't have
-    except (ValueError, RecursionError, OperatorError):
+    except ValueError, RecursionError, OperatorError:
         if "," in text and "=" not in text:
             return [word.strip() for word in text.split(",")]
         return text

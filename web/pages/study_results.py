@@ -120,7 +120,7 @@ def results(console: Console, study: str, runs: Sequence[RunView]) -> Iterator[t
             # An analysis stores its result in the file of its newest version.
             last_version = console.versions(run.id, most=1)[0]
             result = read_result_file(console.version_file(last_version.sha256))
-        except (MurmurError, LookupError):
+        except MurmurError, LookupError:
             yield run, None
         else:
             yield run, with_history(result, run, current_study, clients)

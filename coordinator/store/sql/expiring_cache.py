@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from .database import Database
 
@@ -11,10 +10,8 @@ FRESH_S = 300.0  # lifetime of an entry if this process is the only writer, and 
 SHARED_S = 5.0  # with other writing processes, the maximum delay until a revocation takes effect
 MAX_ENTRIES = 50_000
 
-T = TypeVar("T")
 
-
-class ExpiringCache(Generic[T]):
+class ExpiringCache[T]:
     """Values by key, read again after a while, and after `clear`."""
 
     def __init__(self, db: Database) -> None:

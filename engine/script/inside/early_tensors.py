@@ -58,7 +58,7 @@ class TensorVariables(NamedTuple):
         def on_line(frame: FrameType, *_: object) -> Any:
             scope = variables_of(frame)
             values = [scope.get(variable.name) for variable in self.variables]
-            if all(map(Variable.has_value, self.variables, values)):
+            if all(map(Variable.has_value, self.variables, values, strict=False)):
                 sys.settrace(None)
                 on_complete(values)
             return on_line

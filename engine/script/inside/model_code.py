@@ -29,7 +29,6 @@ from torch import nn
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.model_use import MAX_CODE_CHARS
-from murmur.protocol.system.syntax import parse_source
 
 from ...task.error_text import is_task_file
 from .frozen_base import LARGEST_SENT_BASE
@@ -72,7 +71,7 @@ def script_frames() -> Iterator[FrameType]:
 
 
 def syntax_of(frame: FrameType) -> ast.Module:
-    return parse_source("".join(linecache.getlines(frame.f_code.co_filename)).encode())
+    return ast.parse("".join(linecache.getlines(frame.f_code.co_filename)).encode())
 
 
 class _Writer:
@@ -136,7 +135,7 @@ class _Writer:
             self._imports.add(f"from {_public_module(value)} import {value.__name__}{alias}")
             return
 
-        (definition,) = parse_source(textwrap.dedent(inspect.getsource(value)).encode()).body
+        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(value)).encode()).body
         code = ast.unparse(self._rewritten(definition, vars(module), bound={value.__name__}))
         self._definitions[name] = code if name == value.__name__ else f"{code}\n{name} = {value.__name__}"
 

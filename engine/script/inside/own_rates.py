@@ -155,7 +155,7 @@ def _as_numbers(value: Any) -> Any:
 def _in_place_of(current: Any, value: Any) -> Any:
     """Return a group's new value. A tensor stays the same object, which a compiled step has captured."""
     if isinstance(current, tuple | list):
-        return type(current)(map(_in_place_of, current, value))
+        return type(current)(map(_in_place_of, current, value, strict=False))
     return current.fill_(float(value)) if isinstance(current, Tensor) else value
 
 

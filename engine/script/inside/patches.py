@@ -14,7 +14,7 @@ from murmur.protocol.errors import OperatorError
 from ...task.replacing import replacing
 
 # The releases with which the tests of this release have run.
-TESTED = {"torch": "2.13", "lightning": "2.6", "transformers": "5.27", "scikit-learn": "1.9"}
+TESTED = {"torch": "2.15", "lightning": "2.6", "transformers": "5.27", "scikit-learn": "1.10"}
 _BATCH_NORM = "torch.nn.modules.batchnorm._BatchNorm"
 
 
@@ -85,7 +85,7 @@ class Patch(Enum):
         try:
             owner = resolve_name(target.owner) if owner is None else owner
             getattr(owner, target.name)
-        except (AttributeError, ImportError):
+        except AttributeError, ImportError:
             raise OperatorError(has_changed(target.library, f"{target.owner}.{target.name}")).without_data() from None
         return replacing(owner, target.name, replacement)
 

@@ -10,7 +10,7 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -63,8 +63,7 @@ from .training_data import (
     parts_of,
 )
 
-T = TypeVar("T")
-Running = Generator[None, None, T]
+type Running[T] = Generator[None, None, T]
 Turn = tuple[dict[str, Any], int]  # a job as JSON, and its seed for this process
 Tensors = dict[str, Tensor]
 

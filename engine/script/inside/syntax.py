@@ -9,8 +9,6 @@ from functools import cache
 from pathlib import Path
 from types import FrameType
 
-from murmur.protocol.system.syntax import parse_source
-
 
 def tree_of(frame: FrameType) -> ast.Module:
     return _parse(frame.f_code.co_filename)
@@ -81,6 +79,6 @@ def name_of(node: ast.AST) -> str:
 @cache
 def _parse(file: str) -> ast.Module:
     try:
-        return parse_source(Path(file).read_bytes())
-    except (OSError, SyntaxError):  # it was changed or deleted after the start
+        return ast.parse(Path(file).read_bytes())
+    except OSError, SyntaxError:  # it was changed or deleted after the start
         return ast.Module(body=[], type_ignores=[])

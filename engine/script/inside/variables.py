@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import ctypes
 import re
-import sys
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from copy import deepcopy
@@ -107,8 +105,6 @@ class Variables:
             owner, _, name = full_name.rpartition(".")
             if owner in namespaces:
                 namespaces[owner][name] = value
-        if self._frame is not None and sys.version_info < (3, 13):  # `f_locals` is a copy until then
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), ctypes.c_int(0))
 
     def _namespaces(self) -> dict[str, Any]:
         if self._frame is None:

@@ -119,7 +119,7 @@ def read_claim(argument: str) -> tuple[float, float | None]:
     try:
         claim = json.loads(Path(argument).read_bytes())
         return _validate_epsilon(float(claim["epsilon"]), argument), float(claim["delta"])
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         raise OperatorError(
             f'{argument!r} is neither a number nor a JSON file such as {{"epsilon": 3.2, "delta": 1e-5}}'
         ) from None

@@ -134,7 +134,7 @@ def check_coordinator(settings: Settings) -> Iterator[CheckResult]:
 
     try:
         access = json.loads((settings.data / "operator.json").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # without this file, the coordinator's address is unknown
     # A reverse proxy with its own certificate is checked against the system's CAs.
     ca = "" if settings.proxy_certificate else access.get("ca", "")

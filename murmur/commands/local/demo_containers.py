@@ -48,7 +48,7 @@ def connect(host: str) -> Client:
             with Client(access) as probe:
                 probe.clients()
             return Client(access)
-        except (FileNotFoundError, MurmurError):
+        except FileNotFoundError, MurmurError:
             if time.monotonic() > deadline:
                 raise
             time.sleep(POLL_INTERVAL_S)

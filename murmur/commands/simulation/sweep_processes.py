@@ -10,7 +10,7 @@ from subprocess import Popen
 
 from murmur.protocol.system.children import Children
 from murmur.protocol.system.memory import peak_bytes_of, read_proc_bytes
-from murmur.simulation.search.points import P, parse_output
+from murmur.simulation.search.points import Point, parse_output
 from murmur.simulation.search.sweep import SweepResult
 
 ASSUMED_PEAK_BYTES = 1 << 30  # memory of a simulation, until one has been measured
@@ -18,7 +18,7 @@ MEMORY_MARGIN = 1.2  # another simulation starts only if this multiple of the la
 POLL_INTERVAL_S = 0.2
 
 
-def run_in_processes(
+def run_in_processes[P: Point](
     points: Sequence[P],
     *,
     command_of: Callable[[P], Sequence[str]],

@@ -66,7 +66,7 @@ def living(pid: int) -> bool:
     """Reads the state, because a zombie process still accepts signal 0."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 
@@ -350,7 +350,7 @@ def descendants(pid: int) -> list[int]:
         if entry.name.isdecimal():
             try:
                 parents[int(entry.name)] = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 continue
     found = [pid]
     for each in found:

@@ -61,7 +61,7 @@ def attack(http: TestClient, tokens: list[dict[str, str]], cases: int, *, derand
                     answer = http.request(
                         given["method"], given["url"], headers={**headers, "Murmur-Protocol": "1", **token}, **known
                     )
-                except (httpx.InvalidURL, UnicodeEncodeError):
+                except httpx.InvalidURL, UnicodeEncodeError:
                     return  # not possible for HTTP clients
                 counts["sent"] += 1
                 counts[role] += answer.is_success

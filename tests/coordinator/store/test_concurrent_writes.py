@@ -370,14 +370,14 @@ class Races:
         with self.store.db.write() as t:
             for table in reversed(ALL):
                 for key in self.now[table.name].keys() - self.before[table.name].keys():
-                    t.execute(delete(table).where(*map(eq, table.primary_key, key)))
+                    t.execute(delete(table).where(*map(eq, table.primary_key, key, strict=True)))
             for table in ALL:
                 for key, row in self.before[table.name].items():
                     now = self.now[table.name].get(key)
                     if now is None:
                         t.execute(insert(table), row)
                     elif now != row:
-                        t.execute(update(table).where(*map(eq, table.primary_key, key)), row)
+                        t.execute(update(table).where(*map(eq, table.primary_key, key, strict=True)), row)
         self.now = dict(self.before)
         self.store.heartbeats = HeartbeatStore(self.store.db)  # it caches the events that it wrote
         self.said.clear()

@@ -165,7 +165,7 @@ def test_a_mesh_counts_each_rank_once_and_its_seats_are_the_data():
 
 
 @pytest.mark.parametrize("axis", ["shard", "tensor", "pipeline"])
-@pytest.mark.parametrize("installed", ["2.8.0+cpu", "2.10.0"])
+@pytest.mark.parametrize("installed", ["2.9.0+cpu", "2.10.0"])
 def test_a_split_model_names_the_version_of_torch_that_it_needs(axis, installed, monkeypatch):
     monkeypatch.setattr("murmur.protocol.system.torch_version.version", lambda _: installed)
     plan = Parallel(**{axis: 2})

@@ -1,5 +1,6 @@
 """A script's frozen base, its modes, its loss, and the folder of its library."""
 
+import ast
 import json
 from pathlib import Path
 
@@ -11,7 +12,6 @@ from murmur.engine.script.unfreezing import may_unfreeze
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.library import library_of
 from murmur.protocol.library_files import write_library_folder
-from murmur.protocol.system.syntax import parse_source
 from murmur.protocol.tensors import read_layout
 
 from ...scripts import write
@@ -169,7 +169,7 @@ def test_a_teacher_is_sent_and_another_moving_part_is_named(tmp_path: Path):
     ],
 )
 def test_unfreezing_counts_only_if_it_may_follow_the_start_of_the_loop(source: str, expected: bool):
-    assert may_unfreeze(parse_source(f"import murmur\n{source}".encode())) == expected
+    assert may_unfreeze(ast.parse(f"import murmur\n{source}".encode())) == expected
 
 
 def test_an_adapter_predicts_as_its_site_and_names_no_path(tmp_path: Path):
