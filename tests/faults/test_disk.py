@@ -23,12 +23,11 @@ def disk(tmp_path: Path) -> Iterator[Path]:
 
 def fill(path: Path, leave: int) -> None:
     """Write a file until only this many bytes are free."""
-    with path.open("wb") as file:
-        try:
-            found = os.statvfs(path)
-            file.write(bytes(max(0, found.f_bavail * found.f_frsize - leave)))
-        except OSError:
-            print("not a byte is free")
+    found = os.statvfs(path.parent)
+    try:
+        path.write_bytes(bytes(max(0, found.f_bavail * found.f_frsize - leave)))
+    except OSError:  # the coordinator has taken some of the space meanwhile
+        print("not a byte is free")
 
 
 RESERVE, NOTHING = 8 << 20, 0  # bytes that are left free

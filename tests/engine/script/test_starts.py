@@ -34,7 +34,8 @@ note(hours=limit.total_seconds() / 3600, variables=[*os.environ], is_launched=di
     with ScriptSite(tmp_path, source + SMALL_LOOP, processes=2) as site:
         site.create()
     for note in site.notes("hours"):
-        assert (note["hours"], note["is_launched"]) == (5, True)
+        assert note["hours"] == pytest.approx(5, abs=0.01)  # gloo subtracts the time that it took to connect
+        assert note["is_launched"]
         assert set(VARIABLES) <= set(note["variables"])
 
 
