@@ -72,6 +72,7 @@ def get(tmp_path: Path) -> Iterator[Get]:
             "HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}",
             "HF_HOME": str(tmp_path / "home"),
             "HF_HUB_OFFLINE": "0",
+            "HF_HUB_ETAG_TIMEOUT": "10",  # the library's default, whatever this machine has set
             "HF_HUB_DISABLE_TELEMETRY": "1",
         }
 
