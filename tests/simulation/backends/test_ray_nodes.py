@@ -61,6 +61,7 @@ def running_node(namespace: str, address: str, folder: Path) -> Generator[subpro
     """Start a node, and kill it at the end. Killing the returned process kills all processes of the node."""
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     environment["RAY_worker_niceness"] = "0"  # with Ray's default of 15, other tests starve its workers
+    environment |= {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "invented"}  # Ray's nodes need a common token
     own_network = ["ip", "netns", "exec", namespace]
     own_processes = ["unshare", "--pid", "--mount-proc", "--fork", "--kill-child"]
     own_memory_disk = ["sh", "-c", 'mount -t tmpfs tmpfs /dev/shm && exec "$@"', "sh"]
