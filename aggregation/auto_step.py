@@ -6,21 +6,15 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import numpy as np
-
 from murmur.protocol.controls import (
     CONTROL,
     GAINS,
-    POOLED_EXAMPLES,
     controls_file,
-    is_wide,
-    read_controls_layout,
     without_controls,
 )
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipes.pace import rounded_examples
 from murmur.protocol.recipes.rounds import Strategy
-from murmur.protocol.tensors import DTYPES, Layout, map_file
+from murmur.protocol.tensors import DTYPES, Layout
 from murmur.protocol.wire import Array, to_bf16
 
 from .piece_files import PieceWriter
@@ -33,8 +27,6 @@ def auto_step(
     version: Path,
     layout: Layout,
     mean: Iterator[Piece],
-    weight: float,
-    state: Path | None,
     out_version: Path,
     out_state: Path,
     *,
@@ -44,21 +36,16 @@ def auto_step(
 ) -> None:
     """Write the next version, and the control variates that sites download with it.
 
-    `mean` has the tensors that sites send, and `weight` is the number of examples behind it. The parameters
-    move by `factor` times their mean. The control variates of `resting` tensors are zero, and are left out.
+    `mean` has the tensors that sites send. The parameters move by `factor` times their mean. The control variates
+    of `resting` tensors are zero, and are left out.
     """
     method = recipe.method
-    old_layout = read_controls_layout(method, layout, state) if state else controls_file(method, layout)
-    whole_layout = controls_file(method, layout, is_wide=is_wide(old_layout))
+    whole_layout = controls_file(method, layout)
     dtypes = {spec.name: spec.dtype for spec in whole_layout.tensors}
     zeros = {CONTROL + name for name in resting} if method.derives_controls else {*resting} - {GAINS}
-    # The number never falls, so it says nothing about a site that drops out.
-    earlier_examples = int(map_file(state, old_layout)[POOLED_EXAMPLES]) if state else 0
-    examples = max(earlier_examples, rounded_examples(int(weight)))
 
     with ExitStack() as files:
         new_state = PieceWriter(files, out_state, without_controls(whole_layout, zeros))
-        new_state.write(POOLED_EXAMPLES, 0, np.array(examples, DTYPES[dtypes[POOLED_EXAMPLES]]))
 
         def write_control(name: str, first: int, values: Array) -> None:
             if name not in zeros:

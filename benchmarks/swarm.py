@@ -24,9 +24,9 @@ from sqlalchemy import insert
 
 from murmur.coordinator.service.sign_in import hash_token
 from murmur.coordinator.store import Store, tables
-from murmur.protocol import PROTOCOL_VERSION
 from murmur.protocol.messages import INLINE_BYTES, AgentInfo
 from murmur.protocol.signatures import TAG
+from murmur.protocol.version import PROTOCOL_VERSION
 
 INFO = AgentInfo(version="benchmark", tasks=("bench",), gpus=(), cpus=8).model_dump(mode="json")
 WAIT_S = 300  # requested duration of a long poll

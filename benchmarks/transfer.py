@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 import numpy as np
 
 from murmur.clients.agent.transfers import CHUNK_BYTES, PIECE_BYTES
-from murmur.protocol import PROTOCOL_VERSION
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from .process import Coordinator
 from .raw import RawServer

@@ -9,7 +9,7 @@ import click
 import typer
 
 from murmur.cli import app
-from murmur.commands.layout import OLD_SPELLINGS, SECTIONS
+from murmur.commands.layout import SECTIONS
 
 HEAD = """# Commands
 
@@ -40,12 +40,11 @@ def page() -> str:
     root = typer.main.get_command(app)
     assert isinstance(root, click.Group)
 
-    blocks = [HEAD, "`murmur` itself has these options:\n", parameter_table(root, "")]
+    blocks = [HEAD, "`murmur` itself has these options:\n", parameter_table(root)]
     for title, names in SECTIONS[""].items():
         blocks.append(f"## {title}\n")
         for name in names.split():
             blocks += command_blocks(root.commands[name], name)
-    blocks.append(old_spellings_section())
     return "\n".join(blocks)
 
 
@@ -62,13 +61,12 @@ def command_blocks(command: click.Command, path: str) -> Iterator[str]:
     yield f"### murmur {path}\n"
     yield f"{to_markdown(summary)}\n"
     if command.params:
-        yield parameter_table(command, path)
+        yield parameter_table(command)
 
 
-def parameter_table(command: click.Command, path: str) -> str:
+def parameter_table(command: click.Command) -> str:
     """The arguments and options that `--help` shows, with their defaults and ranges."""
     context = click.Context(command, show_default=True)
-    old_spellings = OLD_SPELLINGS.get(path, ())[1:]
 
     rows = ["| Argument or option | Meaning |\n|---|---|\n"]
     for parameter in command.params:
@@ -77,23 +75,14 @@ def parameter_table(command: click.Command, path: str) -> str:
             continue
         usage, meaning = record
         if isinstance(parameter, click.Option):
-            usage = option_usage(parameter, old_spellings, context)
+            usage = option_usage(parameter, context)
         rows.append(f"| `{usage}` | {to_markdown(meaning)} |\n")
     return "".join(rows)
 
 
-def old_spellings_section() -> str:
-    lines = ["## Old spellings\n", "These still work, but `--help` doesn't show them.\n"]
-    lines += ["| Command | Old | New |", "|---|---|---|"]
-    for path, (spelling, *old_spellings) in OLD_SPELLINGS.items():
-        old = ", ".join(f"`{old_spelling}`" for old_spelling in old_spellings)
-        lines.append(f"| `murmur {path}` | {old} | `{spelling}` |")
-    return "\n".join(lines) + "\n"
-
-
-def option_usage(option: click.Option, old_spellings: tuple[str, ...], context: click.Context) -> str:
+def option_usage(option: click.Option, context: click.Context) -> str:
     """An option's names and its value, such as `--option, -o TEXT` or `--store, --no-store`."""
-    names = ", ".join(name for name in (*option.opts, *option.secondary_opts) if name not in old_spellings)
+    names = ", ".join((*option.opts, *option.secondary_opts))
     if option.is_flag:
         return names
 

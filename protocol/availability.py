@@ -1,7 +1,6 @@
 """How a site tells its coordinator why it is not working, so that runs wait for it instead of failing.
 
 An agent sends its `Availability` when it starts and whenever it changes, and repeats it while it is not empty.
-Coordinators of earlier releases lack the route.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from pydantic import Field
 
 from .messages import Assignment, Message, Ref, Text
 from .preparation import prepared_run
-from .reasons import Reason, Why, read
+from .reasons import Reason, Why, as_reason
 from .recipes.base import Name
 
 ROUTE = "/v1/availability"
@@ -27,8 +26,7 @@ _UNAPPROVED = {"waiting": Why.AWAITS_APPROVAL, "denied": Why.DENIED_AT_SITE}
 class Wait(Message):
     """Why a site is not working, as a code.
 
-    Earlier releases refuse further fields, so every code sends its one value as `detail`. The constructors below
-    write it, and `why` reads it.
+    Every code has at most one value, its `detail`. The constructors below write it, and `why` reads it.
     """
 
     code: Literal["stopped", "shut_down", "hours", "busy", "data", "file"]
@@ -50,7 +48,7 @@ class Wait(Message):
 
     @classmethod
     def unfit_data(cls, error: str) -> Wait:
-        return cls(code="data", detail=error)
+        return cls(code="data", detail=str(as_reason(error).values.get("problems", error)))
 
     @classmethod
     def missing_file(cls, error: str) -> Wait:
@@ -68,8 +66,8 @@ class Wait(Message):
                 return Why.OUTSIDE_HOURS(time=next_start)
             case "busy", queued_since:
                 return Why.QUEUED(time=queued_since) if queued_since else Why.BUSY()
-            case "data", error:
-                return Why.DATA_UNFIT(problems=read(error).values.get("problems", error))
+            case "data", problems:
+                return Why.DATA_UNFIT(problems=problems)
             case "file", error:
                 return Why.FILE_MISSING(why=error)
 
@@ -87,7 +85,7 @@ class Availability(Message):
     site: Wait | None = None
     runs: dict[Ref, Wait] = Field(default={}, max_length=MOST_RUNS)
     decisions: dict[Ref, Decision] | None = Field(default=None, max_length=MOST_RUNS)
-    unconfirmed: dict[Name, Text] = Field(default={}, max_length=MOST_KEYS, exclude_if=lambda keys: not keys)
+    unconfirmed: dict[Name, Text] = Field(default={}, max_length=MOST_KEYS)
 
     @property
     def stopped(self) -> bool:

@@ -8,7 +8,7 @@ Both know what the site has worked on. They compare that when the agent starts, 
     POST ROUTE/ID     one assignment that the coordinator has forgotten and that spent the site's own privacy
 
 A restore loses the newest entries. So both lists come in pages, newest first, and the agent stops at the first page
-that ends with an entry that both sides have. Coordinators of earlier releases lack these routes.
+that ends with an entry that both sides have.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Entry(Message):
     stage: Stage
     noisy: bool = False
     members: tuple[Name, ...] = Field(default=(), max_length=MOST_MEMBERS)
-    late: dict[Name, LateUpdate] = Field(default={}, max_length=MOST_MEMBERS, exclude_if=lambda late: not late)
+    late: dict[Name, LateUpdate] = Field(default={}, max_length=MOST_MEMBERS)
 
 
 class SiteMemory(Message):

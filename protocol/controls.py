@@ -17,7 +17,7 @@ CONTROL = "control/"
 # In the separate file. The first two have one value for each control variate.
 GAINS = CONTROL + ".gains"  # the value that a constant gradient of 1 would give the control variate
 USERS = CONTROL + ".users"  # if the server derives it: the share of the weight whose sites have trained its parameter
-POOLED_EXAMPLES = "pooled_examples"  # the examples of all sites, rounded down, for a run without a count
+_UNUSED = TensorSpec("pooled_examples", "I64", ())  # only in the files that release 0.7.0 has stored
 
 
 def controls(layout: Layout) -> tuple[TensorSpec, ...]:
@@ -57,27 +57,28 @@ def sent_layout(method: Method, version: Layout) -> Layout:
     return replace(version, tensors=model_tensors, buffers=version.buffers - derived)
 
 
-def controls_file(method: Method, model: Layout, *, is_wide: bool = False) -> Layout:
+def controls_file(method: Method, model: Layout) -> Layout:
     """Return the layout of the separate file, which sites download with each version after the first.
 
-    For a large model, `auto` has bfloat16 there. Its error of 0.2 % is the same at all sites, and fades. In a run that
-    release 0.5.0 has started, the file `is_wide`, with float32.
+    For a large model, `auto` has bfloat16 there. Its error of 0.2 % is the same at all sites, and fades.
     """
     variates = controls_for(model)
-    if method.repeats_data and not is_wide and model.float_numel >= LARGE_MODEL:
+    if method.repeats_data and model.float_numel >= LARGE_MODEL:
         variates = tuple(replace(spec, dtype="BF16") if spec.dtype == "F32" else spec for spec in variates)
-    return Layout((*variates, *_descriptions(method, model), TensorSpec(POOLED_EXAMPLES, "I64", ())))
+    return Layout((*variates, *_descriptions(method, model)))
 
 
 def read_controls_layout(method: Method, model: Layout, file: Path) -> Layout:
-    """Return the layout that a separate file must have, given its width and the control variates that it omits."""
+    """Return the layout that a separate file must have, given the control variates that it omits."""
     stored = read_layout(file)
     omitted = {spec.name for spec in controls_for(model)} - {spec.name for spec in stored.tensors}
-    return without_controls(controls_file(method, model, is_wide=is_wide(stored)), omitted)
+    layout = without_controls(controls_file(method, model), omitted)
+    return Layout((*layout.tensors, _UNUSED)) if _UNUSED in stored.tensors else layout
 
 
-def is_wide(file: Layout) -> bool:
-    return not any(spec.dtype == "BF16" for spec in file.tensors)
+def largest_controls_bytes(method: Method, model: Layout) -> int:
+    """Return the size that no separate file exceeds."""
+    return Layout((*controls_file(method, model).tensors, _UNUSED)).file_bytes
 
 
 def without_controls(file: Layout, names: Collection[str]) -> Layout:

@@ -31,7 +31,10 @@ MurmurError
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import Any, ClassVar, Self
+
+from .reasons import as_reason, from_json, to_json
 
 _MARKERS = re.compile(r"\n[ \t]*[~^][ ~^]*(?=\n|$)")  # the lines with which Python marks a part of the code above
 
@@ -74,7 +77,12 @@ class MurmurError(Exception):
         return self
 
     def problem(self) -> dict[str, Any]:
-        """Return the RFC 9457 problem document of this error."""
+        """Return the RFC 9457 problem document of this error. It keeps the codes of its reasons."""
+        codes: dict[str, Any] = {}
+        if data := as_reason(self.detail).data:
+            codes["reason_data"] = data
+        if "public" in self.facts:
+            codes["public"] = to_json(self.facts["public"])
         return {
             "type": f"urn:murmur:error:{self.code}",
             "title": self.title,
@@ -82,6 +90,7 @@ class MurmurError(Exception):
             "detail": self.detail,
             "code": self.code,
             **self.facts,
+            **codes,
         }
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -240,7 +249,7 @@ class StorageDenied(OperatorError):
     """The storage denies access until an operator acts. As with a full disk, nothing is lost, and work can wait."""
 
     code = "storage_denied"
-    status = 507  # agents of all releases repeat such a request
+    status = 507  # agents repeat such a request
     title = "The storage denies access"
 
 
@@ -271,7 +280,7 @@ def _classes_by_code(base: type[MurmurError]) -> dict[str, type[MurmurError]]:
 def from_problem(document: dict[str, Any]) -> MurmurError:
     """Rebuild the error that a problem document describes: the inverse of `MurmurError.problem`.
 
-    An unknown code, as from a later release, becomes a PeerError if its status is 4xx, and otherwise an InternalError.
+    An unknown code becomes a PeerError if its status is 4xx, and otherwise an InternalError.
     """
     status = document.get("status")
     if not isinstance(status, int):
@@ -279,15 +288,17 @@ def from_problem(document: dict[str, Any]) -> MurmurError:
     fallback_class = PeerError if 400 <= status < 500 else InternalError
     error_class = _classes_by_code(MurmurError).get(str(document.get("code")), fallback_class)
 
-    detail = document.get("detail", "")
-    if not isinstance(detail, str):  # calling str() on a `Reason` would remove its code
-        detail = str(detail)
+    detail = str(document.get("detail", ""))
+    with suppress(ValueError):
+        detail = from_json({"text": detail, "data": document.get("reason_data")})
 
     if error_class is PrivacyRefusal:
         return PrivacyRefusal(str(document.get("reason", "unknown")), detail)
 
-    standard_keys = {"type", "title", "status", "detail", "code"}
+    standard_keys = {"type", "title", "status", "detail", "code", "reason_data"}
     facts = {key: value for key, value in document.items() if key not in standard_keys}
+    if isinstance(facts.get("public"), dict):
+        facts["public"] = from_json(facts["public"])
     error = error_class.__new__(error_class)  # constructors may take other arguments than the problem document has
     MurmurError.__init__(error, detail, **facts)
     return error

@@ -11,7 +11,6 @@ FedProx has the row of FedAvg, because only its `mu` differs.
 
 SCAFFOLD and `auto` also have *variants*, of which `recipes/variants.py` chooses one when a run starts:
 
-    scaffold             the paper's two sums under masks, for older agents
     scaffold_one_sum     SCAFFOLD under masks: sites send only their updates (`scaffold_one_sum.py`)
     auto_one_sum         the same for `auto`, if it has only SGD
     correction           a script's SCAFFOLD, which is `auto` with updates per step instead of repeated data
@@ -24,8 +23,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Literal
 
-from .features import AUTO_STRATEGY, ONE_SUM
-
+# Only stored runs have the variant "scaffold", with the paper's two sums under masks. Sites refuse it.
 Variant = Literal["", "scaffold", "scaffold_one_sum", "auto_one_sum", "correction", "correction_one_sum"]
 Algorithm = Literal[  # a row's key, in assignments and jobs
     "plain", "scaffold", "fednova", "auto", "scaffold_one_sum", "auto_one_sum", "correction", "correction_one_sum"
@@ -51,7 +49,6 @@ class Method:
         repeats_data: Whether a site passes over its data several times in an epoch.
         needs_even_steps: Whether the engine's loop must use SGD, with one learning rate for a whole round.
         divides_by_steps: Whether a site sends its update per step, and the server multiplies by the sites' mean steps.
-        feature: What an agent needs for it, if older ones lack that: see `features`.
     """
 
     name: str
@@ -60,12 +57,6 @@ class Method:
     repeats_data: bool = False
     needs_even_steps: bool = False
     divides_by_steps: bool = False
-    feature: str = ""
-
-    @property
-    def title(self) -> str:
-        """Its name for an operator whose agent lacks it."""
-        return f"{self.name} of 0.6.0" if self.feature == ONE_SUM else self.name
 
     @property
     def has_controls(self) -> bool:
@@ -105,16 +96,16 @@ class Method:
 
 
 _SCAFFOLD = Method(name="scaffold", controls=Controls.IN_VERSION, needs_even_steps=True)
-_AUTO = Method(name="auto", controls=Controls.OWN_FILE, repeats_data=True, feature=AUTO_STRATEGY)
-_CORRECTION = Method(name="scaffold", controls=Controls.OWN_FILE, divides_by_steps=True, feature=ONE_SUM)
+_AUTO = Method(name="auto", controls=Controls.OWN_FILE, repeats_data=True)
+_CORRECTION = Method(name="scaffold", controls=Controls.OWN_FILE, divides_by_steps=True)
 
 METHODS: dict[Algorithm, Method] = {
     "plain": Method(name="fedavg"),
     "scaffold": _SCAFFOLD,
     "fednova": Method(name="fednova", needs_even_steps=True, divides_by_steps=True),
     "auto": _AUTO,
-    "scaffold_one_sum": replace(_SCAFFOLD, derives_controls=True, divides_by_steps=True, feature=ONE_SUM),
-    "auto_one_sum": replace(_AUTO, derives_controls=True, feature=ONE_SUM),
+    "scaffold_one_sum": replace(_SCAFFOLD, derives_controls=True, divides_by_steps=True),
+    "auto_one_sum": replace(_AUTO, derives_controls=True),
     "correction": _CORRECTION,
     "correction_one_sum": replace(_CORRECTION, derives_controls=True),
 }

@@ -10,6 +10,8 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from .reasons import Reason
+
 # Advice for values that people type, by a part of their pattern. Pydantic's message only quotes the pattern.
 PATTERNS = {
     "[a-z0-9][a-z0-9_.-]{0,63}": (
@@ -63,7 +65,11 @@ def explain(error: Mapping[str, Any]) -> str:
     for pattern_part, advice in PATTERNS.items():
         if pattern_part in pattern:
             return advice
-    return error["msg"].removeprefix("Value error, ")
+    match error.get("ctx", {}).get("error"):
+        case ValueError(args=[Reason() as reason]):
+            return reason
+        case _:
+            return error["msg"].removeprefix("Value error, ")
 
 
 def _to_mistake(location: tuple[str | int, ...], error_type: str, message: str, model: type[BaseModel]) -> Mistake:

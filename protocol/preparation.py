@@ -76,7 +76,7 @@ class ExampleCount(Section):
 
 
 class Preparation(Section):
-    """The part of an assignment in round 0 that agents read since release 0.6.0.
+    """What an assignment in round 0 says about the run's preparation.
 
     Attributes:
         values: The shared values with which the site builds the model.
@@ -89,9 +89,9 @@ class Preparation(Section):
     values: str = Field(default="", max_length=MAX_BYTES)
     may_compare: bool = False
     comparison: Comparison | None = None
-    counting: Counting | None = Field(default=None, exclude_if=lambda terms: terms is None)
-    has_model: bool = Field(default=False, exclude_if=lambda has_model: not has_model)
-    has_weights: bool = Field(default=False, exclude_if=lambda has_weights: not has_weights)
+    counting: Counting | None = None
+    has_model: bool = False
+    has_weights: bool = False
 
     @property
     def asks_for_share(self) -> bool:
@@ -106,7 +106,7 @@ class PreparationAnswer(Section):
     lacks_values: bool = False
     needs_comparison: bool = False
     share: str = Field(default="", max_length=1 << 16)
-    count: int | None = Field(default=None, ge=0, lt=1 << 64, exclude_if=lambda count: count is None)
+    count: int | None = Field(default=None, ge=0, lt=1 << 64)
 
 
 def run_of_values(run: str, number: int) -> str:

@@ -1,20 +1,17 @@
 """Reasons as data: one table of codes and English templates, for the code that gives a reason and for its translation.
 
 `Why.NO_CONTACT(s=60, state="keys")` returns a `Reason`: the English text, with its code and values. Decide by the code,
-never by the text. To reword a reason that is stored or sent, move its old template to `EARLIER`. Never rename a code.
+never by the text. You may reword a template. Never rename a code or a value, because databases store them.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from enum import Enum, unique
-from functools import cache, lru_cache
 from typing import Any, Self
 
 Value = str | int | float
-REDACTED = "…"  # what agents of earlier releases send instead of a value
 
 
 @unique
@@ -26,7 +23,7 @@ class Why(Enum):
     TOO_FEW_WITH_ALGORITHM = "{n} sites are online with the algorithm {algorithm}, {needed} are needed"
     TOO_FEW_WITH_TASK = "{n} sites are online with the task {task}, {needed} are needed"
     TOO_FEW_GROUPS = "{n} of {groups} groups have {fewest} sites online, {needed} groups are needed"
-    NO_CREATOR = "no online site creates first models; their policy forbids it, or their agents are too old"
+    NO_CREATOR = "no online site creates first models; their policy forbids it"
     DECISIONS_AWAITED = "the shared values should have all sites, and {clients} can't take part yet"
     VALUES_AWAITED = "the sites are computing the shared values, in run {run}"
     REPEATERS_OFFLINE = "only the same sites can repeat a sum that was partly unmasked; offline: {clients}"
@@ -59,14 +56,6 @@ class Why(Enum):
     NO_STATISTIC_ACCEPTED = "waiting can't help, because sites would refuse the sum: {why}"
     COHORT_ADAPTED = "only {clients} take part, because the usual sum could be subtracted from one of run {run}"
     CHECKS_AWAITED = "{clients} accepted the offered code, and will take part after checking it"
-    NEW_FIRST_MODEL = (
-        "this run starts from new random weights, with the seed {seed}, because a sum from the first model of run "
-        "{run} with other sites could reveal the update of {clients}"
-    )
-    NEW_MODEL_FOR_WEIGHTS = (
-        "this run starts from new random weights, with the seed {seed}, because a sum from the first model of run "
-        "{run} with another {setting} could reveal a site's update"
-    )
     OTHER_SEED = (
         "this run has the seed {seed}, because with that of run {run} and other sites or weights, the difference "
         "between their sums would be a site's update"
@@ -76,25 +65,16 @@ class Why(Enum):
         "the same seed and settings"
     )
     TOO_FEW_FAST = "too few sites are fast: {n} of the {needed} needed. Not finished: {clients}"
-    LATE_NEEDS_UPGRADE = "the round needs {clients}, because late updates need a newer agent at {outdated}"
     SHARES_AWAITED = "the round needs {clients}, because the others hold too few shares to unmask the sum"
     SAME_SITES_AWAITED = (
         "the round needs {clients}, because a sum without them could be subtracted from one of run {run}"
     )
     TOO_FEW_NAMED = "cohort.clients leaves {n} sites, {needed} are needed: name more, or lower cohort.min"
     # what helps if clients refuse a sum
-    USE_NEW_MODEL = "start a run with another seed and a new first model, created by one of the sites"
-    USE_OTHER_MODEL = (
-        "start from another model: the newest version of {run}, or new random weights. murmur run start draws them "
-        "for a task whose recipe has no seed; a script needs another number in torch.manual_seed"
-    )
     STOP_OTHER_RUN = "stop the run {run}, which will also train from this model"
     USE_NEW_SEED = "start the run with another seed"
     CONTINUE_FROM = "start a run from its version {version} with another seed"
-    END_STRICTNESS = (
-        "start from new random weights, or ask {clients} to turn off require_waiting, or to upgrade an agent that is "
-        "older than 0.7.0"
-    )
+    END_STRICTNESS = "start from new random weights, or ask {clients} to turn off require_waiting"
     USE_EARLIER_RESULT = "use the result of that run"
     END_WAITING = "ask {clients} to resume with require_waiting turned off, or start from new random weights"
     SKIP_MEASURING = "do without these metrics; a run that is stopped keeps its versions"
@@ -113,11 +93,10 @@ class Why(Enum):
     DATA_UNFIT = "its data doesn't fit: {problems}"
     FILE_MISSING = "a file there is missing or unreadable: {why}"
     TASK_MISSING = "it lacks the task {task}"
-    UPGRADE_NEEDED = "upgrade needed: it lacks the algorithm {algorithm}"
-    SUMS_DIFFER_BY_STEPS = (
-        "this site may take more or fewer steps than the others, so SCAFFOLD's two sums would reveal its update: "
-        "upgrade the coordinator and all agents, and start a new run"
-    )
+    UPGRADE_NEEDED = "it lacks the algorithm {algorithm}"
+    AGENT_TOO_OLD = "its agent is older than the coordinator: upgrade the agent"
+    COORDINATOR_TOO_OLD = "its agent is newer than the coordinator: upgrade the coordinator"
+    SUMS_DIFFER_BY_STEPS = "SCAFFOLD with two masked sums could reveal this site's update"
     APP_NEEDS_NOISE = (
         "its Flower app asks for differential privacy that the run lacks: start a new run from your recipe file, or "
         "clone this one with --set dp.mode=off to do without"
@@ -132,7 +111,6 @@ class Why(Enum):
     CANNOT_CONFINE = "it refuses offered code, because its sandbox does not work"
     CODE_NOT_OFFERED = "its task only runs offered code; start the run with --offer, or pin an offer's whole hash"
     OFFERS_CLOSED = "its task is not open to offered code"
-    AGENT_TOO_OLD = "upgrade needed: its agent can't check the task's code or set its options"
     ARGUMENT_CLOSED = "its staff have not opened the script's argument {name}: ask them to run `{command}`"
     CODE_OF_RUN_MISSING = "it lacks the code {code} with which this run has trained: start a new run from its model"
     CODE_NOT_KEPT = (
@@ -231,6 +209,8 @@ class Why(Enum):
     )
     NO_BETTER_TEST = "no better {name} in {patience} tests: {value} at version {n}"
     TARGET_REACHED = "{name} reached its target of {target}: {value} at version {n}"
+    RULES_CHANGED = "an upgrade has changed the rules with which it began: start it again"
+    TRAINING_RULES_CHANGED = "an upgrade has changed the rules with which it began: continue with `{command}`"
     PAUSED_BY = "paused by {by}"
     STOPPED_BY = "stopped by {by}"
     RUN_STOPPED = "the run was stopped by {by}"
@@ -294,7 +274,6 @@ class Why(Enum):
     )
     TENSORS_WOKEN = "weights have changed that were frozen, so the sites send their updates again, with all tensors"
     SCALE_OUTGROWN = "the model changed more than 16 bits can hold, so the round is repeated with more bits"
-    MASKS_OUTDATED = "the round starts again with stronger masks after an upgrade"
     SUMMED_BEFORE = "{what} was already summed with {n} sites; a sum with others could reveal it"
     WEIGHTS_DIFFER = "run {run} had another {setting}, so the difference between the sums could reveal one site"
     FEW_ROWS_DIFFER = "fewer than {n} rows have changed since run {run}, so the difference between the sums shows them"
@@ -439,110 +418,6 @@ WITHOUT_VALUES = {
     Why.ALGORITHM_DIVERGED: "the algorithm's work returned NaN or infinity",
     Why.EPSILON_EXCEEDED: "this training would exceed the epsilon that this site allows",
 }
-# Wordings of earlier releases, which databases and older agents still have.
-EARLIER = {
-    "start from another model: the newest version of {run}, or new random weights, which murmur run start draws "
-    "unless the recipe or the script fixes the seed": Why.USE_OTHER_MODEL,
-    "start from another model: the newest version of {run}, or new random weights from "
-    "another seed": Why.USE_OTHER_MODEL,
-    "stop the run, and start one from its version {version} with another seed": Why.CONTINUE_FROM,
-    "no run {run!r} has asked for this site's consent": Why.NO_CONSENT_ASKED,
-    "{n} groups left while {state}, {needed} needed": Why.GROUPS_LEFT,
-    "{n} clients left while {state}, {needed} needed": Why.CLIENTS_LEFT,
-    "the site's data does not meet the task's contract: {problems}": Why.CONTRACT_VIOLATED,
-    "not heard for {s} s while {state}": Why.NO_CONTACT,
-    "the round had enough updates before this one came": Why.LATE,
-    "its update counts; enough others signed the list of participants before it": Why.UNSIGNED,
-    "it got through a part of its work, which does not count": Why.PARTIAL_WORK,
-    "its update began from too old a version": Why.STALE_UPDATE,
-    "it left in the midst of its work": Why.LEFT,
-    "its hours ended in the midst of its work": Why.WENT_OFFLINE,
-    "it crashed in the midst of its work": Why.CRASHED,
-    "while {state}, fewer than {threshold} clients are left that hold shares of {clients}: the sum cannot be "
-    "unmasked": Why.SHARES_LEFT,
-    "no client trained on a single example": Why.NO_EXAMPLES,
-    "round {n} failed {attempts} times (cohort.attempts), at last because {why}": Why.ROUND_FAILED,
-    "the test's {name} has not got better in {patience} tests: {value} at version {n}": Why.NO_BETTER_TEST,
-    "interrupted ({what}): murmur simulate --resume {run} goes on": Why.INTERRUPTED,
-    "the disk of the coordinator's blobs is full: {what}. Free some space or move the blobs to a larger disk; "
-    "nothing is lost, and work goes on where it stopped once there is room": Why.DISK_FULL,
-    "the metric {name!r} came out as {total} over {count}": Why.METRIC_INVALID,
-    "{algorithm}.work gave {name!r} with NaN or infinity in it": Why.ALGORITHM_DIVERGED,
-    "the run trains without local differential privacy, and this site allows its data an epsilon of "
-    "{epsilon}": Why.EPSILON_LIMITED,
-    "with this training the data would have spent an epsilon of {epsilon} at delta {delta}, and this site allows "
-    "{allowed}": Why.EPSILON_EXCEEDED,
-    "this site takes part in secure rounds only, and in this one the coordinator would read "
-    "{what}": Why.SECURE_REQUIRED,
-    "{n} clients in the cohort, this site asks for {asked}": Why.COHORT_TOO_SMALL,
-    "a sum of {n} updates could be read, this site asks for {asked}": Why.SUM_TOO_SMALL,
-    "{n} clients could unmask together, this site asks for {asked}": Why.THRESHOLD_TOO_LOW,
-    "each client masks with {n} others, this site asks for {asked}": Why.DEGREE_TOO_LOW,
-    "{what} was summed over {n} clients; the difference to a sum over others would tell more than "
-    "either": Why.SUMMED_BEFORE,
-    "somebody at this site has said no to run {run}": Why.RUN_DENIED,
-    "this site was stopped by its own people; it takes part in nothing until they resume it": Why.SITE_STOPPED,
-    "this site was stopped by its users and takes part in nothing until they resume it": Why.SITE_STOPPED,
-    "Client-level: whoever sees the models learns little about what any one organization put into them, all of its "
-    "data together. That it took part is no secret.": Why.CLIENT_LEVEL,
-    "it covers the models; the cohort's metrics and who took part are shown as they are": Why.MODELS_ONLY,
-    "sampling is not counted in its favour": Why.NO_AMPLIFICATION,
-    "{n} clients are online, {needed} are needed": Why.TOO_FEW_ONLINE,
-    "{n} clients are online with the algorithm {algorithm}, {needed} are needed": Why.TOO_FEW_WITH_ALGORITHM,
-    "{n} clients are online with the task {task}, {needed} are needed": Why.TOO_FEW_WITH_TASK,
-    "{n} of {groups} groups have {fewest} clients online, {needed} groups are needed": Why.TOO_FEW_GROUPS,
-    "no online client creates first models; their policy forbids it, or their agents are too old": Why.NO_CREATOR,
-    "only the same clients can repeat a sum that was partly unmasked; offline: {clients}": Why.REPEATERS_OFFLINE,
-    "too few clients are online to unmask the sum; offline: {clients}": Why.UNMASKERS_OFFLINE,
-    "{n} clients are ready, {needed} are needed": Why.TOO_FEW_READY,
-    "waiting can't help: subtracting a sum of run {run} could reveal {clients}, and this "
-    "round can't have the same clients as that sum. Instead, {what}": Why.NO_SUM_ACCEPTED,
-    "waiting can't help: the run needs {needed} of the clients that it names, and these"
-    " are revoked or unknown: {clients}. Invite them, or start a run with other clients": Why.NAMED_CLIENTS_GONE,
-    "waiting can't help, because clients would refuse the sum: {why}": Why.NO_STATISTIC_ACCEPTED,
-    "cohort.clients leaves {n} clients, {needed} are needed: name more, or lower cohort.min": Why.TOO_FEW_NAMED,
-    "its update counts; enough other clients signed the list of participants first": Why.UNSIGNED,
-    "too few clients remained while {state}: {n} of the {needed} needed": Why.CLIENTS_LEFT,
-    "it waited for {clients}, and other clients are ready": Why.OTHERS_READY,
-    "the run was denied at {clients}, and {needed} clients are needed": Why.DENIED_BY_SITES,
-    "the sum of the remaining clients could be subtracted from one of run {run}": Why.SUM_NOT_ACCEPTED,
-    "{clients} refused the sum because of an earlier one. The coordinator could not foresee "
-    "this, as after a restore from a backup. Resume the run when exactly the clients of the "
-    "earlier sum are ready, or {what}": Why.SUM_REFUSED,
-    "{n} clients in the cohort: each could read the other's update": Why.COHORT_READABLE,
-    "{n} clients in the cohort, this site requires {asked}": Why.COHORT_TOO_SMALL,
-    "{n} clients could unmask together, this site requires {asked}": Why.THRESHOLD_TOO_LOW,
-    "each client masks with {n} others, this site requires {asked}": Why.DEGREE_TOO_LOW,
-    "each of {n} clients masks with {degree} others and {threshold} shares unmask, so a "
-    "part of the sum could be read: remove secure.degree and secure.corrupt from the recipe": Why.MASKS_TOO_WEAK,
-    "{what} was already summed with {n} clients; a sum with others could reveal it": Why.SUMMED_BEFORE,
-    "no client named {client!r}": Why.NO_CLIENT,
-    "a client named {client!r} is already enrolled": Why.CLIENT_EXISTS,
-    "there is a client named {client!r}: the audit log could not tell them apart": Why.NAME_OF_CLIENT,
-    "no client trained on any example": Why.NO_EXAMPLES,
-    "the server's step makes {name!r} infinite or NaN: lower server_lr or the clients' lr": Why.STEP_DIVERGED,
-    "{setting} divides every sum by a fixed number of clients: set cohort.size": Why.NEEDS_COHORT_SIZE,
-    "Client-level: anyone who sees the models learns little about any one organization's data as a whole. Its "
-    "participation is not secret.": Why.CLIENT_LEVEL,
-    "{why} With {n} clients, the noise in the sum is {times} times the largest update of one client, so a small "
-    "epsilon leaves a model of little use. With few organizations, protect their examples: "
-    'dp.mode = "local".': Why.FEW_CLIENTS,
-}
-_NESTED_FIELDS = ("why", "what")  # their values may be reasons themselves
-DEPTH = 4  # how deeply nested reasons are recognized in a text, which may come from anyone
-_FIELD = re.compile(r"\{(\w+)(!r)?\}")  # a field of a template: its name, and "!r" if the value is quoted
-
-# The regular expressions that the values of fields match in a reason's text.
-_VALUE_PATTERNS = {
-    "why": ".*",
-    "problems": ".*",
-    "time": ".*",
-    "error": "[a-z]+(?:_[a-z]+)+",
-    "refusal": r"\w+",
-    "n": r"[\d…]+",
-}
-_DEFAULT_VALUE_PATTERN = "[^:]+?"
-_QUOTED_VALUE_PATTERN = rf"(?<=')[^'\\]*(?=')|{REDACTED}"
 
 
 class Reason(str):
@@ -584,19 +459,36 @@ def fill(template: str, values: Mapping[str, Value]) -> str:
 
 def reason_fields(text: str) -> dict[str, Any]:
     """Return the two fields that store a reason in a row, an event or a view."""
-    return {"reason": text, "reason_data": read(text).data}
+    return {"reason": text, "reason_data": as_reason(text).data}
 
 
-def read(text: str, data: Mapping[str, Any] | None = None) -> Reason:
-    """Return a reason with its code and values.
-
-    They come from its stored `data`, or else from parsing its text, as in older rows and in messages of agents.
-    """
+def as_reason(text: str, data: Mapping[str, Any] | None = None) -> Reason:
+    """Return a text with the code and values of its stored `data`, or with those that it has as a `Reason`."""
     if data:
         with suppress(KeyError):  # a code or a template of another release
             reason = _from_data(data)
             return Reason(text, reason.code, reason.values)
-    return text if isinstance(text, Reason) else _parse(text, DEPTH)
+    return text if isinstance(text, Reason) else Reason(text)
+
+
+def to_json(text: str) -> str | dict[str, Any]:
+    """Return a reason for a message or a file. One without a code is only its text."""
+    data = as_reason(text).data
+    return {"text": str(text), "data": data} if data else str(text)
+
+
+def from_json(value: str | Mapping[str, Any]) -> Reason:
+    """Undo `to_json`, in today's wording. Raise ValueError for anything that it can't have returned."""
+    if isinstance(value, str):
+        return as_reason(value)
+    if not isinstance(value.get("text"), str):
+        raise ValueError("a reason needs a text")
+    try:
+        return _from_data(value["data"])
+    except KeyError:  # a code or a template of another release
+        return Reason(value["text"])
+    except TypeError, AttributeError:
+        raise ValueError("a reason needs a code and values") from None
 
 
 def _from_data(data: Mapping[str, Any]) -> Reason:
@@ -605,58 +497,3 @@ def _from_data(data: Mapping[str, Any]) -> Reason:
     code = Why[data["code"].upper()]
     values = {name: value if isinstance(value, Value) else _from_data(value) for name, value in stored_values.items()}
     return code(**values)
-
-
-@lru_cache(maxsize=1024)
-def _parse(text: str, nesting_left: int) -> Reason:
-    """Recover a reason's code and values from its English text, by the first wording that matches.
-
-    The reason has no code if none matches.
-    """
-    if not text or not nesting_left:  # compiling the patterns takes 0.2 s
-        return Reason(text)
-
-    for pattern, code in _wording_patterns():
-        match = pattern.fullmatch(text)
-        if not match:
-            continue
-        values = {
-            name: _parse(value, nesting_left - 1) if name in _NESTED_FIELDS else value
-            for name, value in match.groupdict().items()
-        }
-        # An older agent sends "…" for private values. Without values, the reason uses its wording in WITHOUT_VALUES.
-        redacted = code in WITHOUT_VALUES and all(value == REDACTED for value in values.values())
-        return Reason(text, code, {} if redacted else values)
-    return Reason(text)
-
-
-@cache
-def _wording_patterns() -> list[tuple[re.Pattern[str], Why]]:
-    """Return a pattern for every current and earlier wording, with its code, in the order in which to try them.
-
-    An error's code in front of a text decides first. Then the wording with the longest fixed text does.
-    """
-    code_by_template = {code.value: code for code in Why}
-    code_by_template |= {template: code for code, template in WITHOUT_VALUES.items()}
-    code_by_template |= EARLIER
-
-    def rank(template: str) -> tuple[bool, int]:
-        fixed_text = _FIELD.sub("", template)
-        return code_by_template[template] is not Why.SITE_FAILED, -len(fixed_text)
-
-    templates = sorted(code_by_template, key=rank)
-    return [(re.compile(_template_pattern(template), re.DOTALL), code_by_template[template]) for template in templates]
-
-
-def _template_pattern(template: str) -> str:
-    """Return a regular expression for the texts of a template, with a named group for each field."""
-    # Each field gives three parts: its name, its "!r" or None, and the fixed text that follows it.
-    first_text, *parts = _FIELD.split(template)
-    pattern = re.escape(first_text)
-    for name, quoted, next_text in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
-        if quoted:
-            pattern += f"'?(?P<{name}>{_QUOTED_VALUE_PATTERN})'?"
-        else:
-            pattern += f"(?P<{name}>{_VALUE_PATTERNS.get(name, _DEFAULT_VALUE_PATTERN)})"
-        pattern += re.escape(next_text)
-    return pattern

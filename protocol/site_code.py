@@ -33,8 +33,8 @@ class RanWith(Message):
 
     arguments: UsedArguments = Field(default={}, max_length=MAX_ARGUMENTS)
     has_shrunk: bool = False
-    training_data: str = Field(default="", pattern=r"^[A-Za-z0-9_.:#-]{0,210}$", exclude_if=lambda name: not name)
-    test_rows: Literal["", "left_out", "unknown"] = Field(default="", exclude_if=lambda state: not state)
+    training_data: str = Field(default="", pattern=r"^[A-Za-z0-9_.:#-]{0,210}$")
+    test_rows: Literal["", "left_out", "unknown"] = ""
 
 
 def name_of_data(first_run: str, number: int) -> str:

@@ -1,4 +1,4 @@
-"""The text of an error that a site's staff have read and chosen to send. Earlier coordinators lack the route."""
+"""The text of an error that a site's staff have read and chosen to send."""
 
 from __future__ import annotations
 

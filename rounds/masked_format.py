@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from murmur.privacy.fixed_point import weight_bound
 from murmur.privacy.scaled import fits_scaled_ring
 from murmur.privacy.terms import may_widen
-from murmur.protocol.features import LONG_BLOCK, SCALED, TOTAL_WEIGHT, WIDE_RING
 from murmur.protocol.messages import Kind
 from murmur.protocol.recipe import Recipe
 
@@ -38,30 +37,24 @@ class MaskedFormat(NamedTuple):
     Attributes:
         total_weight: The bound on the sum of the weights; 0 if only `max_weight` bounds each of them.
         wide: Whether the ring has 48 bits, because no sum of weights is known.
-        long_block: Whether the auxiliary block also sums normalization statistics and large metrics.
         shifts: The scale of each tensor if the ring has 16 bits; otherwise empty.
     """
 
     total_weight: int = 0
     wide: bool = False
-    long_block: bool = False
     shifts: tuple[int, ...] = ()
 
 
-def choose_format(
-    recipe: Recipe, kind: Kind, cohort: Sequence[str], previous: PreviousSum, features: Collection[str]
-) -> MaskedFormat:
-    """Return the format that keeps a round's sum precise and free of overflow. All its agents have `features`."""
-    long_block = LONG_BLOCK in features
+def choose_format(recipe: Recipe, kind: Kind, cohort: Sequence[str], previous: PreviousSum) -> MaskedFormat:
+    """Return the format that keeps a round's sum precise and free of overflow."""
     if kind is not Kind.TRAIN:
-        return MaskedFormat(long_block=long_block)
+        return MaskedFormat()
 
-    may_be_scaled = SCALED in features and fits_scaled_ring(len(cohort))
-    shifts = previous.shifts if may_be_scaled else ()
+    shifts = previous.shifts if fits_scaled_ring(len(cohort)) else ()
     if not previous.weight:
-        return MaskedFormat(wide=WIDE_RING in features and may_widen(recipe), long_block=long_block, shifts=shifts)
+        return MaskedFormat(wide=may_widen(recipe), shifts=shifts)
 
     total_weight = 0
-    if TOTAL_WEIGHT in features and recipe.bounds_total_weight:
+    if recipe.bounds_total_weight:
         total_weight = weight_bound(previous.weight, previous.clients, cohort, recipe.strategy.weight_cap)
-    return MaskedFormat(total_weight=total_weight, long_block=long_block, shifts=shifts)
+    return MaskedFormat(total_weight=total_weight, shifts=shifts)

@@ -1,7 +1,7 @@
 """The training settings of a single round, with the algorithm's changes and the round's learning rate.
 
-Schedules over rounds are applied here and nowhere else. Clients only see another `train.lr`, so agents of every release
-and all backends of a simulation follow them. The result is a `Train`, so it can't be stored as a run's `Recipe`.
+Schedules over rounds are applied here and nowhere else. Clients only see another `train.lr`, so agents and all backends
+of a simulation follow them. The result is a `Train`, so it can't be stored as a run's `Recipe`.
 """
 
 from __future__ import annotations

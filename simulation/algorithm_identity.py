@@ -10,7 +10,7 @@ import ast
 import inspect
 import textwrap
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import partial
@@ -55,20 +55,6 @@ def fingerprint(algorithm: Algorithm, *, with_settings: bool = False) -> str:
     """
     module = type(algorithm).__module__
     content = _ContentWithSettings(module) if with_settings else _Content(module)
-    return _hash_content(algorithm, content)
-
-
-def has_fingerprint(algorithm: Algorithm, stored: str | None) -> bool:
-    """Return whether a run has stored this algorithm's hash, under any version of Python.
-
-    Up to release 0.6.0, the hash had the text of `ast.dump`, which changed in Python 3.12 and again in 3.13.
-    """
-    module = type(algorithm).__module__
-    tree_writers = (_tree_text, partial(ast.dump, show_empty=True), ast.dump)
-    return any(_hash_content(algorithm, _Content(module, write_tree)) == stored for write_tree in tree_writers)
-
-
-def _hash_content(algorithm: Algorithm, content: _Content) -> str:
     content.add_algorithm(algorithm)
     options = sorted((name, repr(value)) for name, value in vars(algorithm).items())
     return sha256_hex(repr([*content.parts, options]).encode())
@@ -85,10 +71,9 @@ def _tree_text(tree: ast.AST) -> str:
 class _Content:
     """Collects descriptions of everything that a class depends on in its own module, as `parts`."""
 
-    def __init__(self, module: str, write_tree: Callable[[ast.AST], str] = _tree_text) -> None:
+    def __init__(self, module: str) -> None:
         self.parts: list[tuple[Any, ...]] = []
         self._module = module
-        self._write_tree = write_tree
         self._seen = set[Any]()
 
     def add_algorithm(self, algorithm: Algorithm) -> None:
@@ -147,7 +132,7 @@ class _Content:
         self._seen.add(code)
 
         tree = _syntax_tree(function)
-        description = self._write_tree(tree) if tree else repr((code.co_code, code.co_names))
+        description = _tree_text(tree) if tree else repr((code.co_code, code.co_names))
         self.parts.append((name, description))
         self._add_value(function.__defaults__ or (), f"{name}()")
         for variable, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):

@@ -7,13 +7,13 @@ import sys
 from murmur.aggregation.algorithm.base import Algorithm, has_site_code
 from murmur.aggregation.algorithm.declared import options_of
 from murmur.aggregation.algorithm.installed import digest, included_name, installed
-from murmur.aggregation.algorithm.revisions import EARLIER_REVISIONS, identity
+from murmur.aggregation.algorithm.revisions import identity
 from murmur.aggregation.strategies import fast_version
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.rounds import BUILT_IN, Strategy
 from murmur.rounds.algorithms import complete_strategy, resolve_installed
 
-from .algorithm_identity import fingerprint, has_fingerprint
+from .algorithm_identity import fingerprint
 
 # The keys of [strategy] that an algorithm replaces.
 ALGORITHM_KEYS = {"name", "options", "sha256", "measuring_rounds", "variant", "mu", "population", "population_weight"}
@@ -102,7 +102,7 @@ def algorithm_for_resume(strategy: Strategy, passed: Algorithm | None) -> Algori
 
     files = installed({})  # only the algorithms that come with Murmur: their files by name
     began_with_included = strategy.name in files and digest(files[strategy.name]) == strategy.sha256
-    if began_with_included or (strategy.name, strategy.sha256) in EARLIER_REVISIONS:
+    if began_with_included:
         _, original = load_included_algorithm(strategy)
         if passed is None or (_included_name(passed) == strategy.name and vars(passed) == vars(original)):
             return original
@@ -111,7 +111,7 @@ def algorithm_for_resume(strategy: Strategy, passed: Algorithm | None) -> Algori
         raise OperatorError(
             f"the run has a custom algorithm, {strategy.name!r}: pass the same object as algorithm= again{other_remedy}"
         )
-    elif has_fingerprint(passed, strategy.sha256):
+    elif fingerprint(passed) == strategy.sha256:
         return passed
 
     raise OperatorError(

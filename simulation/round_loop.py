@@ -82,8 +82,8 @@ class RoundLoop:
                 self._run_round(callbacks)
         except Finished as reason:  # the algorithm has ended the run
             self._end_reason = str(reason)
-        except RunEnded as reason:  # all attempts at a round have failed in the simulated world
-            self._end_reason = str(reason)
+        except RunEnded as ended:  # all attempts at a round have failed in the simulated world
+            self._end_reason = ended.reason
             self._has_failed = True
             log.warning("the run has ended early", extra={"rounds": len(self._rounds), "why": self._end_reason})
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.recipes.short_form import short_json
 
 from .central_test import CentralTest
 from .worlds.settings import World
@@ -53,7 +54,7 @@ def loaded_arguments(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def make_call(target: str, recipe: Recipe | None, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    digest = sha256(recipe.model_dump_json().encode()).hexdigest() if recipe else ""
+    digest = sha256(short_json(recipe).encode()).hexdigest() if recipe else ""
     return {"target": _absolute_target(target), "recipe": digest, **arguments}
 
 

@@ -56,8 +56,7 @@ KIND, WIDTH, WILLING = range(3)
 MIN_PEOPLE, MIN_CLIENTS = range(2)
 
 # In the sum "named", each site fills its own block. It has a row (is defined, value, low, high) for each of up to three
-# shared metrics, and then a row of sizes. A site that is not named fills in only KNOWS_PEOPLE. Agents of earlier
-# releases leave the last two sizes at 0.
+# shared metrics, and then a row of sizes. A site that is not named fills in only KNOWS_PEOPLE.
 NAMED_BLOCK = (4, 4)
 SIZES_ROW = 3
 EXAMPLES, PEOPLE, KNOWS_PEOPLE, COVERED_FINDINGS = range(4)
@@ -544,8 +543,7 @@ def _people_known(blocks: Tensor, scores: Scores) -> PeopleKnown:
     knows_people_S = blocks[:, SIZES_ROW, KNOWS_PEOPLE] > 0
     if knows_people_S.all():
         return "all"
-    # An agent of an earlier release may know its people without saying so.
-    return "some" if knows_people_S.any() or scores.people < scores.examples else "none"
+    return "some" if knows_people_S.any() else "none"
 
 
 def _site_means(pooled: Scores, mean_sums: Tensor, min_sites: int) -> dict[str, float]:

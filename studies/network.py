@@ -16,7 +16,7 @@ from murmur import Server, Tensors
 from murmur.engine.model.files import write_model
 from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
-from murmur.protocol.sections import Train
+from murmur.protocol.recipes.training import Train
 from murmur.studies.bins import count_bins, missing_bin
 from murmur.studies.risk_model import RiskModel, Rows, Shapes
 

@@ -156,11 +156,6 @@ class RiskModel(Analysis):
         """Return into how many bins a number is divided at most, if the model learns from this many people."""
         return USUAL_BINS
 
-    def bins_of_run(self, server: Server) -> int:
-        """Return `bin_count` for a run that has begun. One that an earlier release began keeps its 32 bins."""
-        slots = server.model["merged"].shape[1]
-        return min(self.bin_count(server.state["people"]), slots - 1)
-
     def findings(self, server: Server) -> dict[str, Any]:
         """Return the fields that this kind of model adds to the result."""
         return {}
@@ -281,7 +276,7 @@ class RiskModel(Analysis):
         _mark_sum_done(model)
 
         min_people = max(MIN_PEOPLE_PER_BIN, limit_of(model))
-        bins = self.bins_of_run(server)
+        bins = self.bin_count(server.state["people"])
         histograms = zip(self.columns.values(), total["cells"], strict=True)
         model["edges"] = torch.stack(
             [edges_of(column, histogram, min_people, bins) for column, histogram in histograms]

@@ -145,7 +145,7 @@ class Trees(RiskModel):
         return {
             "importance": self.shares(server.state["gain"]),
             "depth": self.depth,
-            "bins": self.bins_of_run(server),
+            "bins": self.bin_count(server.state["people"]),
             "options": {name: getattr(self, name) for name in changed_options},
         }
 

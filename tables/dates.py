@@ -10,6 +10,8 @@ from typing import NoReturn
 
 from murmur.protocol.errors import OperatorError
 
+from .remedies import as_doubt_about_notation
+
 _ORDERS = {
     "YYYY-MM-DD": "%Y-%m-%d",
     "YYYY/MM/DD": "%Y/%m/%d",
@@ -72,7 +74,8 @@ def read_dates(texts: Mapping[str, str], order: str, refuse: Callable[[str, str]
     ambiguous_cell = next((cell for cell in day_texts if len({dates[cell] for dates in readings}) > 1), None)
     if ambiguous_cell:
         choices = " or ".join(dates_by_order)
-        raise refuse(ambiguous_cell, f'{ambiguous_cell} may have the day or the month first: set date = "{choices}"')
+        problem = f'{ambiguous_cell} may have the day or the month first: set date = "{choices}"'
+        raise as_doubt_about_notation(refuse(ambiguous_cell, problem))
     return readings[0]
 
 
@@ -143,7 +146,8 @@ def _refuse_misfit(
     cell = unreadable[0] if unreadable else next(iter(day_texts))
 
     if _fits_any(day_texts[cell], _SHORT_YEAR_ORDERS.values()):
-        raise refuse(cell, f'{cell} has a year of two digits: set date = "DD/MM/YY" or another format')
+        problem = f'{cell} has a year of two digits: set date = "DD/MM/YY" or another format'
+        raise as_doubt_about_notation(refuse(cell, problem))
     if re.fullmatch(r"[1-6]\d{4}", day_texts[cell]):  # days since 1900
         raise refuse(cell, f"{cell} is a date as a spreadsheet stores it: format the column as dates there")
     raise refuse(cell, f"{cell!r} is not a date, or the column mixes several date formats")

@@ -376,7 +376,7 @@ def _has_fitting_type(column: Column, cells: Sequence[str], rows: Sequence[int])
         lenient_source = Source(missing=(*DASHES, *MISSING_CODES, *PLACEHOLDER_DATES))
         convert("", unlimited_column, cells[:200], rows[:200], lenient_source)
     except OperatorError as error:
-        return "set date" in error.detail or "set decimal" in error.detail  # only the notation is in doubt
+        return "is_about_notation" in error.facts
     return True
 
 

@@ -17,7 +17,7 @@ from murmur.protocol.system import toml
 from .columns import YES_NO, Column, Source
 from .dates import centuries_in_range, has_short_year, is_placeholder, possible_dates, read_dates
 from .grid import Written, clean
-from .remedies import SettingNeeded
+from .remedies import SettingNeeded, as_doubt_about_notation
 from .units import Conversion, find_conversion
 
 Value = float | str | None
@@ -323,13 +323,14 @@ def _read_numbers(
         _check_replacements(texts, refuse)
     if len(fitting_marks) == 2 and numbers_by_mark["."] != numbers_by_mark[","]:
         cell = next(cell for cell in texts if numbers_by_mark["."][cell] != numbers_by_mark[","][cell])
-        raise _setting_needed(
+        error = _setting_needed(
             refuse,
             cell,
             f"{cell} has a decimal mark or a thousands separator",
             in_mapping='set decimal = "," or decimal = "."',
             in_file="add a fourth decimal, as in 1.1250, or remove the thousands separators",
         )
+        raise as_doubt_about_notation(error)
     if fitting_marks:
         return {
             cell: in_study_unit(number)

@@ -6,13 +6,11 @@ import gc
 import logging
 import os
 import random
-import re
 import shutil
 import signal
 import sys
 from collections.abc import Generator, Iterator
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from types import ModuleType
 
@@ -21,7 +19,6 @@ import numpy as np
 import pytest
 from filelock import FileLock
 from jinja2 import FileSystemBytecodeCache
-from packaging.version import Version
 from sqlalchemy import Engine
 
 from . import durations, sets
@@ -64,18 +61,6 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.set_threshold(50_000, 20, 100)  # as in a coordinator
         gc.enable()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, object, object]:
-    """With an old PyTorch, skip the rest of a test once Murmur refuses a feature that needs a newer one."""
-    try:
-        return (yield)
-    except Exception as error:
-        refusal = re.search(r"needs PyTorch ([\d.]+) or newer", str(error))
-        if refusal and Version(version("torch")) < Version(refusal[1]):
-            pytest.skip(refusal[0])
-        raise
 
 
 @pytest.hookimpl(tryfirst=True)

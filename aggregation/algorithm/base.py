@@ -242,5 +242,5 @@ def overrides(algorithm: Algorithm, *names: str) -> bool:
 
 
 def has_site_code(algorithm: Algorithm) -> bool:
-    """Return whether sites need the algorithm's file. Otherwise they train as usual, also with earlier releases."""
+    """Return whether sites need the algorithm's file. Otherwise they train as usual."""
     return algorithm.measures_training_data or overrides(algorithm, "work", "sends", "use")

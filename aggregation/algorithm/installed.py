@@ -18,7 +18,7 @@ from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import OperatorError
 
-from .revisions import EARLIER_REVISIONS, REVISIONS, identity
+from .revisions import REVISIONS, identity
 
 if TYPE_CHECKING:  # imports torch
     from .base import Algorithm
@@ -81,9 +81,6 @@ def make(reference: str, options: Mapping[str, Any], *, sha256: str = "") -> Alg
         OperatorError: The identity differs, the file can't be imported or has no algorithm, or an option is invalid.
     """
     name = included_name(reference)
-    if name and (earlier_file := EARLIER_REVISIONS.get((name, sha256))):
-        return make(str(Path(__file__).with_name(earlier_file)), options)
-
     source = _read_source(reference)
     file_hash = sha256_hex(source)
     actual_identity = identity(name) if name else file_hash

@@ -1,8 +1,8 @@
 """The identity of the algorithms and analyses that are included in Murmur: a name and a revision.
 
 Raise a revision if the same data and options give another result, or if what sites send or the server stores changes,
-whichever file the change is in. Sites with another revision then stay out of a run, and unfinished runs of the old one
-can't continue, unless it is in `EARLIER_REVISIONS`. Analyses of studies start again instead. Other edits need nothing.
+whichever file the change is in. Raise the protocol version with it. Unfinished runs of the old revision can't continue,
+so let a migration mark them (`coordinator/store/earlier_rules.py`). Other edits need nothing.
 tests/algorithms/test_revisions.py compares the results.
 
 There is one exception, because an unfinished evaluation can't start again: a correction of how the server reports its
@@ -41,8 +41,7 @@ REVISIONS = {
     "study.trees": 7,
 }
 
-# Earlier releases identify an algorithm by `sha256_hex` of its file. Revision 1 keeps that value, so their stored runs,
-# agents and coordinators recognize it. Delete an entry when you raise its revision.
+# Stored runs name these algorithms by `sha256_hex` of their first files. Delete an entry when you raise its revision.
 _FILE_HASHES = {
     "decaying_rate": "73b93269e071ab792a377648f2426a2ec4e1e4e70fc4999fa8a398f71d38a732",
     "ditto": "86fb21b82a7be2a9a5b48a6ab3bc4c88c7ad7ca44e4b81de0d0f062e8a2a453a",
@@ -54,12 +53,6 @@ _FILE_HASHES = {
     "fedrep": "d4c24b3c1ec8171516822a2e6af48870380ed55a738a18e1486ac9b7570419a0",
     "fedxgb": "b31b04886c36ab90b39d21c1ae100ec29cd876d1825100c819aaf5db0d46255c",
     "server_validation": "6c0b2f1ee67b250ac1fc868340afcbc70dc2af2b1253155014f8edacd6854790",
-}
-
-# The files in this folder that finish the runs of an earlier revision, by name and identity. That is possible if the
-# revision has no code at the sites.
-EARLIER_REVISIONS = {
-    ("power_of_choice", "a22f0086f6f4ed94095299ca34717a8ebdffa9c4f6a3ef7855e23ed607387a91"): "power_of_choice_1.py",
 }
 
 

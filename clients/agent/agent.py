@@ -25,21 +25,18 @@ from typing import Any, NamedTuple
 
 from murmur.aggregation.algorithm.installed import digest, installed
 from murmur.engine.machine.fork_server import ForkServer, use_fork_server
-from murmur.protocol.algorithms import header_entry
+from murmur.protocol.algorithms import short_digest
 from murmur.protocol.errors import (
-    BadRequest,
     MurmurError,
     NotApproved,
     NotAuthenticated,
     OperatorError,
     PrivacyRefusal,
-    ProtocolMismatch,
     Replayed,
     TooLate,
     Unavailable,
 )
-from murmur.protocol.features import LATER_FEATURES
-from murmur.protocol.messages import Assignment, Poll, Progress, TrainDefaults, Work
+from murmur.protocol.messages import AnnouncedPolicy, Assignment, Poll, Progress, Work
 from murmur.protocol.system import logs
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.folders import require_writable
@@ -121,11 +118,7 @@ class Agent:
         self._link = link or Link.of_site(settings)
         # This writes each request to the site's record, and blocks most requests while the site is stopped.
         self._link.before_sending = self._site.before_sending
-        algorithm_files = installed(settings.algorithms)
-        # Polls tell the coordinator which algorithms are installed here, and which version of each.
-        self._link.algorithms = ",".join(header_entry(name, digest(file)) for name, file in algorithm_files.items())
         self._site.link = self._link
-        self._site.use_policy(settings.policy)
         self._catching_up = CatchingUp(self._site, self._link)
 
         self._machines: Roster | None = None
@@ -135,11 +128,9 @@ class Agent:
         self._create_trainer = make_trainer or self._make_trainer
         self._trainers: Mapping[str, TaskTrainer] = {}  # it is replaced when it grows, because threads loop over it
         self._add_trainers()
-        self._info = agent_info(settings)
-        self._polls_carry_mappings = bool(self.settings.studies)
-        self._polls_carry_code_hashes = True
-        self._polls_carry_arguments = True
-        self._polled_tasks: dict[str, Any] | None = None  # what the current poll says about them
+        algorithms = {name: short_digest(digest(file)) for name, file in installed(settings.algorithms).items()}
+        self._info = agent_info(settings).model_copy(update={"algorithms": algorithms})
+        self._polled_settings: dict[str, Any] | None = None  # what the current poll says about them
         port = settings.site.port
         self.page = SitePage(self._site, port) if port != "off" else None
 
@@ -157,11 +148,7 @@ class Agent:
         return self._site.settings
 
     def run(self) -> None:
-        """Start the trainers, the site's page and the background threads, then poll for work until `stop` is called.
-
-        Raises:
-            ProtocolMismatch: The coordinator needs another release.
-        """
+        """Start the trainers, the site's page and the background threads, then poll for work until `stop`."""
         facts = {"client": self.settings.name, "url": self.settings.coordinator}
         log.info("agent started", extra={**facts, "tasks": sorted(self._trainers)})
         try:
@@ -190,8 +177,7 @@ class Agent:
 
             # Polls carry the runs that the installed Flower apps would start.
             apps = app_runs(self.settings.tasks, self._stopped)
-            defaults = {task: TrainDefaults.model_validate(app.train) for task, app in apps.items() if app.train}
-            self._info = self._info.model_copy(update={"apps": apps, "defaults": defaults})
+            self._info = self._info.model_copy(update={"apps": apps})
             while not self._stopped.is_set():
                 pause_s = self._poll_once()
                 self._stopped.wait(pause_s)
@@ -306,16 +292,16 @@ class Agent:
                 own_answer.send_if_due(self._link, self._site.settings.share_totals)
 
     def _announce_edits(self) -> None:
-        """End the current poll if the site's tasks have changed since it began."""
-        polled_tasks = self._polled_tasks
-        with suppress(MurmurError):  # an earlier coordinator learns of them with the next poll
-            if polled_tasks is not None and not self._link.trouble and polled_tasks != self._describe_tasks():
+        """End the current poll if the site's tasks or policy have changed since it began."""
+        polled_settings = self._polled_settings
+        with suppress(MurmurError):  # the next poll has them in any case
+            if polled_settings is not None and not self._link.trouble and polled_settings != self._describe_settings():
                 self._link.end_poll()
 
     def _poll_once(self) -> float:
         """Poll the coordinator once, act on its response, and return the seconds to wait before the next poll.
 
-        A stopped site does not poll. Of the coordinator's errors, only ProtocolMismatch is raised and ends the agent.
+        A stopped site does not poll.
         """
         try:
             self._catching_up.compare_if_due()
@@ -323,7 +309,7 @@ class Agent:
                 return SWITCH_S
 
             busy = {key: conversation.heartbeat for key, (conversation, _) in list(self._conversations.items())}
-            # A long poll, which is retried without limit while the coordinator is unavailable.
+            # A long poll, which is retried without limit while the coordinator is unavailable or of another version.
             work = self._poll_with(busy)
             lost_ids = self._catching_up.compare_if_due()  # the poll may have needed a new token
         except NotApproved:
@@ -332,8 +318,6 @@ class Agent:
                 fingerprint = self._site.identity.fingerprint
                 log.warning("waiting for an admin to approve this client", extra={"fingerprint": fingerprint})
             return APPROVAL_S
-        except ProtocolMismatch:
-            raise
         except PrivacyRefusal:
             return SWITCH_S  # the site was stopped meanwhile
         except Unavailable:
@@ -343,22 +327,6 @@ class Agent:
             self._note_refusal(error)
             return REFUSED_S
         except MurmurError as error:
-            # An older coordinator rejects fields that it does not know, so omit them one after the other.
-            if isinstance(error, BadRequest) and self._polls_carry_arguments:
-                self._polls_carry_arguments = False
-                return MIN_POLL_PAUSE_S
-            if isinstance(error, BadRequest) and self._info.apps:
-                self._info = self._info.model_copy(update={"apps": {}})
-                return MIN_POLL_PAUSE_S
-            if isinstance(error, BadRequest) and self._polls_carry_mappings:
-                self._polls_carry_mappings = False
-                return MIN_POLL_PAUSE_S
-            if isinstance(error, BadRequest) and self._polls_carry_code_hashes:
-                self._polls_carry_code_hashes = False
-                return MIN_POLL_PAUSE_S
-            if isinstance(error, BadRequest) and self._info.defaults:
-                self._info = self._info.model_copy(update={"defaults": {}})
-                return MIN_POLL_PAUSE_S
             log.error("the coordinator refused a poll", extra={"code": error.code, "why": error.detail})
             return REFUSED_S
 
@@ -383,26 +351,29 @@ class Agent:
                 self._site.memory.refused_key = self._site.identity.fingerprint
 
     def _poll_with(self, busy: dict[str, Progress]) -> Work:
-        """Poll with the current state of the site's studies and tasks."""
+        """Poll with the current state of the site's studies and settings."""
         studies = self._site.studies.summaries()
-        mappings = self._site.studies.mappings() if self._polls_carry_mappings else {}
-        tasks = self._describe_tasks()
-        info = self._info.model_copy(update={"studies": studies, "mappings": mappings, **tasks})
+        mappings = self._site.studies.mappings()
+        settings = self._describe_settings()
+        info = self._info.model_copy(update={"studies": studies, "mappings": mappings, **settings})
 
-        self._polled_tasks = tasks
+        self._polled_settings = settings
         try:
             return self._link.poll(Poll(info=info, busy=busy), before_retry=self._catching_up.compare_if_due)
         finally:
-            self._polled_tasks = None
+            self._polled_settings = None
 
-    def _describe_tasks(self) -> dict[str, Any]:
-        """Return the fields of `AgentInfo` that an edit of a task changes, as far as the coordinator reads them."""
-        fields: dict[str, Any] = {"tasks": tuple(sorted(self.settings.tasks))}
-        if self._polls_carry_code_hashes:
-            fields["code"] = installed_codes(self.settings)
-        if self._polls_carry_arguments:
-            fields |= open_arguments(self.settings, self._site.offers) | {"features": LATER_FEATURES}
-        return fields
+    def _describe_settings(self) -> dict[str, Any]:
+        """Return the fields of `AgentInfo` that an edit of client.toml or of a task changes."""
+        settings = self.settings
+        policy = AnnouncedPolicy(
+            compare_metrics=settings.compare_metrics,
+            create_models=bool(settings.policy.create_models),
+            require_waiting=settings.policy.require_waiting,
+            totals_agreed=settings.policy.totals_agreed,
+        )
+        fields = {"tasks": tuple(sorted(settings.tasks)), "code": installed_codes(settings), "policy": policy}
+        return fields | open_arguments(settings, self._site.offers)
 
     def _start_conversation(self, assignment: Assignment) -> None:
         """Start a conversation about an assignment in a new thread, unless it already has one.

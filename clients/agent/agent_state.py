@@ -14,7 +14,7 @@ from murmur.protocol import catch_up, moves, totals_answers
 from murmur.protocol.availability import ROUTE
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.joining import route
-from murmur.protocol.messages import COMPARE, CREATE, WAITING, Progress
+from murmur.protocol.messages import Progress
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.site_code import RanWith
 
@@ -66,8 +66,6 @@ class AgentState:
         offers: The part of the record with offered code and the decisions about it.
         kept_code: The part of the record with the code and the options of the site's models.
         trained_rows: The part of the record with the rows that have trained them.
-        current_progress: The progress of the job that is training. Waiting conversations repeat it for coordinators of
-            earlier releases.
         last_trainer: The trainer of the last job, which may still hold GPU memory.
         reported_names: The names in the site's data that the coordinator has, by run.
     """
@@ -97,7 +95,6 @@ class AgentState:
         self.turns = Turns(settings.studies)
         self.reporter = Reporter(lambda: self.settings.policy, self.switch, self.record, self.turns, self.journal.keys)
         self.offer_watch = OfferWatch(self.offers, identity, lambda: self.settings, self._may_work)
-        self.current_progress = Progress(phase="waiting")
         self.last_trainer: JobRunner | None = None
         self.reported_names: dict[str, FoundNames] = {}
         self.reported_code: dict[str, str] = {}
@@ -118,7 +115,6 @@ class AgentState:
             policy = policy.model_copy(update=unchanged)
             self.settings = self.settings.model_copy(update={"policy": policy})
             self._require_of_sums(policy)
-            self._announce_policy()
 
     def _require_of_sums(self, policy: SitePolicy) -> None:
         is_strict = policy.require_waiting
@@ -136,18 +132,6 @@ class AgentState:
     def has_unreadable_settings(self) -> bool:
         return bool(self._settings_file.problem)
 
-    def _announce_policy(self) -> None:
-        """Let the next polls say what the site allows."""
-        policy = self.settings.policy
-        if self.link:
-            self.link.totals_agreed = policy.totals_agreed
-            allowed = {
-                COMPARE: self.settings.compare_metrics,
-                CREATE: policy.create_models,
-                WAITING: policy.require_waiting,
-            }
-            self.link.allows = tuple(feature for feature, is_allowed in allowed.items() if is_allowed)
-
     def before_sending(self, request: httpx.Request) -> None:
         """Record a request before it is sent, or prevent it by raising an error.
 
@@ -164,7 +148,7 @@ class AgentState:
 
 
 def still_working(shown: Progress, counted: Progress) -> Progress:
-    """Return a report that differs from the one shown, and so is progress for coordinators of every release.
+    """Return a report that differs from the one shown, and so counts as progress.
 
     `counted` is the last one with real steps. Its total alternates with the next number, which keeps the share of the
     work. Without a total, the steps only count such reports.

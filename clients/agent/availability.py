@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
 from murmur.protocol.availability import MOST_RUNS, REPEAT_S, ROUTE, Availability, Decision, OpenRuns, Wait
-from murmur.protocol.errors import ContractViolated, MurmurError, NotFound
+from murmur.protocol.errors import ContractViolated, MurmurError
 
 from ..hours import local_time_text, next_start
 from ..settings import SitePolicy
@@ -36,7 +36,6 @@ class Reporter:
     """The thread-safe sender of this site's availability.
 
     Attributes:
-        coordinator_accepts_reports: If so, it will wait for this site.
         shutting_down: Whether the agent is about to end.
         left_runs: The runs for which the site trains no more, while it finishes its last rounds before a stop.
     """
@@ -55,9 +54,8 @@ class Reporter:
         self._turns = turns
         self._keys = keys
         self._memory = Memory(record)
-        self._has_caught_up = False  # the coordinator compares memories, and this site has learned its part
+        self._has_caught_up = False  # whether this site has learned what the coordinator knows of it
         self._numbered_refusals: tuple[bool, dict[str, Decision] | None] | None = None
-        self.coordinator_accepts_reports = False
         self.shutting_down = False
         self.left_runs = frozenset[str]()
         self._data_problem_by_run: dict[str, tuple[Wait, float]] = {}  # each with the time of its last try
@@ -80,8 +78,7 @@ class Reporter:
     def waits_after(self, run: str, error: MurmurError) -> bool:
         """Return whether a job should wait after this error instead of failing. If so, report the wait from now on.
 
-        It waits if the staff can fix the cause, which is a missing file or unfit data, and the coordinator accepts
-        reports of availability.
+        It waits if the staff can fix the cause, which is a missing file or unfit data.
         """
         cause = error.kind if isinstance(error, TrainerFailed) else error.facts.get("cause")
         if isinstance(error, ContractViolated):
@@ -89,8 +86,6 @@ class Reporter:
         elif cause in _FILE_ERRORS:
             make_wait = Wait.missing_file
         else:
-            return False
-        if not self.coordinator_accepts_reports:
             return False
 
         _, detail = describe(error, share=self._policy().share_errors)
@@ -130,17 +125,16 @@ class Reporter:
             decisions = {run: newest[run] for run in relevant[-MOST_RUNS:]}
 
         unconfirmed: dict[str, str] = {}
-        if self._keys and self._has_caught_up:  # coordinators of earlier releases would refuse the report
+        if self._keys:
             unconfirmed = {key.name: key.fingerprint for key in self._keys.unconfirmed(self._policy())}
         return Availability(site=self.site_wait(), runs=run_waits, decisions=decisions, unconfirmed=unconfirmed)
 
-    def start_again(self, *, has_caught_up: bool) -> None:
-        """Report again soon, after the agent has tried to compare memories with a coordinator that may be restored."""
+    def start_again(self) -> None:
+        """Report again soon, after the agent has compared memories with a coordinator that may be restored."""
         with self._sending:
-            self._has_caught_up = has_caught_up
-            if has_caught_up:
-                self._last_report = None
-                self._retry_at = 0.0
+            self._has_caught_up = True
+            self._last_report = None
+            self._retry_at = 0.0
 
     def send(self, link: Channel) -> None:
         """Report the site's availability if it has changed or is due again.
@@ -156,9 +150,6 @@ class Reporter:
                 if now < self._retry_at or is_up_to_date:
                     return
                 self._exchange(link, report)
-            except NotFound:  # a coordinator of an earlier release, until it is upgraded
-                self.coordinator_accepts_reports = False
-                self._retry_at = now + 10 * REPEAT_S
             except MurmurError as error:  # polls meet the same error, and log it
                 log.debug("availability not reported", extra={"why": error.detail})
                 self._retry_at = now + jitter.uniform(1, 2) * ASK_S
@@ -170,7 +161,6 @@ class Reporter:
                     self._repeat_at = now + ASK_S
                 else:
                     self._repeat_at = now + REPEAT_S
-                self.coordinator_accepts_reports = True
                 self._last_report = report
 
     def _exchange(self, link: Channel, report: Availability) -> None:

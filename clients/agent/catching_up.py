@@ -19,7 +19,7 @@ from murmur.protocol.catch_up import (
     Stage,
     has_next_page,
 )
-from murmur.protocol.errors import NotFound, PeerError
+from murmur.protocol.errors import PeerError
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.system.commands import command_line
 
@@ -55,18 +55,14 @@ class CatchingUp:
             The ids of the assignments that this comparison found lost at the coordinator.
         """
         interruptions = self._link.interruptions
-        try:
-            if self._learned_at != interruptions:
-                self._learn()
-                self._learned_at = interruptions
-                self._site.reporter.start_again(has_caught_up=True)
-            if self._told_at != interruptions and not self._site.switch.stopped():
-                lost_ids = self._tell()
-                self._told_at = interruptions
-                return lost_ids
-        except NotFound:  # a coordinator of an earlier release
-            self._learned_at = self._told_at = interruptions
-            self._site.reporter.start_again(has_caught_up=False)
+        if self._learned_at != interruptions:
+            self._learn()
+            self._learned_at = interruptions
+            self._site.reporter.start_again()
+        if self._told_at != interruptions and not self._site.switch.stopped():
+            lost_ids = self._tell()
+            self._told_at = interruptions
+            return lost_ids
         return set()
 
     def _learn(self) -> None:

@@ -9,18 +9,12 @@ from pathlib import Path
 from urllib.parse import quote
 
 from murmur.protocol import catch_up
-from murmur.protocol.algorithms import ALGORITHMS_HEADER
 from murmur.protocol.catch_up import CoordinatorMemory, Forgotten, LostState, PastAssignment, SiteMemory
 from murmur.protocol.data_names import FoundNames
-from murmur.protocol.errors import BadRequest, NotFound, PeerError, Unavailable
+from murmur.protocol.errors import PeerError, Unavailable
 from murmur.protocol.evaluation.results import RunResults
-from murmur.protocol.features import FEATURES
 from murmur.protocol.messages import (
-    AGREED_HEADER,
     CLONED_HEADER,
-    INLINE_BYTES,
-    INLINE_HEADER,
-    KNOWS_HEADER,
     POLL_HEADER,
     Accepted,
     AnswerKind,
@@ -70,10 +64,6 @@ class Link(Transfers):
 
     _polls_sent = 0
     _clone_reported = False  # by the last poll's response
-    algorithms = ""  # of this site, in the format of `ALGORITHMS_HEADER`
-    allows: tuple[str, ...] = ()  # words of `KNOWS_HEADER` that depend on the site's policy
-    totals_agreed: tuple[str, ...] = ()  # from the site's policy
-    inline_bytes = 0  # `Complete` may contain updates of up to this size, as last announced by the coordinator
     # The requested duration of a poll. It is halved for the lifetime of this process if a proxy interrupts a poll.
     _wait_s = LONGEST_WAIT_S
 
@@ -90,7 +80,7 @@ class Link(Transfers):
         """Return who started a run, why, and with which sites. Without `all_keys`, only the named have keys.
 
         Raises:
-            NotFound: The run can't select this client, or the coordinator is of an earlier release.
+            NotFound: The run can't select this client.
         """
         query = "?all_keys=true" if all_keys else ""
         return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/request{query}", RunRequest, tries=1)
@@ -99,8 +89,7 @@ class Link(Transfers):
         """Return the attempt that a run is at.
 
         Raises:
-            NotFound: The run can't select this client, or the coordinator is of an earlier release. If the run was
-                deleted, it has the fact `deleted`.
+            NotFound: The run can't select this client. If it was deleted, the error has the fact `deleted`.
         """
         return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/round", OpenRound, tries=1)
 
@@ -108,19 +97,16 @@ class Link(Transfers):
         """Return the federation's results of a run.
 
         Raises:
-            NotFound: This client took no part, or the coordinator is of an earlier release.
+            NotFound: This client took no part.
         """
         return self.bearer("GET", f"/v1/runs/{quote(run, safe='')}/results", RunResults, tries=1)
 
     def totals_answers(self) -> tuple[SignedAnswer, ...]:
-        """Return the sites' answers about their totals, unverified. A coordinator of an earlier release has none."""
-        try:
-            return self.bearer("GET", TOTALS_ROUTE, SignedAnswers).answers
-        except NotFound:
-            return ()
+        """Return the sites' answers about their totals, unverified."""
+        return self.bearer("GET", TOTALS_ROUTE, SignedAnswers).answers
 
     def coordinator_memory(self, skip: int) -> CoordinatorMemory:
-        """Return a page of what the coordinator knows of this site. Raises NotFound if it is of an earlier release."""
+        """Return a page of what the coordinator knows of this site."""
         return self.bearer("GET", f"{catch_up.ROUTE}?skip={skip}", CoordinatorMemory)
 
     def past_assignment(self, assignment_id: str) -> PastAssignment:
@@ -129,16 +115,12 @@ class Link(Transfers):
 
     def tell_memory(self, memory: SiteMemory) -> Forgotten:
         """Send a page of what this site has worked on, and return which of it the coordinator has lost."""
-        try:
-            return self.bearer("POST", catch_up.ROUTE, Forgotten, body=message_json(memory))
-        except BadRequest:  # a coordinator of release 0.4.0 rejects the late updates
-            body = memory.model_dump_json(exclude={"entries": {"__all__": {"late"}}}).encode()
-            return self.bearer("POST", catch_up.ROUTE, Forgotten, body=body)
+        return self.bearer("POST", catch_up.ROUTE, Forgotten, body=message_json(memory))
 
     def return_assignment(self, past: PastAssignment) -> None:
         """Send an assignment that the coordinator has lost."""
         path = f"{catch_up.ROUTE}/{quote(past.assignment.id, safe='')}"
-        self.bearer("POST", path, Accepted, body=past.model_dump_json().encode())
+        self.bearer("POST", path, Accepted, body=message_json(past))
 
     def report_lost_state(self, lost: LostState) -> None:
         """Report that this site continues a run without its local state."""
@@ -198,17 +180,12 @@ class Link(Transfers):
         headers = {
             "Prefer": f"wait={wait_s}",  # RFC 7240; other servers ignore it
             POLL_HEADER: f"{self._instance_id}.{self._polls_sent}",
-            KNOWS_HEADER: ",".join((FEATURES, *self.allows)),  # what this agent supports and its policy allows
         }
-        if self.algorithms:
-            headers[ALGORITHMS_HEADER] = self.algorithms
-        if self.totals_agreed:
-            headers[AGREED_HEADER] = ",".join(self.totals_agreed)
 
         body = message_json(poll)
         try:
             with self.open("POST", "/v1/poll", body=body, headers=headers, read_s=wait_s + GRACE_S) as response:
-                self._read_announcements(response.headers)
+                self._warn_of_clone(response.headers)
                 return parse_answer(response, Work)
         except Unavailable as error:
             waited_s = self._monotonic() - began
@@ -220,15 +197,11 @@ class Link(Transfers):
                 self._wait_s = max(SHORTEST_WAIT_S, wait_s // 2)
             raise
 
-    def _read_announcements(self, headers: Mapping[str, str]) -> None:
-        """Note what a poll's response says about a clone of this client, and about the size of inline updates."""
+    def _warn_of_clone(self, headers: Mapping[str, str]) -> None:
         is_cloned = CLONED_HEADER in headers
         if is_cloned and not self._clone_reported:
             log.warning("another machine uses this client's identity: the coordinator refuses its agent")
         self._clone_reported = is_cloned
-
-        inline_limit = headers.get(INLINE_HEADER, "0")
-        self.inline_bytes = min(int(inline_limit), INLINE_BYTES) if inline_limit.isdigit() else 0
 
     def step(self, assignment: Assignment, after: StepKind | None) -> Step | None:
         """Return the coordinator's next step after `after` by long polling, or None if the poll times out."""
@@ -247,8 +220,7 @@ class Link(Transfers):
             assignment: The client's part of the round.
             kind: Which answer it is.
             text: The answer's body.
-            after: The last step received ("" before the first), to ask for the next one in the response. Coordinators
-                of earlier releases ignore it.
+            after: The last step received ("" before the first), to ask for the next one in the response.
 
         Returns:
             The next step, if it was asked for and follows soon; otherwise None.
@@ -266,23 +238,23 @@ class Link(Transfers):
         return self.signed(path, message_json(complete), Accepted).step
 
     def report_names(self, assignment: Assignment, found: FoundNames) -> None:
-        """Report the names in the site's data. Raises NotFound if the coordinator is of an earlier release."""
+        """Report the names in the site's data."""
         self.signed(f"{assignment_path(assignment)}/names", message_json(found), Accepted)
 
     def report_code(self, assignment: Assignment, ran: RanCode) -> None:
-        """Report the code that the trainer has run. An earlier coordinator raises NotFound."""
+        """Report the code that the trainer has run."""
         self.signed(f"{assignment_path(assignment)}/code", message_json(ran), Accepted)
 
     def report_job(self, assignment: Assignment, ran_with: RanWith) -> None:
-        """Report a script's arguments, and facts about the data. An earlier coordinator raises NotFound."""
+        """Report a script's arguments, and facts about the data."""
         self.signed(f"{assignment_path(assignment)}/job", message_json(ran_with), Accepted)
 
     def report_omitted(self, assignment: Assignment, rounded: Omitted) -> None:
-        """Report the examples that were left out or cut. An earlier coordinator raises NotFound."""
+        """Report the examples that were left out or cut."""
         self.signed(f"{assignment_path(assignment)}/omitted", message_json(rounded), Accepted)
 
     def report_task(self, assignment: Assignment, report: TaskReport) -> None:
-        """Report the task's own settings, before a first model. An earlier coordinator raises NotFound."""
+        """Report the task's own settings, before a first model."""
         self.signed(f"{assignment_path(assignment)}/settings", message_json(report), Accepted)
 
     def prepare(self, assignment: Assignment, answer: PreparationAnswer) -> None:
@@ -294,7 +266,7 @@ class Link(Transfers):
         self.signed(f"{assignment_path(assignment)}/failure", message_json(failure), Accepted, tries=tries)
 
     def send_error_text(self, assignment: Assignment, error: ErrorText) -> None:
-        """Send the text of an error, once, because a person is waiting. An earlier coordinator raises NotFound."""
+        """Send the text of an error, once, because a person is waiting."""
         self.signed(f"{assignment_path(assignment)}/error", message_json(error), Accepted, tries=1)
 
     def progress(self, assignment: Assignment, progress: Progress) -> None:

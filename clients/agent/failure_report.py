@@ -7,6 +7,7 @@ from typing import Literal
 
 from murmur.engine.task.error_text import headline, public_text, traceback_text
 from murmur.protocol.errors import MurmurError, PrivacyRefusal, without_markers
+from murmur.protocol.reasons import Reason
 
 from ..trainer.trainer import TrainerFailed
 
@@ -36,9 +37,9 @@ def describe(error: Exception, *, share: bool | Literal["place"]) -> tuple[str, 
     code = error.code if isinstance(error, MurmurError) else "client_error"
     if share is True:
         if isinstance(error, TrainerFailed):  # its traceback may end in a library
-            return code, scrub(without_markers(error.headline))
+            return code, scrub(error.headline)
         text = error.detail if isinstance(error, MurmurError) else f"{type(error).__name__}: {error}"
-        return code, scrub(without_markers(text))
+        return code, scrub(text)
     if share:
         return code, scrub(_error_location(error))
     return code, scrub(_error_type(error))
@@ -64,12 +65,19 @@ def _error_location(error: Exception) -> str:
     if isinstance(error, TrainerFailed):
         return error.public
     public = error.facts.get("public") if isinstance(error, MurmurError) else None
-    return str(public) if public else public_text(error)
+    return public or public_text(error)
 
 
 def scrub(text: str) -> str:
-    """Return the last lines of a text, shortened, without paths and control characters."""
-    lines = [_printable(line).strip() for line in text.splitlines()]
+    """Return the last lines of a text, shortened, without paths and control characters.
+
+    A reason keeps its code, and each of its texts is scrubbed.
+    """
+    if isinstance(text, Reason) and text.code:
+        values = {name: scrub(value) if isinstance(value, str) else value for name, value in text.values.items()}
+        return text.code(**values)
+
+    lines = [_printable(line).strip() for line in without_markers(text).splitlines()]
     last_lines = [line for line in lines if line][-MAX_LINES:]
     excerpt = without_paths("\n".join(last_lines))
     if len(excerpt) <= CHARACTERS:

@@ -24,7 +24,7 @@ from .preparing_sites import checked_keys
 
 # What sites compare, in this order. The other places of a test are for the tensors.
 _REPORT_FIELDS = ("kind", "has_read_data", "metrics", "optimizer", "loader", "loop", "use", "model_code")
-_NOTES = ("has_notes", *DIFFERENCES, "folder", "frozen")  # an agent before release 0.7.0 differs in the first
+_NOTES = (*DIFFERENCES, "folder", "frozen")
 _SUBJECTS = ("model", "names", *_REPORT_FIELDS, *_NOTES)
 _TENSOR_PLACES = VALUES - len(_SUBJECTS)
 
@@ -73,7 +73,7 @@ class FirstModel:
         verdict = self._test(comparison).verdict([*digests.values()], unb64(comparison.result))
         differing = [subject for subject, is_common in zip(digests, verdict, strict=True) if not is_common]
         for subject, why in DIFFERENCES.items():
-            if subject in differing and "has_notes" not in differing:
+            if subject in differing:
                 raise OperatorError(why()).without_data()
         if self._result.needs_comparison and "model" in differing:
             raise OperatorError(Why.MODELS_DIFFER(what=self._difference(differing))).without_data()
@@ -86,8 +86,6 @@ class FirstModel:
     def _keep_common_notes(self, differing: list[str | int]) -> None:
         """Take out of the model's header what only some sites have. It might describe their patients."""
         layout = read_layout(self._file)
-        if "has_notes" in differing:
-            return self._replace_header(layout.without_notes())
         if "frozen" in differing:
             self._replace_header(replace(layout, frozen=frozenset()))
         if "folder" in differing:
@@ -161,7 +159,6 @@ def _notes_of(layout: Layout) -> dict[str, bytes]:
     if folder:
         folder["files"] = {name: sha256_hex(unpack(packed)) for name, packed in folder["files"].items()}
     notes = {
-        "has_notes": True,
         **library["meaning"],
         "folder": [folder, library["problem"]],
         "frozen": sorted(layout.frozen),

@@ -8,7 +8,6 @@ from pathlib import Path
 from murmur.engine.task.job import Result
 from murmur.protocol.catch_up import LostState
 from murmur.protocol.data_names import FoundNames
-from murmur.protocol.errors import NotFound
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipes.profile import TaskReport
@@ -37,10 +36,7 @@ class JobReports:
         if not code or self._site.reported_code.get(run) == code:
             return
         require_pinned_code(self._assignment, code)
-        try:
-            self._link.report_code(self._assignment, RanCode(code=code))
-        except NotFound:
-            log.info("the coordinator is too old to record the code that ran", extra={"run": run})
+        self._link.report_code(self._assignment, RanCode(code=code))
         self._site.reported_code[run] = code
 
     def report_job(self, result: Result) -> None:
@@ -63,10 +59,7 @@ class JobReports:
         ran_with = RanWith(arguments=arguments, has_shrunk=has_shrunk, training_data=training_data)
         if ran_with == earlier:
             return
-        try:
-            self._link.report_job(assignment, ran_with)
-        except NotFound:
-            log.info("the coordinator is too old to record a run's arguments and data", extra={"run": run})
+        self._link.report_job(assignment, ran_with)
         self._site.reported_with[run] = ran_with
 
     def _report_test_rows(self, result: Result) -> None:
@@ -95,10 +88,7 @@ class JobReports:
         run = self._assignment.run
         if self._withholds_unprotected or self._site.reported_names.get(run) == found:
             return
-        try:
-            self._link.report_names(self._assignment, found)
-        except NotFound:
-            log.warning("the coordinator is too old to compare the sites' columns and classes", extra={"run": run})
+        self._link.report_names(self._assignment, found)
         self._site.reported_names[run] = found
 
     def report_omitted(self, exact: Omitted) -> None:
@@ -107,20 +97,14 @@ class JobReports:
         rounded = exact.rounded_up(self._site.settings.policy.min_people)
         if self._withholds_unprotected or self._site.reported_omitted.get(run) == rounded:
             return
-        try:
-            self._link.report_omitted(self._assignment, rounded)
-        except NotFound:
-            log.warning("the coordinator is too old to show that examples were left out or cut", extra={"run": run})
+        self._link.report_omitted(self._assignment, rounded)
         self._site.reported_omitted[run] = rounded
 
     def report_task(self, report: TaskReport) -> None:
         """Tell the coordinator the task's own settings, with which it completes the run's recipe."""
         if self._withholds_unprotected:  # even a name in the code may only be measured for certain data
             report = report.model_copy(update={"metrics": (), "loader": None, "has_read_data": False})
-        try:
-            self._link.report_task(self._assignment, report)
-        except NotFound:
-            log.info("the coordinator is too old to take the task's settings", extra={"run": self._assignment.run})
+        self._link.report_task(self._assignment, report)
 
     def report_lost_state(self, new_state: Path) -> None:
         """Tell the coordinator if the job should have started from a local state that this site has lost.

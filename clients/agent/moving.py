@@ -18,7 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from pydantic import BaseModel
 
-from murmur.protocol.errors import MurmurError, NotFound, OperatorError
+from murmur.protocol.errors import MurmurError, OperatorError
 from murmur.protocol.joining import SYSTEM
 from murmur.protocol.moves import CA_NAME, ROUTE, Announcement, AskMove, Move, key_name
 from murmur.protocol.system.files import whole_file
@@ -96,9 +96,6 @@ class Moving:
         interruptions = self._link.interruptions
         try:
             announcement, nonce = self._ask(self._link, memory.move)
-        except NotFound:  # a coordinator of an earlier release
-            self._asked_at_interruption = interruptions
-            return
         except MurmurError:  # the agent's polls report it
             return
         self._asked_at_interruption = interruptions

@@ -17,19 +17,18 @@ from typing import Self
 import httpx
 from pydantic import BaseModel
 
-from murmur.protocol import PROTOCOL_VERSION
 from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, Unavailable
-from murmur.protocol.features import FEATURES
 from murmur.protocol.joining import route
-from murmur.protocol.messages import KNOWS_HEADER, Assignment, Token
+from murmur.protocol.messages import Assignment, Token
 from murmur.protocol.signatures import NONCE_BYTES, sign
 from murmur.protocol.system.connection_failures import describe_failure
 from murmur.protocol.system.proxies import proxy_for
+from murmur.protocol.version import PROTOCOL_HEADER, PROTOCOL_VERSION
 
 from ..identity import Identity, load_identity
 from ..settings import Settings
 from .connection import Connections, make_transport
-from .responses import HEADER, parse_answer, raise_for_response
+from .responses import parse_answer, raise_for_response
 from .retries import Retries, jitter
 
 READ_S = 60.0  # long polls are answered within 25 s unless longer ones were requested
@@ -118,7 +117,11 @@ class Channel:
             base_url=url,
             transport=transport or make_transport(ca, proxy=self._proxy, proxy_ca=self._proxy_ca),
             timeout=_timeout(READ_S),
-            headers={HEADER: str(PROTOCOL_VERSION), "Accept-Encoding": "identity", "User-Agent": "murmur-agent"},
+            headers={
+                PROTOCOL_HEADER: str(PROTOCOL_VERSION),
+                "Accept-Encoding": "identity",
+                "User-Agent": "murmur-agent",
+            },
         )
         self._clients.callback(self._http.close)
 
@@ -196,7 +199,7 @@ class Channel:
 
     def _post_signed[M: BaseModel](self, path: str, body: bytes, kind: type[M]) -> M:
         """Send a POST request once, signed with this client's key and a new nonce, and parse the response."""
-        headers = {"Content-Type": "application/json", KNOWS_HEADER: FEATURES}
+        headers = {"Content-Type": "application/json"}
         request = self._http.build_request("POST", path, content=body, headers=headers)
         signature = sign(
             "POST",
@@ -280,5 +283,4 @@ def assignment_path(assignment: Assignment) -> str:
 
 
 def message_json(message: BaseModel) -> bytes:
-    """Serialize a message without its unset fields, because coordinators of earlier releases reject unknown ones."""
-    return message.model_dump_json(exclude_unset=True).encode()
+    return message.model_dump_json().encode()

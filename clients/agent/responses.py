@@ -9,7 +9,6 @@ from typing import Any
 import httpx
 from pydantic import BaseModel, ValidationError
 
-from murmur.protocol import PROTOCOL_VERSION
 from murmur.protocol.encoding import parse_json
 from murmur.protocol.errors import (
     BadRequest,
@@ -17,15 +16,14 @@ from murmur.protocol.errors import (
     MurmurError,
     NotAuthenticated,
     PeerError,
-    ProtocolMismatch,
     StorageDenied,
     TooLarge,
     Unavailable,
     from_problem,
 )
 from murmur.protocol.signatures import MAX_AGE_S
+from murmur.protocol.version import PROTOCOL_HEADER, PROTOCOL_VERSION, mismatch, parse_version
 
-HEADER = "Murmur-Protocol"
 ANSWER_BYTES = 16 << 20  # a roster with 10,000 clients has 4 MB
 SMALL_BYTES = 16 << 10  # no proxy has a lower limit, so a 413 to a smaller request has another, perhaps temporary cause
 TRY_LATER = frozenset({429, 502, 503, 504, 507})  # 507: disk full, until someone frees space
@@ -53,7 +51,7 @@ def raise_for_response(response: httpx.Response, *, now: float, is_inspected: bo
         ProtocolMismatch: The coordinator has another protocol version.
         MurmurError: Whichever error the coordinator has sent.
     """
-    version = response.headers.get(HEADER)
+    version = response.headers.get(PROTOCOL_HEADER)
     if version is None:
         status = response.status_code
         sent_bytes = int(response.request.headers.get("Content-Length", 0))
@@ -67,10 +65,7 @@ def raise_for_response(response: httpx.Response, *, now: float, is_inspected: bo
         raise Unavailable(f"an answer {status} that is not a coordinator's: {hint}", gateway=status)
 
     if version != str(PROTOCOL_VERSION):
-        raise ProtocolMismatch(
-            f"the coordinator uses protocol version {version[:20]}, this agent {PROTOCOL_VERSION}: install "
-            "the coordinator's release of murmur"
-        )
+        raise mismatch(coordinator=parse_version(version), peer=PROTOCOL_VERSION, peer_name="this agent")
     if response.is_success:
         return
 
@@ -111,7 +106,7 @@ def _error_of(response: httpx.Response) -> MurmurError:
     if isinstance(problem, dict) and "code" in problem:
         error = from_problem({**problem, "status": status})
         if status in TRY_LATER and isinstance(error, InternalError | StorageDenied):
-            return Unavailable(error.detail)  # its status tells whether to retry, even with a code of a later release
+            return Unavailable(error.detail)  # its status tells whether to retry
         return error
 
     if status in TRY_LATER:

@@ -12,7 +12,7 @@ import random
 import threading
 from collections.abc import Callable
 
-from murmur.protocol.errors import InternalError, MurmurError, Unavailable
+from murmur.protocol.errors import InternalError, MurmurError, ProtocolMismatch, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -84,6 +84,7 @@ class Retries:
 
         Raises:
             Unavailable: The attempts are used up, or `abort` was called.
+            ProtocolMismatch: The attempts are used up before either side is upgraded.
             InternalError: The coordinator answered with a 500 too many times in a row, or in the last attempt.
             MurmurError: The coordinator refused the request, which is never retried.
         """
@@ -95,7 +96,7 @@ class Retries:
             began = self._monotonic()
             try:
                 result = call()
-            except (Unavailable, InternalError) as error:
+            except (Unavailable, ProtocolMismatch, InternalError) as error:
                 consecutive_faults = consecutive_faults + 1 if isinstance(error, InternalError) else 0
                 attempts += 1
                 is_last_attempt = tries is not None and attempts >= tries

@@ -14,7 +14,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from murmur.protocol.encoding import unb64
-from murmur.protocol.errors import BadRequest, MurmurError, NotFound, OperatorError
+from murmur.protocol.errors import BadRequest, MurmurError, OperatorError
 from murmur.protocol.messages import Accepted
 from murmur.protocol.system.files import write_json
 from murmur.protocol.totals_answers import ROUTE, Answer, SignedAnswer, SignedAnswers
@@ -50,8 +50,6 @@ class OwnAnswer:
             has_nothing_to_withdraw = answer == "unanswered" and not self._memory.answer_number
             if not has_nothing_to_withdraw:
                 link.signed(ROUTE, message_json(self._sign(answer)), Accepted, tries=1)
-        except NotFound:
-            log.warning("the coordinator is too old for this site's answer about its totals")
         except MurmurError as error:  # polls meet the same error, and log it
             log.debug("the answer about totals was not sent", extra={"why": error.detail})
             self._retry_at = time.monotonic() + RETRY_S

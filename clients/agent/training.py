@@ -217,7 +217,6 @@ class Training:
         if not self._wait_for_turn(is_first):
             return None
         try:
-            self._site.current_progress = Progress(phase="waiting")
             with self._lock:
                 if self._ended.is_set():
                     return None
@@ -256,8 +255,7 @@ class Training:
                 return True
             if self._ended.wait(0 if is_behind else TURN_S):
                 return False
-            current_job = self._site.current_progress
-            self._show(Progress(phase="waiting", step=current_job.step, steps=current_job.steps))
+            self._show(Progress(phase="waiting"))
 
     def _reserve_privacy(self, examples: int) -> int:
         """Charge a training to the site's ledger and return the charge's number, or raise PrivacyRefusal."""
@@ -313,8 +311,8 @@ class Training:
         self._site.reporter.clear_wait(self.assignment.run)
         if self.assignment.secure is not None:  # exact steps would reveal the number of examples
             step, steps = coarse_progress(step, steps, time.monotonic() - self._job_began_at)
-        self._last_counted = self._site.current_progress = Progress(phase="training", step=step, steps=steps)
-        self._show(self._site.current_progress)
+        self._last_counted = Progress(phase="training", step=step, steps=steps)
+        self._show(self._last_counted)
 
     def _warn_if_it_hangs(self, place: str) -> None:
         """Name the line at which the job stands, before the coordinator may drop the site."""
@@ -327,5 +325,4 @@ class Training:
         """Keep the site in its round while the job counts no steps."""
         if time.monotonic() - self._progress_at < self.assignment.patience_s / 5:
             return
-        self._site.current_progress = still_working(self.progress, self._last_counted)
-        self._show(self._site.current_progress)
+        self._show(still_working(self.progress, self._last_counted))

@@ -255,7 +255,7 @@ def has_ended(link: Link, run: str) -> bool:
 def _open_round(link: Link, run: str) -> OpenRound | None:
     try:
         return link.open_round(run)
-    except NotFound:  # the run was deleted, or the coordinator is of an earlier release
+    except NotFound:  # the run was deleted
         return OpenRound(is_finished=True)
     except MurmurError:
         return None

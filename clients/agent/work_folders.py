@@ -34,8 +34,9 @@ from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Assignment, Kind, Progress
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.recipes.short_form import short_form
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.system.files import file_sha256, sync_file, whole_file, write_json
+from murmur.protocol.system.files import sync_file, whole_file, write_json
 
 from ..settings import Settings
 
@@ -172,7 +173,7 @@ class ResumableWork:
             result = Result.from_json({**stored["result"], "update": update})
             if stored["digest"] != self.digest:
                 raise ValueError("it belongs to other settings or another task")
-            if not self._is_intact(stored):
+            if stored["checksums"] != self._checksums():
                 raise ValueError("the update was damaged on disk")
         except FileNotFoundError:
             return None
@@ -192,11 +193,6 @@ class ResumableWork:
 
     def _checksums(self) -> dict[str, int]:
         return {path.name: _checksum(path) for path in (self.update, self.local_state) if path.exists()}
-
-    def _is_intact(self, stored: dict[str, Any]) -> bool:
-        if "checksums" in stored:
-            return stored["checksums"] == self._checksums()
-        return stored["sha256"] is None or stored["sha256"] == file_sha256(self.update)  # of release 0.5.0 or earlier
 
     @contextmanager
     def _ignoring_disk_errors(self) -> Generator[None]:
@@ -289,7 +285,7 @@ def training_digest(assignment: Assignment, settings: Settings) -> str:
     If two different trainings had the same digest, they would add the same noise, and their difference would have none.
     """
     unseen_by_task = {"id", "fence", "attempt", "secure", "max_weight", "patience_s", "late", "waits", "resting"}
-    inputs = assignment.model_dump(mode="json", exclude=unseen_by_task)
+    inputs = short_form(assignment, exclude=unseen_by_task)
     return _digest({"assignment": inputs, **_installed_task(assignment, settings)})
 
 

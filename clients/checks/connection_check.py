@@ -13,7 +13,7 @@ import httpx
 from cryptography import x509
 
 from murmur.engine.task.check_result import CheckResult, Report, green, red, yellow
-from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, NotFound, ProtocolMismatch, Unavailable
+from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, ProtocolMismatch, Unavailable
 from murmur.protocol.messages import Accepted
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.proxies import proxy_for
@@ -101,11 +101,8 @@ def _explain_failure(error: MurmurError, settings: Settings) -> CheckResult:
                 "from a backup without this key, ask for a new invitation and enroll with --new-key"
             )
             return red("coordinator", f"{url} does not accept this client: {error.detail}", todo)
-        case NotFound():
-            todo = "nothing to do: estimates leave out transfers"
-            return yellow("coordinator", f"{url} answers; its release cannot measure transfers", todo)
         case ProtocolMismatch():
-            return red("coordinator", error.detail, "install a matching release")
+            return red("coordinator", error.detail, "both need the same release of Murmur")
         case Unavailable():
             todo = "check that outgoing HTTPS is allowed, and `proxy` in client.toml"
             return red("coordinator", f"{url} cannot be reached: {error.detail}", todo)

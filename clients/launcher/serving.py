@@ -22,6 +22,7 @@ from murmur.engine.machine.launchers import LaunchedRank, read_launched_rank
 from murmur.engine.task.error_text import public_text
 from murmur.engine.task.plan_check import check_offload
 from murmur.protocol.errors import MurmurError, OperatorError
+from murmur.protocol.reasons import to_json
 from murmur.protocol.recipes.training import Parallel
 from murmur.protocol.system import logs
 from murmur.protocol.system.folders import require_readable_data
@@ -108,7 +109,7 @@ def _require_shared(folder: str) -> Path:
 
 
 def _refuse(agent: AgentPipes, error: MurmurError) -> int:
-    agent.send({"failed": {"problem": error.problem() | {"public": public_text(error)}}})
+    agent.send({"failed": {"problem": error.problem() | {"public": to_json(public_text(error))}}})
     return 1
 
 

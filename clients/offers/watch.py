@@ -37,7 +37,6 @@ log = logging.getLogger(__name__)
 
 ASK_S = 2.0  # between two requests for the list
 CLOSED_S = 60.0  # the same at a site that has closed its tasks, and may still deny code
-OLD_COORDINATOR_S = 300.0  # between two requests if the coordinator lacks the route
 
 
 class OfferWatch:
@@ -79,8 +78,6 @@ class OfferWatch:
             ask_at = 0.0 if settings.open_tasks else time.monotonic() + CLOSED_S
             try:
                 self.update(link)
-            except NotFound:
-                ask_at = time.monotonic() + OLD_COORDINATOR_S
             except (MurmurError, OSError) as error:  # polls meet the same error, and log it
                 log.debug("offers not updated", extra={"why": str(error)})
 

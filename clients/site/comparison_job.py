@@ -18,6 +18,7 @@ from pydantic import BaseModel
 
 from murmur.protocol.errors import Conflict, MurmurError, NotFound, Unavailable
 from murmur.protocol.messages import Kind
+from murmur.protocol.reason_types import CodedReason
 from murmur.protocol.system.children import start_python
 from murmur.protocol.system.files import whole_file
 from murmur.web.text.language import _
@@ -44,7 +45,7 @@ class Progress(BaseModel, frozen=True):
     """What the process has reported: its current step, which is a key of `STEPS`, and why it has failed, if it has."""
 
     step: str = "measuring"
-    error: str = ""
+    error: CodedReason = ""
 
     def write(self, folder: Path) -> None:
         with whole_file(folder / PROGRESS_FILE) as file:

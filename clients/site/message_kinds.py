@@ -226,7 +226,8 @@ def _body(request: httpx.Request) -> bytes | None:
 
 
 def _json(body: bytes) -> dict[str, Any]:
-    return json.loads(body)  # created by this agent
+    """Return the fields of a message of this agent that have a value."""
+    return {name: value for name, value in json.loads(body).items() if value is not None}
 
 
 def _sha256(body: bytes) -> str:

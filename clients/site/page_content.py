@@ -12,6 +12,7 @@ from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, N
 from murmur.protocol.flower_messages import FlowerMessages
 from murmur.protocol.messages import Assignment
 from murmur.protocol.open_metrics import PLACES, with_names
+from murmur.protocol.reasons import from_json
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views.run_request import RunRequest
 from murmur.web.text import labels
@@ -407,7 +408,7 @@ def said_of(message: SentMessage) -> str:
     content = message.said or {}
     parts = list[str]()
     if message.kind == "failure":
-        parts.append(translate_reason(content["detail"]) or content["code"])
+        parts.append(translate_reason(from_json(content["detail"])) or content["code"])
 
     if message.kind == "error":
         parts.append(content["text"])

@@ -43,4 +43,4 @@ def send_error(site: AgentState, entry: RecordedAssignment, text: str) -> None:
     try:
         site.link.send_error_text(entry.about, ErrorText(text=text))
     except NotFound:
-        raise NotFound(_("The coordinator is too old for this, or no longer has this round.")) from None
+        raise NotFound(_("The coordinator no longer has this round.")) from None

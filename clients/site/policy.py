@@ -95,7 +95,7 @@ def _check_masking(assignment: Assignment, me: str, policy: SitePolicy, evaluati
     if assignment.secure is not None:
         _check_terms(assignment.secure, me, policy)
         if policy.require_waiting and assignment.trains_model and not assignment.waits:
-            raise PrivacyRefusal("policy_waiting", "the coordinator doesn't promise to wait for this site: upgrade it")
+            raise PrivacyRefusal("policy_waiting", "the coordinator has not promised to wait for this site")
         return
     if not policy.require_secure:
         return
@@ -131,7 +131,7 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
     if method.has_controls_in_version and assignment.dp.of_clients:
         raise NotAllowed("SCAFFOLD does not run with client-level differential privacy").without_data()
     has_two_sums_of_sgd = method.has_controls_in_version and method.sends_controls
-    if has_two_sums_of_sgd and assignment.secure and assignment.trains_model and not assignment.train.steps:
+    if has_two_sums_of_sgd and assignment.secure and assignment.trains_model:
         raise NotAllowed(Why.SUMS_DIFFER_BY_STEPS()).without_data()
     if custom is None:
         return

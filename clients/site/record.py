@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -17,7 +17,7 @@ from murmur.protocol.availability import Decision
 from murmur.protocol.errors import NotFound
 from murmur.protocol.messages import OF_TRAINING, SIGNALS, Assignment
 from murmur.protocol.preparation import prepared_run
-from murmur.protocol.reasons import Why
+from murmur.protocol.reasons import Why, as_reason
 from murmur.protocol.run_kinds import RunKind
 
 from .outgoing import OutgoingMessages
@@ -116,6 +116,7 @@ class Record:
         """Record what current work waits for; empty when it continues."""
         with self.file.write() as sql:
             sql.execute("UPDATE asked SET why = ? WHERE assignment = ?", (why, assignment))
+            _store_code(sql, why)
 
     def end_assignment(self, assignment: str, state: str, why: str = "") -> None:
         """Record the outcome of the assignment with this id: "delivered", "late", "refused" or "failed"."""
@@ -124,6 +125,7 @@ class Record:
                 "UPDATE asked SET state = ?, why = ?, ended_at = ? WHERE assignment = ?",
                 (state, why, utc_now(), assignment),
             )
+            _store_code(sql, why)
 
     # Consent
 
@@ -255,29 +257,30 @@ class Record:
         Times are compared as text in UTC, so a prefix such as "2026-11" will do. The defaults include all times.
         """
         query = (
-            "SELECT about, state, why, at, ended_at FROM asked WHERE run = coalesce(?, run) AND at >= ? AND at < ? "
-            "ORDER BY rowid"
+            "SELECT about, state, why, data, at, ended_at FROM asked LEFT JOIN why_data USING (why) "
+            "WHERE run = coalesce(?, run) AND at >= ? AND at < ? ORDER BY asked.rowid"
         )
-        return [
-            RecordedAssignment(about=self.file.parse_assignment(about), state=state, why=why, at=at, ended_at=ended_at)
-            for about, state, why, at, ended_at in self.file.read(query, run, since, until)
-        ]
+        return [self._recorded(row) for row in self.file.read(query, run, since, until)]
 
     def runs(self, limit: int = 50) -> list[RunSummary]:
         """Return a summary of each run that has sent assignments to this site, the most recent one first."""
         # SQLite takes the plain columns from the row with the maximum, which is the run's newest assignment.
         query = (
-            "SELECT about, state, why, at, ended_at, count(*), "
+            "SELECT about, state, why, data, at, ended_at, count(*), "
             "(SELECT min(b.at) FROM asked b WHERE b.run = a.run), max(a.rowid) "
-            "FROM asked a GROUP BY run ORDER BY max(a.rowid) DESC LIMIT ?"
+            "FROM asked a LEFT JOIN why_data USING (why) GROUP BY run ORDER BY max(a.rowid) DESC LIMIT ?"
         )
-        runs: list[RunSummary] = []
-        for about, state, why, at, ended_at, count, since, _ in self.file.read(query, limit):
-            newest = RecordedAssignment(
-                about=self.file.parse_assignment(about), state=state, why=why, at=at, ended_at=ended_at
-            )
-            runs.append(RunSummary(last=newest, assignments=count, since=since))
-        return runs
+        return [
+            RunSummary(last=self._recorded(row), assignments=count, since=since)
+            for *row, count, since, _ in self.file.read(query, limit)
+        ]
+
+    def _recorded(self, row: Sequence[Any]) -> RecordedAssignment:
+        about, state, text, data, at, ended_at = row
+        why = as_reason(text, data and json.loads(data))
+        return RecordedAssignment(
+            about=self.file.parse_assignment(about), state=state, why=why, at=at, ended_at=ended_at
+        )
 
     def consents(self) -> list[Consent]:
         """Return all requests for approval, decided or not, newest last."""
@@ -306,3 +309,8 @@ def _expire_approval(sql: sqlite3.Connection, assignment: Assignment) -> None:
             "UPDATE consent SET terms = terms || '.' || ? WHERE run = ? AND state = 'approved'",
             (earlier_rounds, assignment.run),
         )
+
+
+def _store_code(sql: sqlite3.Connection, why: str) -> None:
+    if data := as_reason(why).data:
+        sql.execute("INSERT OR IGNORE INTO why_data VALUES (?, ?)", (why, json.dumps(data)))

@@ -61,6 +61,10 @@ CREATE TABLE IF NOT EXISTS measured (   -- a version on this site's test data
     figures TEXT NOT NULL,              -- JSON: means by metric, or the scores of an evaluation
     PRIMARY KEY (run, version)
 ) STRICT;
+CREATE TABLE IF NOT EXISTS why_data (   -- of the `why` in asked, if that has a code
+    why TEXT PRIMARY KEY,
+    data TEXT NOT NULL                  -- JSON: protocol.reasons.Reason.data
+) STRICT;
 CREATE TABLE IF NOT EXISTS outcome (    -- how far an assignment came; earlier releases have no such rows
     assignment TEXT PRIMARY KEY,
     stage INTEGER NOT NULL,             -- protocol.catch_up.Stage

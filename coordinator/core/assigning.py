@@ -8,8 +8,7 @@ from dataclasses import replace
 
 from murmur.protocol.controls import sent_layout
 from murmur.protocol.encoding import b64
-from murmur.protocol.features import PREPARES, has_run_code
-from murmur.protocol.messages import CREATE, Kind
+from murmur.protocol.messages import Kind
 from murmur.protocol.preparation import Comparison
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
@@ -42,7 +41,7 @@ def assign_cohort(store: Store, blobs: Blobs, hub: Hub, attempt: Attempt, cohort
     clients = list(cohort.asked)
     is_masked = attempt.recipe.secure.on
     event = SecureCohortChosen() if is_masked else PlainCohortChosen()
-    resting = _resting(store, blobs, attempt, clients)
+    resting = _resting(store, blobs, attempt)
     if resting != attempt.suggested_resting:  # the shifts are for other tensors
         attempt = replace(attempt, shifts=())
     masked_format = _masked_format(store, attempt, clients) if is_masked else MaskedFormat()
@@ -55,7 +54,6 @@ def assign_cohort(store: Store, blobs: Blobs, hub: Hub, attempt: Attempt, cohort
         cohort.threshold,
         masked_format.total_weight,
         wide=masked_format.wide,
-        long_block=masked_format.long_block,
         scaled=bool(masked_format.shifts),
         late=cohort.late,
         resting=resting,
@@ -114,38 +112,37 @@ def possible_creators(store: Store, attempt: Attempt) -> dict[str, int]:
 
 
 def able_creators(store: Store, sites: Sequence[str], progress: Progress) -> list[str]:
-    """Return those of the sites whose policy and agent let them send a run's first model, or only its settings."""
+    """Return those of the sites whose policy lets them send a run's first model, or only its settings."""
     if progress.terms.has_weights:
-        return [site.id for site in store.clients.all() if site.id in sites and has_run_code(site.info)]
-    creators = store.clients.with_feature(sites, CREATE)
-    has_values = progress.terms.values or progress.request.is_needed
-    return store.clients.with_feature(creators, PREPARES) if has_values else creators
+        return [*sites]
+    creators = store.clients.with_policy("create_models")
+    return [name for name in sites if name in creators]
 
 
-def may_compare(store: Store, recipe: Recipe, sites: Sequence[str]) -> bool:
-    """Return whether enough of these sites can compare their first models, so that a common one describes none."""
-    return len(store.clients.with_feature(sites, PREPARES)) >= max(recipe.min_updates_per_sum, 2)
+def may_compare(recipe: Recipe, sites: Sequence[str]) -> bool:
+    """Return whether these sites are enough to compare their first models, so that a common one describes none."""
+    return len(sites) >= max(recipe.min_updates_per_sum, 2)
 
 
 def _sites_to_compare(store: Store, attempt: Attempt, cohort: Cohort, judge: str) -> tuple[str, ...]:
     """Return the sites of a comparison, if possible without those that have failed; none if they are too few."""
-    able = store.clients.with_feature(sorted({*cohort.asked, judge}), PREPARES)
+    able = sorted({*cohort.asked, judge})
     failures = store.rounds.failures_before_model(attempt.key.run, of_judges=False)
     reliable = [name for name in able if name == judge or not failures[name]]
     for sites in (reliable, able):
-        if judge in sites and may_compare(store, attempt.recipe, sites):
+        if may_compare(attempt.recipe, sites):
             return tuple(sites)
     return ()
 
 
-def _resting(store: Store, blobs: Blobs, attempt: Attempt, asked: Sequence[str]) -> str | None:
-    """Return the mask of an attempt's resting tensors. It is None without a script, or with an old agent."""
+def _resting(store: Store, blobs: Blobs, attempt: Attempt) -> str | None:
+    """Return the mask of an attempt's resting tensors. It is None without a script."""
     if attempt.kind != Kind.TRAIN:
         return None
     mask = attempt.suggested_resting
     if attempt.key.round == 1 and may_rest(attempt.recipe) and _trains_script(store, attempt):
         mask = first_mask(sent_layout(attempt.recipe.method, read_layout(blobs.path(attempt.base))))
-    if mask is None or not store.clients.with_fine_tuning().issuperset(asked):
+    if mask is None:
         return None
     return "" if store.rounds.has_failed_for(attempt.key, Why.TENSORS_WOKEN()) else mask
 
@@ -160,4 +157,4 @@ def _masked_format(store: Store, attempt: Attempt, asked: Sequence[str]) -> Mask
     if attempt.key.attempt == 1 and not attempt.late:
         weight, clients = store.rounds.previous_weight(attempt.key)
         previous = PreviousSum(weight, tuple(clients), attempt.shifts)
-    return choose_format(attempt.recipe, Kind(attempt.kind), asked, previous, store.clients.common_features(asked))
+    return choose_format(attempt.recipe, Kind(attempt.kind), asked, previous)

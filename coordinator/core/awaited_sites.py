@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from murmur.privacy.subtraction import revealed
-from murmur.protocol.messages import WAITING, Kind
+from murmur.protocol.messages import Kind
 
 from ..store import Store
 from ..store.attempts import Attempt
@@ -30,7 +30,7 @@ class AwaitedSites:
         custom = attempt.plan.custom
         is_statistic = custom is not None and custom.is_statistic
         is_masked_training = attempt.recipe.secure.on and attempt.kind == Kind.TRAIN and not is_statistic
-        self._demanding = store.clients.all_with_feature(WAITING) if is_masked_training else set[str]()
+        self._demanding = store.clients.with_policy("require_waiting") if is_masked_training else set[str]()
         earlier_sums = store.rounds.unmasked_sums.leading_to(attempt) if self._demanding else []
 
         last_attempt = next((earlier.attempt for earlier in earlier_sums if _is_committed(earlier)), None)

@@ -6,9 +6,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from murmur.protocol.features import KEPT_WORK
 from murmur.protocol.messages import LateUpdate
-from murmur.protocol.reasons import Reason, Why, read
+from murmur.protocol.reasons import Reason, Why, as_reason
 from murmur.protocol.thresholds import min_remaining_clients
 from murmur.rounds.steps import select
 
@@ -125,7 +124,7 @@ class CohortDraw:
         if refusal.setting:
             return Why.OTHER_WEIGHTS(run=run, setting=refusal.setting, what=self._remedy(refusal))
         if not trains_model(self._attempt):  # the rules for statistics name their own remedies
-            return Why.NO_STATISTIC_ACCEPTED(why=read(refusal.detail))
+            return Why.NO_STATISTIC_ACCEPTED(why=as_reason(refusal.detail))
         return Why.NO_SUM_ACCEPTED(run=run, clients=listed(refusal.revealed), what=self._remedy(refusal))
 
     def _remedy(self, refusal: Refusal) -> Reason:
@@ -265,7 +264,7 @@ class CohortDraw:
         if not 0 < size < len(eligible) or self._attempt.recipe.secure.groups:
             return []
         assigned_at = self._store.rounds.with_training(self._attempt.key)
-        trained = self._store.clients.with_feature([name for name in eligible if name in assigned_at], KEPT_WORK)
+        trained = [name for name in eligible if name in assigned_at]
         return sorted(trained, key=assigned_at.__getitem__)[:size]
 
 

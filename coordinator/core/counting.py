@@ -38,7 +38,7 @@ def ask_for_count(
     counting = Counting(attempt=attempt.key.attempt, keys={name: b64(key) for name, key in identities.items()})
     # A script starts for the count, and must know by then whether it will compare its first weights.
     creates_model = progress.terms.has_weights or not (progress.model or progress.terms.has_model)
-    compares = creates_model and may_compare(store, attempt.recipe, sites)
+    compares = creates_model and may_compare(attempt.recipe, sites)
     store.rounds.store_progress(attempt.key, progress.with_terms(counting=counting, may_compare=compares))
     return ask_in_round_0(store, hub, attempt, sites)
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from murmur.protocol.messages import CREATE, AnswerKind, Kind
+from murmur.protocol.messages import AnswerKind, Kind
 from murmur.protocol.reasons import EXCUSES, Reason, Why
 
 from ..store import Store
@@ -191,7 +191,7 @@ class DeliveryWatch:
 
         # Keep it, too, unless a new attempt could start at once and would not ask the same sites again.
         candidates = Candidates(self._store, attempt)
-        if attempt.creates_model and not self._store.clients.with_feature(candidates.ready, CREATE):
+        if attempt.creates_model and self._store.clients.with_policy("create_models").isdisjoint(candidates.ready):
             return None
         could_start = isinstance(candidates.cohort(ready_only=True), Cohort)
         if not could_start or not excused.keys().isdisjoint(candidates.ready):

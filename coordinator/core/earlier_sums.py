@@ -45,8 +45,7 @@ from murmur.privacy.sum_history import (
     why_statistic_reveals,
 )
 from murmur.protocol.errors import PrivacyRefusal
-from murmur.protocol.features import SAME_UPDATES
-from murmur.protocol.messages import WAITING, Assignment, Kind
+from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.shared_values import sums_by_column
@@ -54,7 +53,6 @@ from murmur.protocol.totals_answers import known_to_coordinator, known_to_reader
 
 from ..store import Store
 from ..store.attempts import Attempt
-from ..store.sites import Site
 from ..store.unmasked_sums import MAX_CACHED_ATTEMPTS, UnmaskedSum
 from .awaited_sites import AwaitedSites
 from .first_model import preliminary_assignment
@@ -115,8 +113,8 @@ class EarlierSums:
     def strict_sites(self) -> list[str]:
         sites = (site for site in self._store.sites.all() if self._attempt.recipe.task in site.tasks)
         members = set[str]().union(*(earlier.members for earlier in self.all))
-        former = self._store.clients.all_with_feature(WAITING) & members  # they may have left since
-        return sorted(former | {site.name for site in sites if _is_strict(site)})
+        former = self._store.clients.with_policy("require_waiting") & members  # they may have left since
+        return sorted(former | {site.name for site in sites if site.policy.require_waiting})
 
     @property
     def allows_new_seed(self) -> bool:
@@ -268,7 +266,7 @@ class EarlierSums:
         run_kind = self._attempt.recipe.run_kind
         answers = self._store.totals_answers.by_site() if run_kind in (RunKind.EVALUATION, RunKind.SHARED) else {}
         known = known_to_readers if run_kind is RunKind.SHARED else known_to_coordinator
-        return {site.name: known(site.followed(answers), site.totals_agreed) for site in self._store.sites.all()}
+        return {site.name: known(answers, site.policy.totals_agreed) for site in self._store.sites.all()}
 
     @cached_property
     def _refusers(self) -> set[str]:
@@ -282,10 +280,6 @@ def trains_model(attempt: Attempt) -> bool:
     """Return whether an attempt's run trains a model, unlike one that computes statistics of the sites' data."""
     custom = attempt.plan.custom
     return custom is None or not custom.is_statistic
-
-
-def _is_strict(site: Site) -> bool:
-    return WAITING in site.capabilities or (site.online and SAME_UPDATES not in site.capabilities)
 
 
 def _has_same_updates(first: Attempt, second: Attempt) -> bool:

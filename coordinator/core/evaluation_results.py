@@ -30,7 +30,9 @@ def with_protected_findings(store: Store, attempt: Attempt, outcome: Outcome) ->
     if withdrawn := [site for site in question.exposed if answers.get(site) != "yes"]:
         raise PrivacyRefusal("withdrawn", f"{', '.join(withdrawn)} no longer agrees to reveal its results")
 
-    policies = [site.totals_agreed for site in store.sites.all() if site.name in (question.sites or ())]
+    policies = [
+        frozenset(site.policy.totals_agreed) for site in store.sites.all() if site.name in (question.sites or ())
+    ]
     listed_by_all = frozenset[str].intersection(*policies) if policies else ()
     published = Published(
         evaluations=store.evaluations.finished(attempt.recipe.task)[::-1],

@@ -21,7 +21,7 @@ from murmur.protocol.messages import Assignment
 from murmur.protocol.preparation import Preparation
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.shared_values import require_public_sample
-from murmur.protocol.tensors import FLOATS, Layout, copy_with_header, copy_with_values, read_layout
+from murmur.protocol.tensors import FLOATS, Layout, copy_with_values, read_layout
 
 from ..blobs import Blobs, Mark
 from ..store.attempts import Attempt, Outcome
@@ -66,16 +66,6 @@ def with_values(blobs: Blobs, sha256: str, values: str) -> str:
     """Store a model with these shared values in its header, and return the new blob."""
     with blobs.new() as path:
         copy_with_values(blobs.path(sha256), path, values)
-        return blobs.adopt(path)
-
-
-def without_notes(blobs: Blobs, sha256: str) -> str:
-    """Return the blob of this model in the form that agents before release 0.7.0 read."""
-    layout = read_layout(blobs.keep(sha256))
-    if layout == layout.without_notes():
-        return sha256
-    with blobs.new() as path:
-        copy_with_header(blobs.path(sha256), path, layout.without_notes())
         return blobs.adopt(path)
 
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from murmur.protocol.features import KEPT_WORK
 from murmur.protocol.messages import Kind
-from murmur.protocol.reasons import INTERRUPTIONS, SLOWNESS, Why, read
+from murmur.protocol.reasons import INTERRUPTIONS, SLOWNESS, Why, as_reason
 from murmur.protocol.run_kinds import RunKind
 
 from ..store import Store
@@ -48,11 +47,10 @@ def may_drop_silent(attempt: Attempt, not_working: Collection[str], now: float) 
 def was_interrupted(store: Store, attempt: Attempt) -> bool:
     """Return whether an attempt has lost clients only to outages and restarts, so that it does not count."""
     parts = store.rounds.load(attempt.key).parts
-    lost = [part for part in parts if part.lost and read(part.reason).code not in {*SLOWNESS, Why.UNSIGNED}]
+    lost = [part for part in parts if part.lost and as_reason(part.reason).code not in {*SLOWNESS, Why.UNSIGNED}]
     if not lost or attempt.key.attempt > FREE_ATTEMPTS or attempt.state == State.AGGREGATING:
         return False
-    are_interrupted = all(read(part.reason).code in INTERRUPTIONS for part in lost)
-    return are_interrupted and store.clients.all_have_feature([part.client for part in lost], KEPT_WORK)
+    return all(as_reason(part.reason).code in INTERRUPTIONS for part in lost)
 
 
 def may_readmit(attempt: Attempt) -> bool:
@@ -79,7 +77,5 @@ def returned_sites(store: Store, attempt: Attempt, now: float) -> list[str]:
 
     cohort = Candidates(store, replace(attempt, late={})).cohort(ready_only=True)
     if not isinstance(cohort, Cohort) or not members.keys() <= cohort.asked.keys():
-        return []
-    if not store.clients.all_have_feature([*cohort.asked], KEPT_WORK):
         return []
     return [name for name in absent if name in cohort.asked]

@@ -123,8 +123,6 @@ class Preparer:
         """Fit a recipe to the run's count, and add what was unknown at the run's start to its notes."""
         if counted := attempt.counted:
             recipe = fitted_to_data(recipe, counted.count.examples, len(counted.sites))
-        else:  # a run of auto only lacks it if release 0.6.0 has begun to prepare it
-            recipe = recipe.without_timetable()
 
         if notes := [*describe_rounds(recipe), *traffic_notes(recipe, read_layout(self._blobs.path(model)))]:
             self._store.rounds.store_progress(attempt.key, self._store.preparations.of(attempt.key.run), notes)
@@ -152,7 +150,7 @@ class Preparer:
         if why := shared_values.why_no_sums(self._store, attempt.recipe, sites) or progress.why_by_column:
             earlier = shared_values.earlier_values(self._store, self._blobs, attempt.recipe, given)
             needs_none = earlier is not None and earlier.is_current and progress.request.renew
-            if needs_none or not earlier or not shared_values.may_sum_by_column(self._store, attempt.recipe, sites):
+            if needs_none or not earlier or attempt.recipe.dp.mode != "off":
                 return self._keep_earlier_values(attempt, progress, why)
         if progress.runs_of_values == MAX_RUNS_OF_VALUES:
             raise OperatorError("the shared values have failed too often: start a new run")

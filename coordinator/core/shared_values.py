@@ -13,8 +13,7 @@ import numpy as np
 
 from murmur.privacy.subtraction import revealed
 from murmur.protocol.errors import NotFound
-from murmur.protocol.features import SAME_UPDATES
-from murmur.protocol.reasons import Why, read
+from murmur.protocol.reasons import Why, as_reason
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.sites import codes_at_sites, sites_with_task
 from murmur.protocol.run_kinds import SHARED
@@ -58,7 +57,7 @@ class EarlierValues(NamedTuple):
 
     def warning(self, why_no_sums: str) -> str:
         """Return what a run says if it has wanted new values, and gets these."""
-        why = read(why_no_sums)
+        why = as_reason(why_no_sums)
         if why.code is Why.ROWS_CHANGED:  # its own remedies are for a run that has failed
             why_no_sums = (
                 f"they would reveal the few rows that have changed at {why.values['clients']}. "
@@ -89,7 +88,7 @@ def why_no_sums(store: Store, recipe: Recipe, sites: Sequence[str]) -> str:
 
     earlier_runs = store.runs.of_values(recipe.task)
     earlier_sites = [[*run.recipe.cohort.clients] for run in earlier_runs if run.version and run.recipe.secure.on]
-    agreed = known_to_readers(store.totals_answers.by_site()) if _are_upgraded(store, sites) else ()
+    agreed = known_to_readers(store.totals_answers.by_site())
     # After sums by column, the same sites again would be no safer: their columns are partly those of other sites.
     exposed = revealed(earlier_sites, [[*sites]], min_sites=MIN_SITES, agreed=agreed)
     for earlier in earlier_sites:
@@ -99,18 +98,9 @@ def why_no_sums(store: Store, recipe: Recipe, sites: Sequence[str]) -> str:
     return ""
 
 
-def may_sum_by_column(store: Store, recipe: Recipe, sites: Sequence[str]) -> bool:
-    """Return whether sites that must not sum all columns again can still sum new ones."""
-    return recipe.dp.mode == "off" and _are_upgraded(store, sites)
-
-
-def _are_upgraded(store: Store, sites: Sequence[str]) -> bool:
-    return all(SAME_UPDATES in site.capabilities for site in store.sites.all() if site.name in sites)
-
-
 def without_values(why_no_sums: str) -> str:
     """Return why a run ends if it gets neither new values nor earlier ones, with the remedy."""
-    why = read(why_no_sums)
+    why = as_reason(why_no_sums)
     remedy = "Write the values into the code, or ask these sites to run `murmur client totals yes`"
     if why.code is Why.ROWS_CHANGED:
         clients = why.values["clients"]

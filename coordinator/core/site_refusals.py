@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from murmur.protocol.reasons import Reason, Why, read
+from murmur.protocol.reasons import Reason, Why, as_reason
 
 from ..store import Store
 from ..store.attempts import Attempt
@@ -12,7 +12,7 @@ from .earlier_sums import EarlierSums
 
 def why_script_must_change(attempt: Attempt) -> Reason | None:
     """Return why a run ends although enough sites remain: one has found a fault of the script that all of them run."""
-    reasons = (reason for part in attempt.parts if part.reason for reason in read(part.reason).with_nested())
+    reasons = (reason for part in attempt.parts if part.reason for reason in as_reason(part.reason).with_nested())
     return next((reason for reason in reasons if reason.code in (Why.SCHEDULE_MOVES, Why.BATCHES_SKIPPED)), None)
 
 
@@ -21,7 +21,7 @@ def why_refused_for_data(store: Store, attempt: Attempt) -> Reason | None:
     refusals = {
         part.client: reason
         for part in attempt.parts
-        for reason in read(part.reason).with_nested()
+        for reason in as_reason(part.reason).with_nested()
         if reason.code in (Why.FEW_ROWS_DIFFER, Why.WEIGHTS_DIFFER)
     }
     if not refusals:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from murmur.protocol.features import LATE_UPDATES
 from murmur.protocol.late_updates import end_of_grace, needed_on_time
 from murmur.protocol.messages import Kind, LateUpdate
 from murmur.protocol.reasons import Reason, Why
@@ -56,11 +55,7 @@ def draw_with_late_updates(
 
     available = [site for site in ready if site in late or site not in work_by_site]
     cohort = CohortDraw(store, replace(attempt, late=late)).among(available, possible)
-    if not isinstance(cohort, Cohort):
-        return None
-    if cohort.late and not store.clients.all_have_feature([*cohort.asked], LATE_UPDATES):
-        return None
-    return cohort
+    return cohort if isinstance(cohort, Cohort) else None
 
 
 def _late_updates_to_repeat(store: Store, attempt: Attempt) -> dict[str, LateUpdate]:
@@ -103,10 +98,6 @@ def close_or_explain(store: Store, attempt: Attempt, slow: Sequence[str], now: f
 
 def _why_needed(store: Store, attempt: Attempt, slow: Sequence[str]) -> Reason | None:
     """Return why an attempt with enough updates must still wait for its slow sites; None if it need not."""
-    present = [part.client for part in attempt.parts if not part.lost]
-    outdated = set(present).difference(store.clients.with_feature(present, LATE_UPDATES))
-    if outdated:
-        return Why.LATE_NEEDS_UPGRADE(clients=listed(slow), outdated=listed(outdated))
     if not attempt.threshold:
         return None
 

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from murmur.aggregation.algorithm.revisions import identity
-from murmur.protocol.algorithms import header_entry
 from murmur.protocol.encoding import fingerprint
-from murmur.protocol.features import COUNT
 from murmur.protocol.flower_apps import AppRun
 from murmur.protocol.messages import Kind
-from murmur.protocol.open_metrics import OPEN_METRICS
 from murmur.protocol.reasons import OFFER_WAITS, Reason, Why
 from murmur.protocol.recipes.flower_noise import drops_noise
 from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.version import needed_upgrade
 
 from ..store import Store
 from ..store.attempts import Attempt
@@ -29,7 +26,6 @@ LACKS = frozenset(
     {
         Why.TASK_MISSING,
         Why.TASK_DIFFERS,
-        Why.AGENT_TOO_OLD,
         Why.NO_TRAINING_DATA,
         Why.UPGRADE_NEEDED,
         Why.APP_NEEDS_NOISE,
@@ -39,8 +35,6 @@ LACKS = frozenset(
 # An analysis counts people for at least two rounds before it computes. By then each site has polled again, so its
 # report is of the mapping that the run uses. A change after this round outdates the result.
 FIRST_COMPUTING_ROUND = 3
-# Agents with revision 1 would accept momentum, but compute control variates that are too large.
-_SCAFFOLD = header_entry("scaffold", identity("scaffold"))
 
 
 def before_round(
@@ -115,6 +109,8 @@ def why_absent(site: Site) -> Reason | None:
     """Return why a site takes no work for any run; None if it does, even if only later."""
     if site.suspended_by is not None:
         return Why.SUSPENDED(by=site.suspended_by)
+    if upgrade := needed_upgrade(site.protocol):
+        return upgrade
     if site.availability.site and site.availability.takes_no_work:
         return site.availability.site.why
     return None if site.online else Why.OFFLINE()
@@ -133,23 +129,8 @@ def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
     app = site.apps.get(attempt.recipe.task)
     if app and drops_noise(attempt.recipe, AppRun.model_validate(app)):
         return Why.APP_NEEDS_NOISE()
-    # The agent must have exactly this file of the algorithm.
-    if custom is not None and header_entry(custom.name, custom.sha256) not in site.capabilities:
+    if custom is not None and not custom.is_among(site.algorithms):
         return Why.UPGRADE_NEEDED(algorithm=custom.text)
-    if _is_scaffold_with_momentum(attempt) and _SCAFFOLD not in site.capabilities:
-        return Why.UPGRADE_NEEDED(algorithm="scaffold with momentum")
-    method = attempt.recipe.method
-    if method.feature and method.feature not in site.capabilities:
-        return Why.UPGRADE_NEEDED(algorithm=method.title)
-    if attempt.recipe.timetable and COUNT not in site.capabilities:
-        return Why.UPGRADE_NEEDED(algorithm=f"{method.name} of 0.7.0")
-    if OPEN_METRICS in attempt.recipe.metrics and COUNT not in site.capabilities:
-        return Why.UPGRADE_NEEDED(algorithm="murmur.report(**metrics)")
     if reported and reported.code in (Why.BUSY, Why.QUEUED):
         return None
     return reported
-
-
-def _is_scaffold_with_momentum(attempt: Attempt) -> bool:
-    has_momentum = bool(attempt.train.optimizer_options.get("momentum"))
-    return attempt.recipe.method.has_controls_in_version and has_momentum

@@ -165,14 +165,14 @@ class EvaluationSites:
         for name in sorted(pool & self._sites.keys()):
             site = self._sites[name]
             known_pools = [earlier for earlier in self._task_pools if name in earlier]
-            agreed = known_to_coordinator(site.followed(self._answers), site.totals_agreed)
+            agreed = known_to_coordinator(self._answers, site.policy.totals_agreed)
             if protected := revealed(known_pools, [pool], agreed=agreed, strict=True):
                 refusals[name] = protected
         return refusals
 
     def _answers_in_effect(self, pool: set[str]) -> dict[str, Answer]:
         """Return each pooled site's answer, where being in everyone's `totals_agreed` counts as "yes"."""
-        policies = [site.totals_agreed for name, site in self._sites.items() if name in pool]
+        policies = [frozenset(site.policy.totals_agreed) for name, site in self._sites.items() if name in pool]
         agreed = known_to_readers(self._answers, frozenset[str].intersection(*policies) if policies else ())
         return {name: "yes" if name in agreed else self._answers.get(name, "unanswered") for name in sorted(pool)}
 
@@ -200,8 +200,6 @@ class EvaluationSites:
 
         if usable_pool := next(filter(self._is_allowed, earlier_pools), None):
             remedy = f"pool the same sites as before ({_joined(usable_pool)}){self._how_to_add(pool - usable_pool)}"
-        elif protected and protected <= known_to_coordinator(self._answers):
-            remedy = f"upgrade the agents of {_joined(refusers)}, which can't read the sites' answers about totals"
         elif origin and new_pool and not can_be_asked:
             command = _one_more_round(origin, new_pool)
             advice = f"{cause}: train one more round with {_joined(new_pool)}, and evaluate that run"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,13 +12,12 @@ from murmur.protocol.arguments import as_settings
 from murmur.protocol.errors import NotFound, OperatorError
 from murmur.protocol.evaluation.question import MODELS, Question, Request, Training, TrainingCode, evaluation_question
 from murmur.protocol.evaluation.results import Evaluation
-from murmur.protocol.features import has_run_code
 from murmur.protocol.offers import OPEN
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.inputs import Feature, InputKind
 from murmur.protocol.recipes.sites import kind_at_sites
 from murmur.protocol.run_kinds import EVALUATION
-from murmur.protocol.site_code import is_same_code, short_hash
+from murmur.protocol.site_code import is_same_code
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout, write_file
 from murmur.protocol.views.registry import LineageView
 from murmur.protocol.views.run_lists import RunQuery
@@ -69,11 +68,9 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
     question = Question.model_validate(request.model_dump() | choices | training)
 
     recipe = _inherited_settings(store, task, task_origin, real_origin)
-    code_by_site = {site: info_by_site[site].get("code", {}).get(task, "") for site in question.cohort}
     offer = store.offers.find(recipe.get("task_sha256", ""))
-    if offer:  # the sites have kept the code, and a site without it is waited for
-        code_by_site = dict.fromkeys(question.cohort, offer.code)
-    elif open_sites := [site for site, code in code_by_site.items() if code == OPEN]:
+    open_sites = [site for site in question.cohort if info_by_site[site].get("code", {}).get(task) == OPEN]
+    if open_sites and not offer:  # with one, the sites have kept the code, and a site without it is waited for
         raise OperatorError(
             f"the task {task} only runs offered code at {', '.join(open_sites)}, and {name} was not trained with an "
             f"offer: start a run from it with --init and --offer, and evaluate that run's version 0"
@@ -82,17 +79,13 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
     # Whoever names another task has asked for its code. The result still says if that differs.
     names_other_task = origin is not None and task_origin is None
     needs_training_code = not request.any_code and not names_other_task
-    sites_keep_code = all(has_run_code(info_by_site[site]) for site in question.cohort)
     versions = (origin, other_origin) if request.against else (origin,)
-    if sites_keep_code:
-        question = question.model_copy(update={"runs": tuple(_runs_behind(store, version) for version in versions)})
-    if needs_training_code and sites_keep_code:
+    question = question.model_copy(update={"runs": tuple(_runs_behind(store, version) for version in versions)})
+    if needs_training_code:
         trainings = tuple(version and _training_of(store, version) for version in versions)
         question = question.model_copy(update={"trainings": trainings, "other_options": ()})
         recipe.pop("args", None)
-    elif needs_training_code:
-        _require_training_code(question, code_by_site)
-    if not offer and (sites_keep_code or not needs_training_code):
+    if not offer:
         recipe.pop("task_sha256", None)
     model_names = f"{question.name} and {question.against_name}" if question.against_name else question.name
     recipe |= {
@@ -186,32 +179,6 @@ def _differing_options(measured_as: LineageView | None, *versions: LineageView |
 
 def _options_of(version: LineageView) -> dict[str, Any]:
     return version.run.recipe.task_options | as_settings(version.run.recipe.args)
-
-
-def _require_training_code(question: Question, code_by_site: Mapping[str, str]) -> None:
-    """Raise OperatorError if older agents, which keep no code, would measure a model with other code than its own."""
-    if question.other_options:
-        raise OperatorError(
-            f"{question.against_name} was trained with other task options ({', '.join(question.other_options)}), and a "
-            "site measures both models with the same: evaluate each by itself, or use "
-            "`murmur model evaluate --any-code`"
-        )
-
-    sites = question.with_other_code(code_by_site)
-    if not sites:
-        return
-
-    needed = [*dict.fromkeys(short_hash(trained.at(sites[0])) for trained in question.codes)]
-    if len(needed) > 1:
-        raise OperatorError(
-            f"{question.name} was trained with other code than {question.against_name} ({' and '.join(needed)}), "
-            "and a site measures both with one: evaluate each by itself, or use `murmur model evaluate --any-code`"
-        )
-    raise OperatorError(
-        f"{question.name} was trained with the code {needed[0]}, and the task now has other code at "
-        f"{', '.join(sites)}, which can change the figures: install that code there again, or use "
-        "`murmur model evaluate --any-code`"
-    )
 
 
 def _choose_task(request: Request, origin: LineageView | None, tasks_of_sites: Collection[Sequence[str]]) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.features import has_run_code
 from murmur.protocol.optimizers import TASK_OPTIMIZER, check_optimizer
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.built_in import REQUIRED_OPTION
@@ -77,7 +76,7 @@ def asks_sites(resolved: Resolved, clients: Sequence[ClientView], original: RunV
 def _can_describe(recipe: Recipe, clients: Sequence[ClientView]) -> bool:
     sites = sites_with_task(recipe, clients)
     trains = recipe.run_kind is RunKind.TRAINING and recipe.rounds > 0
-    return trains and bool(sites) and all(has_run_code(site.info) for site in sites)
+    return trains and bool(sites)
 
 
 def complete(store: Store, run_id: str, report: TaskReport, *, by: str) -> None:

@@ -6,13 +6,10 @@ import secrets
 from collections.abc import Callable
 from typing import NamedTuple
 
-from murmur.aggregation.algorithm.installed import digest
 from murmur.aggregation.control_variates import without_extras
 from murmur.aggregation.flower.installed import require_flwr
 from murmur.privacy.dp.plan import check_run
-from murmur.protocol.algorithms import header_entry
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.features import has_fine_tuning
 from murmur.protocol.optimizers import check_optimizer, suggest_names
 from murmur.protocol.preparation import ValuesRequest
 from murmur.protocol.reasons import Why
@@ -22,7 +19,6 @@ from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.recipes.resolve import Resolved
-from murmur.protocol.recipes.rounds import AUTO
 from murmur.protocol.recipes.sites import has_code_of, sites_with_task
 from murmur.protocol.shared_values import require_public_sample, warnings_about_budget
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout
@@ -35,7 +31,7 @@ from ..blobs import Blobs
 from ..core.aggregation_worker import Installed, check_flower_in_new_process
 from ..core.assigning import able_creators, may_compare
 from ..core.endless_waits import refuse_endless_run
-from ..core.first_model import Start, algorithm_file, prepare, without_notes
+from ..core.first_model import Start, algorithm_file, prepare
 from ..core.wakeups import Hub
 from ..store import Store
 from ..store.preparations import Progress, Stage
@@ -76,15 +72,7 @@ class Starting(Studies):
 
     def preview(self, recipe: Recipe, sha256: str | None) -> Resolved:
         """Return the settings that a run from this model would have. Raises OperatorError if it would be refused."""
-        return run_settings.of_new_run(self._store, self._with_installed_auto(recipe), sha256)
-
-    def _with_installed_auto(self, recipe: Recipe) -> Recipe:
-        """Let an algorithm that was installed as "auto" keep that name, which was free until release 0.5.0."""
-        algorithm_files, _ = self.algorithms
-        if not recipe.strategy.is_auto or AUTO not in algorithm_files:
-            return recipe
-        strategy = recipe.strategy.model_copy(update={"sha256": digest(algorithm_files[AUTO])})
-        return recipe.model_copy(update={"strategy": strategy})
+        return run_settings.of_new_run(self._store, recipe, sha256)
 
     def _estimate(self, run: _NewRun) -> RunEstimate:
         start = run.start
@@ -93,7 +81,7 @@ class Starting(Studies):
 
         if not start.sha256:
             creators = able_creators(self._store, eligible, run.progress)
-            if run.progress.compares and not may_compare(self._store, recipe, eligible):
+            if run.progress.compares and not may_compare(recipe, eligible):
                 creators = []
             without_model = {
                 "download_bytes": 0,
@@ -111,7 +99,8 @@ class Starting(Studies):
         layout = without_extras(read_layout(self._blobs.path(start.sha256)))
         custom = start.plan.custom if start.plan else None
         if custom:  # it runs at the sites, so only clients that have this very file count
-            eligible = self._store.clients.with_feature(eligible, header_entry(custom.name, custom.sha256))
+            with_file = {site.name for site in self._store.sites.all() if custom.is_among(site.algorithms)}
+            eligible = [name for name in eligible if name in with_file]
         is_script = run.provenance.profile.kind is InputKind.SCRIPT
         has_open_rounds = run.progress.terms.has_weights and run.provenance.has_open_rounds
         result = estimate(start.recipe, layout, eligible, custom, is_script=is_script)
@@ -160,7 +149,6 @@ class Starting(Studies):
         owner: str | None = None,
         code: str = "",
         key: str = "",
-        is_random: bool = False,
         profile: TaskProfile | None = None,
         clone_of: str = "",
         values: ValuesRequest | None = None,
@@ -178,7 +166,6 @@ class Starting(Studies):
             owner: The id of that account.
             code: The SHA-256 of the task's file that created the model, for its lineage; empty if unknown.
             key: An idempotency key of random hex digits. Repeated calls with the same key return the same run.
-            is_random: As `is_from_code`, from programs of earlier releases.
             profile: What the task brings, if the caller has loaded it.
             clone_of: The id of the run whose recipe this is, apart from the user's changes.
             values: What the caller knows about shared values that the model lacks.
@@ -208,7 +195,6 @@ class Starting(Studies):
             state=start.state,
             plan=start.plan,
             provenance=run.provenance,
-            is_random=is_random,
             is_from_code=is_from_code,
             why_replaced=run.why_replaced,
             progress=run.progress,
@@ -230,7 +216,6 @@ class Starting(Studies):
         """Decide all that a run starts with. The arguments and the errors are those of `start_run`."""
         self._require_release(recipe)
         has_chosen_seed = "seed" in Choices.of(recipe).chosen
-        recipe = self._with_installed_auto(recipe)
         recipe, provenance = run_settings.of_new_run(self._store, recipe, sha256, profile, clone_of)
         # An evaluation gets its model's earlier results, and raises Conflict if it would reveal a site's.
         recipe = evaluations.with_history(self._store, recipe)
@@ -244,10 +229,6 @@ class Starting(Studies):
             values = values.model_copy(update={"given": self._values_of_sample(original, recipe, renews=values.renew)})
         progress = Progress(request=values, compares=is_script or is_offer)
         require_public_sample(progress.request.given, recipe.dp)
-        connected = [site for site in sites_with_task(recipe, self._store.clients.all()) if site.info.get("version")]
-        if sha256 and is_script and not all(has_fine_tuning(site.info) for site in connected):
-            model_registry.require_not_withheld(self._store, sha256)
-            sha256 = without_notes(self._blobs, sha256)
         if sha256 and progress.request.is_needed:  # these weights become version 0 once they have their values
             model_registry.require_not_withheld(self._store, sha256)
             self._blobs.keep(sha256)

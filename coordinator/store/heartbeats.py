@@ -134,7 +134,7 @@ _ASSIGNMENTS_BY_ID = (
         *(assignment.c[name] for name in ("id", "run", "client", "state", "fence", "phase", "step", "steps", "bytes"))
     )
     .add_columns(assignment.c.progress_at, assignment.c.gap_s, assignment.c.reason, assignment.c.phases)
-    .add_columns(assignment.c.heard_at, attempt.c.closed_at)
+    .add_columns(assignment.c.reason_data, assignment.c.heard_at, attempt.c.closed_at)
     .add_columns(func.coalesce(_PATIENCE_S, Cohort().patience_s).label("patience_s"))
     .join(tables.run, tables.run.c.id == assignment.c.run)
     .join(attempt, same_attempt())

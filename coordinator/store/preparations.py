@@ -8,6 +8,7 @@ from pydantic import BaseModel
 from sqlalchemy import insert, select, update
 
 from murmur.protocol.preparation import ExampleCount, Preparation, ValuesRequest, run_of_values
+from murmur.protocol.reason_types import CodedReason
 
 from .sql.database import Database, Transaction
 from .tables import preparation
@@ -42,8 +43,8 @@ class Progress(BaseModel, frozen=True):
     compares: bool = False
     stage: Stage = Stage.NEW
     runs_of_values: int = 0
-    why_no_sums: str = ""
-    why_by_column: str = ""
+    why_no_sums: CodedReason = ""
+    why_by_column: CodedReason = ""
     terms: Preparation = Preparation()
 
     def with_changes(self, **fields: object) -> Progress:

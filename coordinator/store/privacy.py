@@ -10,6 +10,7 @@ from sqlalchemy import update as change
 
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.privacy.dp.plan import event_of
+from murmur.protocol.reasons import to_json
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import PrivacyView
 
@@ -82,6 +83,8 @@ def spend(transaction: Transaction, key: Key, spent: Spent) -> None:
 
 def _store_total(transaction: Transaction, run_id: str, total: PrivacyView, **round_and_attempt: int) -> None:
     """Store a run's total privacy cost in its row, and announce it in the event log."""
-    transaction.execute(change(run).where(run.c.id == run_id).values(epsilon=total.model_dump(mode="json")))
+    with_codes = {"meaning": to_json(total.meaning), "assumptions": [*map(to_json, total.assumptions)]}
+    stored = total.model_dump(mode="json") | with_codes
+    transaction.execute(change(run).where(run.c.id == run_id).values(epsilon=stored))
     summary = total.model_dump(mode="json", include={"value", "delta", "unit", "accountant"})
     transaction.append_event("privacy", run_id, **summary, **round_and_attempt)

@@ -1,6 +1,6 @@
 """Continuing a run that has ended, from its last version. Its history, server state and privacy ledger stay.
 
-This is the one place that changes past events. Programs of all releases read a run's events until the first final
+This is the one place that changes past events. Programs read a run's events until the first final
 state, so an end that no longer holds must not look like one. The audit log is only appended to.
 """
 
@@ -18,6 +18,7 @@ from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.views import OVER
 
 from .access.audit import append_audit_entry
+from .earlier_rules import require_current_rules
 from .run_arguments import argument_fields
 from .run_facts import RunFacts, change_facts
 from .run_steps import end_run, open_attempt, record_provenance
@@ -59,13 +60,14 @@ class Reopening:
             provenance: Replaces the run's, if it is given.
 
         Raises:
-            Conflict: The run is running, its last version's file was deleted, or it is to get more rounds although
-                early stopping ended it.
+            Conflict: The run is running, has earlier rules, or lacks its last version's file. Or it is to get more
+                rounds although early stopping ended it.
         """
         with self._db.write() as transaction:
             row = transaction.execute(select(run).where(run.c.id == run_id)).one()
             if row.state == "running":  # someone else was faster
                 raise Conflict("the run is running")
+            require_current_rules(transaction, run_id)
 
             newest_round = select(round_).where(round_.c.run == run_id).order_by(round_.c.n.desc()).limit(1)
             last_round = transaction.execute(newest_round).one()
@@ -91,7 +93,7 @@ class Reopening:
                 record_provenance(transaction, run_id, provenance)
             _set_running(transaction, run_id, stored_recipe, last_round.n)
             arguments = {"args": row.recipe.get("args"), "arguments": (row.task_code or {}).get("arguments")}
-            at_end = {"version": last_version} | {name: values for name, values in arguments.items() if values}
+            at_end = {"version": last_version} | {name: kept for name, kept in arguments.items() if kept is not None}
             _mark_as_earlier_end(transaction, run_id, at_end)
             transaction.append_event("run", run_id, state="running", by=by, rounds=recipe.rounds)
             open_attempt(transaction, run_id, last_round.n, last_round.attempt + 1, ends_with)
@@ -112,7 +114,7 @@ class Reopening:
         first = finishes[-1]
         fields = argument_fields(cast(RunFacts, first))  # the event has copied them from the run's facts
         arguments = {name: fields[name] for name in ("arguments", "other_arguments")}
-        return Finish(_with_rounds(stored_recipe, first["version"], first.get("args", {})), arguments)
+        return Finish(_with_rounds(stored_recipe, first["version"], first.get("args")), arguments)
 
 
 def end_after_failure(transaction: Transaction, run_id: str, reason: str) -> None:
@@ -123,9 +125,9 @@ def end_after_failure(transaction: Transaction, run_id: str, reason: str) -> Non
 
     recipe = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
     newest = transaction.execute(select(func.max(version.c.n)).where(version.c.run == run_id)).scalar_one()
-    arguments = recipe.get("args", {})
+    arguments = recipe.get("args")
     if newest == finishes[0]["version"]:  # nothing was trained with the new arguments
-        arguments = finishes[0].get("args", {})
+        arguments = finishes[0].get("args")
         change_facts(transaction, run_id, arguments=finishes[0].get("arguments", []))
     transaction.execute(update(run).where(run.c.id == run_id).values(recipe=_with_rounds(recipe, newest, arguments)))
     end_run(transaction, run_id, "finished", Why.MORE_ROUNDS_FAILED(n=newest, why=reason), by="coordinator")
@@ -146,11 +148,14 @@ def no_more_rounds(cause: str, run_id: str, last_version: int) -> Conflict:
     )
 
 
-def _with_rounds(stored_recipe: dict[str, Any], rounds: int, args: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a run's stored recipe with other rounds and arguments, and with their epochs if it names these."""
+def _with_rounds(stored_recipe: dict[str, Any], rounds: int, args: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return a run's stored recipe with other rounds and arguments, and with their epochs if it names these.
+
+    `args` is None if the recipe was stored without them, which its hash depends on.
+    """
     recipe = Recipe.model_validate(stored_recipe)
-    changed = stored_recipe | {"rounds": rounds, "args": {**args}}
-    if not args:
+    changed = stored_recipe | {"rounds": rounds, "args": args}
+    if args is None:
         del changed["args"]
     if recipe.train.total_epochs:
         changed["train"] = stored_recipe["train"] | {"total_epochs": recipe.run_timetable.epochs_in(rounds)}

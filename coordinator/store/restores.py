@@ -14,9 +14,9 @@ from typing import Any
 
 from sqlalchemy import Connection, Row, delete, exists, func, insert, select, update
 
-from murmur.privacy.sum_history import client_of, update_names
+from murmur.privacy.sum_history import update_names
 from murmur.protocol.catch_up import Entry, SiteMemory, Stage, has_next_page
-from murmur.protocol.reasons import Why, read
+from murmur.protocol.reasons import Why, as_reason
 from murmur.protocol.recipe import Recipe
 
 from ..core.rounds import State
@@ -149,7 +149,7 @@ def _is_lost(entry: Entry, known: Row[Any] | None) -> bool:
     """Return whether a site's entry is lost, given the coordinator's row of the same assignment."""
     if known is None or known.fence == 0:  # it was never handed out
         return True
-    if read(known.reason, known.reason_data).code is Why.ATTEMPT_LOST:
+    if as_reason(known.reason, known.reason_data).code is Why.ATTEMPT_LOST:
         return True
     if entry.stage >= Stage.DELIVERED and not known.has_update:
         return True
@@ -172,11 +172,8 @@ def _add_lost_entry(transaction: Transaction, entry: Entry) -> None:
 
     known_sums: list[list[str]] = row.sums if row else []
     members = sorted(update_names(entry.members, entry.late))
-    # An agent of release 0.4.0 names only the clients, without their late updates.
-    known_clients = [[*map(client_of, names)] for names in known_sums]
-    is_new_sum = bool(members) and members not in (*known_sums, *known_clients)
+    is_new_sum = bool(members) and members not in known_sums
     if is_new_sum:
-        known_sums = [names for names in known_sums if names != sorted(entry.members)]
         transaction.execute(this_attempt.values(sums=[*known_sums, members]))
 
     current = _open_attempt(transaction, key.run)

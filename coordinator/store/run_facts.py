@@ -18,7 +18,7 @@ class RunFacts(TypedDict, total=False):
     code_ran: bool  # whether a site has reported running `code`; until then, it comes from polls
     other_code: dict[str, str]
     code_changes: list[dict[str, Any]]
-    without_offer: dict[str, str]
+    without_offer: dict[str, Any]  # each site's reason, from `reasons.to_json`
 
     # The script's arguments.
     arguments: list[dict[str, Any]]  # each set of "values" with the "sites" that use it
@@ -37,8 +37,10 @@ class RunFacts(TypedDict, total=False):
     # The first and the final model.
     model_is_random: bool
     model_is_from_code: bool
-    why_model_replaced: str
+    why_model_replaced: Any  # from `reasons.to_json`
     ends_with: int
+
+    has_earlier_rules: bool  # see `earlier_rules`
 
 
 def lock_facts(transaction: Transaction, run_id: str) -> RunFacts:

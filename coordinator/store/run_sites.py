@@ -10,10 +10,9 @@ from sqlalchemy import ColumnElement, Connection, select, update
 
 from murmur.protocol.data_names import FoundNames, name_differences
 from murmur.protocol.evaluation.question import compared_offers, evaluation_question
-from murmur.protocol.features import TASK_TERMS, has_run_code
 from murmur.protocol.offers import OPEN
 from murmur.protocol.omitted import Omitted
-from murmur.protocol.reasons import Reason, Why
+from murmur.protocol.reasons import Reason, Why, to_json
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.site_arguments import why_closed
 from murmur.protocol.site_code import RanWith, first_run_with
@@ -54,8 +53,8 @@ class RunSites:
             stored_facts, test_only = connection.execute(query).one()
             facts: RunFacts = stored_facts or {}
             comparison = _compare_code(connection, recipe, candidates, facts.get("code", ""))
-            if facts.get("code_ran"):
-                comparison = _without_keepers(connection, comparison)
+        if facts.get("code_ran"):  # sites keep old code, so they may still run the run's, and report if they don't
+            comparison = comparison._replace(differing=comparison.unfit)
 
         if record and facts | _facts_from_polls(facts, comparison) != facts:
             with self._db.write() as transaction:
@@ -65,8 +64,8 @@ class RunSites:
         if trains:
             for name in test_only or ():
                 reasons[name] = Why.NO_TRAINING_DATA()
-        for name, code in comparison.unfit.items():
-            reasons[name] = Why.TASK_DIFFERS() if code else Why.AGENT_TOO_OLD()
+        for name in comparison.unfit:
+            reasons[name] = Why.TASK_DIFFERS()
         return reasons | comparison.without_offer
 
     def add_code(self, run_id: str, name: str, round_n: int, code: str) -> None:
@@ -151,21 +150,18 @@ class RunSites:
             change_facts(transaction, run_id, omitted=omitted_by_site | {name: omitted.model_dump()})
 
 
-def note_first_model(
-    transaction: Transaction, run_id: str, *, is_random: bool, is_from_code: bool, why_replaced: str
-) -> None:
+def note_first_model(transaction: Transaction, run_id: str, *, is_from_code: bool, why_replaced: str) -> None:
     """Record where a new run's first model comes from, and why it or its seed replaces another, if it does."""
     change_facts(
         transaction,
         run_id,
-        model_is_random=is_random,
         model_is_from_code=is_from_code,
-        why_model_replaced=str(why_replaced),
+        why_model_replaced=to_json(why_replaced),
     )
 
 
 def note_other_seed(transaction: Transaction, run_id: str, why: str) -> None:
-    change_facts(transaction, run_id, why_model_replaced=str(why))
+    change_facts(transaction, run_id, why_model_replaced=to_json(why))
 
 
 def note_result(transaction: Transaction, run_id: str, version: int) -> None:
@@ -212,7 +208,7 @@ def _facts_from_polls(facts: RunFacts, comparison: _CodeComparison) -> RunFacts:
     run_code = facts.get("code", "") if facts.get("code_ran") else comparison.run_code
     changes = RunFacts(code=run_code, other_code=facts.get("other_code", {}) | comparison.differing)
     if comparison.without_offer or "without_offer" in facts:
-        changes["without_offer"] = {site: str(why) for site, why in comparison.without_offer.items()}
+        changes["without_offer"] = {site: to_json(why) for site, why in comparison.without_offer.items()}
     return changes
 
 
@@ -229,23 +225,12 @@ def _sites_by_names(facts: RunFacts) -> dict[FoundNames, set[str]]:
 
 
 class _CodeComparison(NamedTuple):
-    """How the sites' task code compares with a run's. A site's hash is empty if its agent is too old."""
+    """How the sites' task code compares with a run's."""
 
     run_code: str  # the hash that counts as the run's
     differing: dict[str, str]  # the hash of each site that has other code, including the unfit ones
     unfit: dict[str, str]  # the hash of each site that can't take part
     without_offer: dict[str, Reason]  # the sites that can't take part for a reason that concerns offers or arguments
-
-
-def _without_keepers(connection: Connection, comparison: _CodeComparison) -> _CodeComparison:
-    """Leave out the sites that keep old code. They may still run the run's, and report if they don't."""
-    tolerated = comparison.differing.keys() - comparison.unfit.keys()
-    if not tolerated:
-        return comparison
-    infos = connection.execute(select(client.c.id, client.c.info).where(client.c.id.in_(tolerated)))
-    keepers = {name for name, info in infos if has_run_code(info)}
-    differing = {name: code for name, code in comparison.differing.items() if name not in keepers}
-    return comparison._replace(differing=differing)
 
 
 def _online_candidates(recipe: Recipe, now: float) -> list[ColumnElement[bool]]:
@@ -264,7 +249,7 @@ def _compare_code(
     """Compare the hash of the task's code at each candidate site with the run's.
 
     The run's hash is the one that its recipe pins, or else the one recorded earlier, or else the most common one. A
-    site is unfit if it does not match a pinned hash, or if its agent is too old to obey the recipe's hash or options.
+    site is unfit if it does not match a pinned hash.
     A site with an open task has no hash of its own. It needs an offer that it has accepted.
     """
     pinned_code = recipe.task_sha256  # may be a prefix; empty if the recipe pins none
@@ -287,11 +272,6 @@ def _compare_code(
         run_code = max(counts, key=counts.__getitem__, default="")
 
     unfit = {name: code for name, code in codes.items() if not code.startswith(pinned_code)}
-    if pinned_code or recipe.task_options:
-        for name, info in connection.execute(select(client.c.id, client.c.info).where(*candidates)):
-            # "knows" lists the agent's features. TASK_TERMS is that of reading `task_sha256` and `task_options`.
-            if recipe.task in info.get("tasks", ()) and TASK_TERMS not in info.get("knows", ()):
-                unfit[name] = ""
     if recipe.args:
         for name, info in connection.execute(select(client.c.id, client.c.info).where(*candidates)):
             if recipe.task in info.get("tasks", ()) and (why := why_closed(info, recipe)):

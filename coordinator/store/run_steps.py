@@ -21,7 +21,7 @@ from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import ModelChange
-from murmur.protocol.reasons import Why, read, reason_fields
+from murmur.protocol.reasons import Why, as_reason, reason_fields
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.provenance import Provenance
 
@@ -199,7 +199,7 @@ def pause_run(transaction: Transaction, run_id: str, why: str, *, by: str) -> bo
     not_paused = run.c.held_by.is_(None)
     paused_by_coordinator = run.c.held_by == ""
     may_pause = or_(not_paused, paused_by_coordinator) if by else not_paused
-    values = {"held_by": by, "held_why": why, "reason_data": read(why).data}
+    values = {"held_by": by, "held_why": why, "reason_data": as_reason(why).data}
     if not transaction.execute(update(run).where(run.c.id == run_id, may_pause).values(**values)).rowcount:
         return False
 
@@ -210,7 +210,7 @@ def pause_run(transaction: Transaction, run_id: str, why: str, *, by: str) -> bo
 
 
 def end_run(
-    transaction: Transaction, run_id: str, state: Literal["finished", "failed"], reason: str = "", *, by: str
+    transaction: Transaction, run_id: str, state: Literal["finished", "failed", "stopped"], reason: str = "", *, by: str
 ) -> None:
     """End a run that was not stopped by a user. `by` names what executed it, for the audit log."""
     transaction.execute(update(run).where(run.c.id == run_id).values(state=state, **reason_fields(reason)))

@@ -20,6 +20,7 @@ from murmur.protocol.recipes.provenance import Provenance
 
 from ..core.rounds import State
 from .attempts import Key
+from .earlier_rules import require_current_rules
 from .privacy import Spent, spend
 from .results import add_metrics, add_version
 from .run_steps import end_run, record_provenance, start_run
@@ -97,6 +98,7 @@ class Simulations:
                 raise NotFound(Why.NO_RUN(run=run_id))
             if row.simulation is None:
                 raise Conflict(f"{run_id} is not a simulation: the coordinator continues it")
+            require_current_rules(transaction, run_id)
 
             values = {"fence": run.c.fence + 1, "held_by": None, "held_why": "", "reason_data": None}
             if not transaction.execute(update(run).where(*is_resumable).values(**values)).rowcount:

@@ -10,7 +10,7 @@ from sqlalchemy import Connection, and_, delete, exists, insert, or_, select, tr
 from murmur.protocol.availability import MOST_RUNS, Availability
 from murmur.protocol.catch_up import PAGE_ENTRIES, CoordinatorMemory, Entry, PastAssignment, Stage
 from murmur.protocol.errors import NotFound
-from murmur.protocol.reasons import Why, read
+from murmur.protocol.reasons import Why, as_reason
 
 from . import tables
 from .attempts import Key
@@ -92,7 +92,7 @@ class SiteMemories:
     def was_final_evaluation(self, key: Key) -> bool:
         """Return whether an attempt only measured the model, before its run got more rounds."""
         query = select(attempt.c.reason, attempt.c.reason_data).filter_by(run=key.run, round=key.round, n=key.attempt)
-        return any(read(*row).code is Why.MORE_ROUNDS for row in self._db.ask(query, {}))
+        return any(as_reason(*row).code is Why.MORE_ROUNDS for row in self._db.ask(query, {}))
 
     def keep_refusals(self, name: str, availability: Availability, report: int) -> None:
         """Remember the refusals in a site's report with this number, unless a newer one is known.

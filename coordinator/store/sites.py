@@ -11,10 +11,9 @@ from sqlalchemy import and_, func, or_, select, update
 from murmur.protocol.availability import REPEAT_S, Availability
 from murmur.protocol.encoding import fingerprint
 from murmur.protocol.errors import Conflict, NotFound
-from murmur.protocol.features import TOTALS_ANSWERS
-from murmur.protocol.messages import TOTALS_AGREED
+from murmur.protocol.messages import AnnouncedPolicy
 from murmur.protocol.reasons import Reason, Why, reason_fields
-from murmur.protocol.totals_answers import Answers
+from murmur.protocol.version import PROTOCOL_VERSION, protocol_of
 
 from ..core.rounds import State
 from .access.audit import append_audit_entry
@@ -24,8 +23,7 @@ from .late_work import end_late_work
 from .sql.database import Database, Transaction
 from .tables import assignment, attempt, client, invitation, profile, run
 
-# An agent that polls this long without repeating its report has not made it: it was replaced by an earlier release,
-# or the database was restored from a backup.
+# An agent that polls this long without repeating its report has not made it: the database was restored from a backup.
 STALE_S = 10 * REPEAT_S
 AVAILABLE = Availability()
 
@@ -35,7 +33,8 @@ class Site:
     """An approved client, with everything that decides whether it can work.
 
     Attributes:
-        capabilities: The features and algorithms of its agent.
+        protocol: The protocol version of its agent.
+        algorithms: As in `AgentInfo`.
         suspended_by: The admin who keeps it out of all rounds, or None.
         availability: What the site itself reports.
         apps: The `AppRun` of each task that is a Flower app, as JSON.
@@ -45,22 +44,13 @@ class Site:
     contact: str
     online: bool
     tasks: Collection[str]
-    capabilities: Collection[str]
     suspended_by: str | None
     availability: Availability
     public_key: bytes = b""
+    protocol: int = PROTOCOL_VERSION
+    policy: AnnouncedPolicy = field(default_factory=AnnouncedPolicy)
+    algorithms: Mapping[str, str] = field(default_factory=dict[str, str])
     apps: Mapping[str, Any] = field(default_factory=dict[str, Any])
-
-    @property
-    def totals_agreed(self) -> frozenset[str]:
-        """The sites whose totals this site's policy lets a sum reveal."""
-        return frozenset(
-            entry.removeprefix(TOTALS_AGREED) for entry in self.capabilities if entry.startswith(TOTALS_AGREED)
-        )
-
-    def followed(self, answers: Answers) -> Answers:
-        """Return those of the sites' answers about their totals that this site's agent follows: all, or none."""
-        return answers if TOTALS_ANSWERS in self.capabilities else {}
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -97,7 +87,9 @@ class Sites:
                 contact=row.contact or "",
                 online=bool(row.online),
                 tasks=row.info.get("tasks", ()),
-                capabilities=(*row.info.get("knows", ()), *row.info.get("features", ())),
+                protocol=protocol_of(row.info),
+                policy=AnnouncedPolicy.in_info(row.info),
+                algorithms=row.info.get("algorithms", {}),
                 suspended_by=row.suspended_by,
                 availability=_availability_of(row),
                 public_key=row.public_key,

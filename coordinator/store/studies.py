@@ -9,20 +9,14 @@ from typing import Any
 from sqlalchemy import Connection, Row, RowMapping, Select, and_, exists, func, insert, select, update
 
 from murmur.privacy.subtraction import revealed
-from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import Conflict, NotFound
-from murmur.protocol.recipe import Recipe
-from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import MIN_SITES, Release, StudyView
 from murmur.protocol.views.roles import Account, Owner, Right, require
 
-from ..core.rounds import State
 from .access.audit import append_audit_entry
-from .attempts import Key
 from .sql.database import Database, Transaction
 from .sql.times import utc
-from .stored_kinds import stored_run_kind
-from .tables import attempt, round_, run, study, study_owner, study_release, version
+from .tables import run, study, study_owner, study_release, version
 
 
 class Studies:
@@ -91,28 +85,6 @@ class Studies:
                 insert(study_release).values(study=name, n=n, sites=names, created_by=by, created_at=transaction.now)
             )
             append_audit_entry(transaction, "study released", name, by=by, sites=", ".join(names))
-
-    def unfinished(self) -> list[tuple[Key, State, Recipe, str]]:
-        """Return each analysis's open attempt with its state, the run's recipe and the blob of its newest version."""
-        query = select(attempt, run.c.recipe, version.c.sha256).join_from(attempt, run, run.c.id == attempt.c.run)
-        query = query.join(version, (version.c.run == run.c.id) & (version.c.n == attempt.c.round - 1))
-        with self._db.read() as connection:
-            rows = connection.execute(query.where(attempt.c.closed_at.is_(None), run.c.simulation.is_(None))).all()
-        return [
-            (Key(row.run, row.round, row.n), State(row.state), Recipe.model_validate(row.recipe), row.sha256)
-            for row in rows
-            if stored_run_kind(row.recipe) is RunKind.ANALYSIS
-        ]
-
-    def replan(self, key: Key, recipe: Recipe, plan: RoundPlan) -> None:
-        """Replace a run's recipe and the plan of its open round."""
-        with self._db.write() as transaction:
-            transaction.execute(update(run).where(run.c.id == key.run).values(recipe=recipe.model_dump(mode="json")))
-            this_round = (round_.c.run == key.run, round_.c.n == key.round)
-            transaction.execute(update(round_).where(*this_round).values(plan=plan.model_dump(mode="json")))
-            append_audit_entry(
-                transaction, "analysis restarted", key.run, by="coordinator", algorithm=recipe.strategy.sha256
-            )
 
     def get(self, name: str) -> StudyView:
         """Return the current version of a study. Raises NotFound."""

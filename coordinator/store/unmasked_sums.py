@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Select, and_, exists, or_, select
 
 from murmur.privacy.sum_history import SUMMED_BEFORE, client_of, late_updates_in
 from murmur.protocol.messages import AnswerKind, Kind
-from murmur.protocol.reasons import read
+from murmur.protocol.reasons import as_reason
 
 from ..core.rounds import State
 from .attempts import Attempt, Key, in_attempt
@@ -106,7 +106,9 @@ class UnmaskedSums:
         query = select(*assignment.c["client", "reason", "reason_data"]).filter_by(run=key.run, round=key.round)
         with self._db.read() as connection:
             rows = connection.execute(query.where(assignment.c.state == "failed")).all()
-        return {row.client for row in rows if read(row.reason, row.reason_data).values.get("refusal") == SUMMED_BEFORE}
+        return {
+            row.client for row in rows if as_reason(row.reason, row.reason_data).values.get("refusal") == SUMMED_BEFORE
+        }
 
     def _of_attempt(self, connection: Connection, key: Key, state: State) -> list[UnmaskedSum]:
         if key in self._of_closed:

@@ -18,7 +18,7 @@ from .fednova import Normalized
 from .proximal import Proximal
 from .rule import LocalRule
 from .scaffold import Scaffold
-from .scaffold_one_sum import Uncorrected, variates_class
+from .scaffold_one_sum import variates_class
 from .script_scaffold import ScriptScaffold
 
 
@@ -48,7 +48,9 @@ def rule_for(
     if method.has_controls_file:
         return _correction(job, parameters)
     if method.has_controls_in_version and own_steps:
-        return _scaffold_of_script(job, parameters)
+        if job.clip_value:
+            raise OperatorError(Why.SUMS_DIFFER_BY_STEPS()).without_data()
+        return ScriptScaffold(job, parameters)
     if method.has_controls_in_version:
         _check_scaffold(job, has_local_parts)
         return _scaffold_of_task(job, layout, parameters)
@@ -78,14 +80,6 @@ def _scaffold_of_task(job: Job, layout: Layout, parameters: Mapping[str, nn.Para
     make_variates = variates_class(job.method)
     variates = make_variates(version, layout, job.own, job.train, round_lr=round_lr, clip_value=job.clip_value)
     return Scaffold(parameters, version, variates)
-
-
-def _scaffold_of_script(job: Job, parameters: Mapping[str, nn.Parameter]) -> LocalRule:
-    if job.method.derives_controls:
-        return Uncorrected(job.train.lr)
-    if job.clip_value:  # a script ignores `train.steps`
-        raise OperatorError(Why.SUMS_DIFFER_BY_STEPS()).without_data()
-    return ScriptScaffold(job, parameters)
 
 
 def _correction(job: Job, parameters: Mapping[str, nn.Parameter]) -> Correction:

@@ -6,25 +6,20 @@ from collections.abc import Iterable
 
 from torch import Tensor
 
-from murmur.protocol.controls import POOLED_EXAMPLES
-from murmur.protocol.recipes.pace import Pace, rounded_examples
+from murmur.protocol.recipes.pace import Pace
 from murmur.protocol.tensors import read_layout
 
 from ..model.tensor_file import TensorFile
 from ..task.job import Job
-from .correction import read_controls_file
 
 
 def pace_of(job: Job) -> Pace | None:
     """Return what decides the length of a job's epochs; None unless its method repeats the data."""
     if not job.method.repeats_data:
         return None
-    pooled_examples = job.pooled_examples
-    if not pooled_examples and job.controls:  # an earlier release has started the run, without a count
-        pooled_examples = rounded_examples(int(read_controls_file(job)[POOLED_EXAMPLES]))
     timetable = job.timetable
     return Pace(
-        pooled_examples=pooled_examples, rounds_per_epoch=timetable.rounds_per_epoch, is_final=timetable.is_final
+        pooled_examples=job.pooled_examples, rounds_per_epoch=timetable.rounds_per_epoch, is_final=timetable.is_final
     )
 
 

@@ -91,10 +91,9 @@ class ControlVariates:
         """Return what the site sends and keeps, after its parameters have changed by y - x.
 
         Raises:
-            OperatorError: The round is masked, and other sites may have had other steps, or another learning rate.
+            OperatorError: The round is masked.
         """
-        is_like_others = steps == self._train.steps and self._train.lr == self._round_lr
-        if self._clip_value and not is_like_others:
+        if self._clip_value:
             raise OperatorError(Why.SUMS_DIFFER_BY_STEPS()).without_data()
 
         sent = dict(self._shared)

@@ -22,16 +22,9 @@ from torch import Tensor
 from murmur.protocol.controls import CONTROL
 from murmur.protocol.methods import Method
 
-from ..task.check_result import yellow
 from .fednova import effective_steps
-from .rule import LocalOutcome, LocalRule
+from .rule import LocalOutcome
 from .scaffold import ControlVariates
-
-SCRIPT_NOT_CORRECTED = yellow(
-    "training",
-    "this run has SCAFFOLD in a form that a script can't use under masks, so the site's gradients are not corrected",
-    "start a new run from its newest version",
-)
 
 
 def variates_class(method: Method) -> type[ControlVariates]:
@@ -52,16 +45,3 @@ class DerivedVariates(ControlVariates):
             sent = (change * scale).clamp_(-limit, limit)  # as the masks will sum it
             kept[CONTROL + name] = -sent - self.offset(name)
         return LocalOutcome(local_state=kept, scale=scale, effective_steps=distance / self._round_lr)
-
-
-class Uncorrected(LocalRule):
-    """Lets a script finish a masked run that keeps its control variates in its versions, as those of 0.5.0 did."""
-
-    def __init__(self, round_lr: float) -> None:
-        super().__init__()
-        self._round_lr = round_lr
-        self.findings.add(SCRIPT_NOT_CORRECTED)
-
-    def finish(self, steps: int) -> LocalOutcome:
-        counted_steps = max(1, steps)
-        return LocalOutcome(scale=1 / (counted_steps * self._round_lr), effective_steps=counted_steps)

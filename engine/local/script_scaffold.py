@@ -1,7 +1,7 @@
 """SCAFFOLD for a script whose run keeps the control variates in its versions.
 
 A script's SCAFFOLD is usually `Correction`. This rule serves the runs without masks that can't use that
-(`protocol/recipes/variants.py`), and finishes those of 0.5.0. It measures the mean gradient, so any optimizer works.
+(`protocol/recipes/variants.py`). It measures the mean gradient, so any optimizer works.
 
     each step    uses gradient + offset, after any clipping
     sent         the mean of gradient + offset

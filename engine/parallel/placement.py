@@ -24,7 +24,6 @@ from torch.distributed.tensor.parallel import parallelize_module
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.training import Parallel
-from murmur.protocol.system.torch_version import require_torch
 from murmur.protocol.tensors import Layout
 
 from ..compute.host_memory import return_large_blocks
@@ -108,9 +107,6 @@ class Placement:
         Raises:
             OperatorError: The model can't be divided according to the plan.
         """
-        # Older versions silently compute wrong updates: 2.9 with `shard`, and 2.10 with `tensor` and adapters.
-        require_torch("2.11", "parallel.shard, tensor or pipeline", alternative="use only parallel.data")
-
         # From now on, the process returns large freed blocks to the system, because they would fragment its memory.
         return_large_blocks()
         self.mesh = mesh

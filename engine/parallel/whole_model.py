@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -271,13 +270,11 @@ class WholeModel:
             _make_embeddings_dense(self.module)
         unused = self._may_have_unused_parameters(task, dataset, job)
 
-        # Every rank keeps its own statistics, which are averaged at the end. The option was renamed in torch 2.13.
-        has_new_name = "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters
-        buffer_option: Any = {"forward_sync_buffers" if has_new_name else "broadcast_buffers": False}
+        # Every rank keeps its own statistics, which are averaged at the end.
         wrapped = DistributedDataParallel(
             self.module,
             device_ids=[device.index] if device.type == "cuda" else None,
-            **buffer_option,
+            forward_sync_buffers=False,
             gradient_as_bucket_view=True,
             init_sync=not self.roles.frozen,  # all ranks have read the same files; writing would unmap a mapped base
             find_unused_parameters=self._ranks.sum([unused])[0] > 0,

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from murmur.protocol.errors import MurmurError, PrivacyRefusal
+from murmur.protocol.reasons import to_json
 from murmur.protocol.studies import STUDY
 from murmur.protocol.system.logs import buffer_stdout_by_line, show_each_warning_once, to_stderr
 from murmur.protocol.system.threads import processors
@@ -161,7 +162,7 @@ def describe_failure(error: BaseException, world: int) -> dict[str, Any]:
     """
     public = public_text(error)
     if isinstance(error, MurmurError) and not isinstance(error, PrivacyRefusal):
-        problem = {"problem": error.problem() | {"public": public, "cause": type(error.__cause__).__name__}}
+        problem = {"problem": error.problem() | {"public": to_json(public), "cause": type(error.__cause__).__name__}}
         return {**problem, "echo": True} if _has_lost_peer(error.__cause__, world) else problem
 
     traceback = traceback_text(error)

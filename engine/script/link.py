@@ -16,6 +16,7 @@ from murmur.aggregation.algorithm.files import DTYPE_NAMES, TORCH_DTYPES
 from murmur.protocol.arguments import Value
 from murmur.protocol.errors import MurmurError, OperatorError, from_problem
 from murmur.protocol.metrics import Totals
+from murmur.protocol.reasons import to_json
 from murmur.protocol.recipes.pace import Pace
 
 from ..compute.devices import CPU
@@ -175,7 +176,7 @@ def receive(link: Connection) -> tuple[str, Any]:
 
 def describe_error(error: BaseException) -> dict[str, Any]:
     if isinstance(error, MurmurError):
-        return {"problem": error.problem() | {"public": public_text(error)}}
+        return {"problem": error.problem() | {"public": to_json(public_text(error))}}
     in_loader = loader_error(error)
     return {
         "classes": [base.__name__ for base in type(error).__mro__],

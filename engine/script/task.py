@@ -223,10 +223,6 @@ class Script:
             self.close()
         self._change(pace=pace)
 
-    @property
-    def has_pace(self) -> bool:
-        return self._rounds.command.pace is not None
-
     def end(self, context: TrainContext) -> None:
         """Run the code after the loop, with the final model."""
         self._rounds.end(context)

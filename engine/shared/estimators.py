@@ -6,7 +6,6 @@ these again needs nothing private of scikit-learn, so sites may have different v
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -30,9 +29,7 @@ Fit = dict[str, Any]  # what `apply_fit` reads
 def _cells(data: Any, dtype: Any) -> Any:
     """Convert a table as scikit-learn's estimators do. With the dtype None, it keeps its own."""
     check_array = import_module("sklearn.utils").check_array
-    is_renamed = "ensure_all_finite" in inspect.signature(check_array).parameters  # since scikit-learn 1.6
-    with_gaps = {"ensure_all_finite" if is_renamed else "force_all_finite": False}
-    return check_array(data, accept_sparse="csc", dtype=dtype, **with_gaps)
+    return check_array(data, accept_sparse="csc", dtype=dtype, ensure_all_finite=False)
 
 
 def _numbers(data: Any) -> Any:

@@ -92,7 +92,7 @@ def public_text(error: BaseException) -> str:
     # A script's process sends some errors without raising them, because the script could catch them.
     if isinstance(error, MurmurError) and (not frames or _is_murmur_file(Path(frames[-1].filename))):
         if message := error.facts.get("public") or _message_without_values(error):
-            return str(message)
+            return message
         summary = error.facts.get("summary", "")
 
     cause = error.__cause__
@@ -105,7 +105,7 @@ def _message_without_values(error: MurmurError) -> str:
     """Return a message that is a constant of the function which raised it, or a reason's wording without values."""
     detail = error.detail
     if isinstance(detail, Reason) and detail.code:
-        return WITHOUT_VALUES.get(detail.code, "" if detail.values else detail)
+        return detail.code() if detail.code in WITHOUT_VALUES or not detail.values else ""
     frames = [frame for frame, _line in traceback.walk_tb(error.__traceback__)]
     return detail if frames and detail in frames[-1].f_code.co_consts else ""
 

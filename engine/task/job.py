@@ -68,7 +68,7 @@ class Job:
         controls: The file with the mean gradient of all sites, if the method has one; None in round 1.
         clip_value: The largest value that a masked update can have; 0 without masks.
         train_s: A time limit for training, or 0. After it and at least one step, the current model is sent.
-        rounds: The run's number of rounds, or 0 if an older coordinator does not send it.
+        rounds: The run's number of rounds.
         timetable: How they map to epochs. Before round 1, it is what the coordinator expects.
         pooled_examples: Those that the sites of `auto` have counted; 0 if they have not.
         run_lr: The recipe's learning rate, if a schedule over rounds has changed it to `train.lr`; otherwise 0.
@@ -77,7 +77,7 @@ class Job:
         code: That algorithm's object, or the path of the site's file for it.
         random_only: Whether the model of "create" may only leave the site if the other sites have the same.
         may_compare: Whether the sites can compare theirs.
-        shared: The values of `murmur.shared` for "create" and "count"; None if the coordinator is too old for that.
+        shared: The values of `murmur.shared` for "create" and "count"; otherwise None.
         may_lack_values: Whether these jobs report missing values instead of failing, because the run can get more.
         summed_columns: For shared values, the site's `EarlierColumns` as JSON.
         run: The run's id, at a real site. The first job of each run loads the task and its data again.

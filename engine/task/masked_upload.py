@@ -174,7 +174,7 @@ class _WeightedValues(_Values):
         self._weight = weight
         self._clip_value = terms.clip_value
         self._spans = float_spans(layout)
-        self._statistic_spans = find_statistic_spans(layout) if terms.long_block else {}
+        self._statistic_spans = find_statistic_spans(layout)
         self._clipped_counts = dict.fromkeys(self._spans, 0)
         self._statistics = [np.zeros(0)]  # np.concatenate needs at least one array
 

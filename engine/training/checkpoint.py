@@ -35,6 +35,7 @@ import torch
 from torch import Tensor, nn
 
 from murmur.protocol.errors import BadUpdate
+from murmur.protocol.recipes.short_form import short_form
 from murmur.protocol.system.files import sync_folder
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout, write_chunks
 
@@ -119,7 +120,7 @@ class Checkpoints:
         # A checkpoint belongs to this job only if it has these values.
         self._job_identity = {"format": FORMAT, "digest": job.digest, "world": ranks.world, "device": ranks.device.type}
         # The site may override these settings, which are not in the run's digest.
-        self._job_identity |= {"micro_batch": job.train.micro_batch, "parallel": job.parallel.model_dump()}
+        self._job_identity |= {"micro_batch": job.train.micro_batch, "parallel": short_form(job.parallel)}
 
         self._last_write_time = monotonic()
         self._newest_on_disk = -1  # the newest step for which this rank has a complete file

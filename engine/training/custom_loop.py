@@ -62,7 +62,7 @@ class TrainContext:
         rank: This process's number, from 0.
         world: The number of processes that train together.
         round: The round's number, from 1.
-        rounds: The run's number of rounds, or 0 if an older coordinator does not send it.
+        rounds: The run's number of rounds.
         client: The site's name.
         seed: A seed for generators that the loop creates. The global ones of torch, numpy and Python are already
             seeded. At a real site, all of these are secret.

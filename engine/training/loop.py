@@ -225,9 +225,8 @@ def _run_with_model(attempt: _Attempt) -> Result:
 
 
 def _give_pace(task: Task, job: Job) -> None:
-    """Tell a script the length of its epochs. Without a count, a final evaluation can't say what the rounds had."""
-    lacks_count = job.method.repeats_data and job.kind == "evaluate" and not job.pooled_examples
-    if is_script(task) and not (lacks_count and task.has_pace):
+    """Tell a script the length of its epochs."""
+    if is_script(task):
         task.use_pace(pace_of(job))
 
 

@@ -64,8 +64,6 @@ def follow_schedule(optimizer: torch.optim.Optimizer, job: Job, step: int, steps
 
 def steps_done(job: Job, step: int, steps: int) -> int:
     """Return how many steps of the run come before step `step` of this round's `steps`, missed rounds included."""
-    if not job.rounds:
-        raise OperatorError("train.schedule and train.warmup need the run's number of rounds: upgrade the coordinator")
     return (job.round - 1) * steps + step
 
 

@@ -31,7 +31,7 @@ from murmur.privacy.client import ClientSession, Policy
 from murmur.privacy.context import Context
 from murmur.privacy.fixed_point import decode
 from murmur.privacy.server import ServerSession
-from murmur.protocol.recipe_sections import Train
+from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import Layout
 from murmur.protocol.thresholds import default_threshold
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import tempfile
 import time
-import warnings
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -25,7 +24,6 @@ from murmur.client.version_names import find_version
 from murmur.notebook import Run, overview
 from murmur.protocol.errors import (
     BadRequest,
-    NotAllowed,
     NotAuthenticated,
     NotFound,
     OperatorError,
@@ -131,7 +129,6 @@ class Client(Transport):
         after: str = "",
         before: str = "",
         limit: int | None = None,
-        **query: Any,
     ) -> list[RunView]:
         """List runs, newest first.
 
@@ -145,9 +142,8 @@ class Client(Transport):
             after: Start after this cursor of a `RunPage`.
             before: End before this cursor.
             limit: The maximum number of runs, up to 500. By default, all.
-            **query: Other keywords are ignored, with a warning.
         """
-        query |= dict(search=search, name=name, state=state, task=task, dp=dp, sort=sort, before=before)
+        query: dict[str, Any] = dict(search=search, name=name, state=state, task=task, dp=dp, sort=sort, before=before)
         runs: list[RunView] = []
         while True:
             page = self.run_page(**query, after=after, limit=MAX_RUNS if limit is None else limit)
@@ -168,15 +164,12 @@ class Client(Transport):
         after: str = "",
         before: str = "",
         limit: int = PAGE,
-        **query: Any,
     ) -> RunPage:
         """Get one page of runs, with their total and the cursors of its neighbours. Arguments are as for `runs`.
 
         Raises:
             BadRequest: A filter has an invalid value.
         """
-        if query:
-            warnings.warn(f"runs have no filter {', '.join(query)}: it is ignored", stacklevel=2)
         try:
             filters = RunQuery(
                 search=search,
@@ -225,9 +218,7 @@ class Client(Transport):
             recipe: The run's settings.
             model: A safetensors file of the first model, which is uploaded. Without it, the bytes are unknown.
         """
-        values = request_values(recipe)
-        values.pop("fallback", None)  # it changes no estimate, and coordinators before 0.5.0 reject it
-        body = {"recipe": values, "model": model and send_model(self._request, model)}
+        body = {"recipe": request_values(recipe), "model": model and send_model(self._request, model)}
         return RunEstimate.model_validate(self._request_json("POST", "/runs/estimate", json=body))
 
     def start_run(
@@ -254,7 +245,7 @@ class Client(Transport):
             is_from_code: Whether the task's code has built the model, so that the sites may build a clone's again.
         """
         sha256 = model and send_model(self._request, model)
-        start = partial(start_recipe, is_random=is_random, is_from_code=is_from_code, profile=profile, values=values)
+        start = partial(start_recipe, is_from_code=is_from_code or is_random, profile=profile, values=values)
         return start(self._request, recipe, sha256, code)
 
     def offer(self, offer: Offer) -> str:
@@ -413,12 +404,7 @@ class Client(Transport):
 
     def study_owner(self, name: str) -> str | None:
         """Return the name of a study's owner; None if it has none, so that every researcher may change it."""
-        try:
-            return self._request_json("GET", f"/studies/{quote(name, safe='')}/owner")["owner"]
-        except NotAllowed as error:
-            if error.facts.get("gateway") == 404:  # a coordinator of an earlier release lacks the route
-                return None
-            raise
+        return self._request_json("GET", f"/studies/{quote(name, safe='')}/owner")["owner"]
 
     def plan_analysis(self, study: str, question: dict[str, Any]) -> dict[str, Any]:
         """Check a question, written as in `questions.toml`, and return the fields of its `murmur.study.Plan`."""

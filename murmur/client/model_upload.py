@@ -10,13 +10,12 @@ from typing import Any, BinaryIO, Protocol
 
 import httpx
 
-from murmur.protocol.errors import MurmurError, StorageFull, TooLarge, Unavailable, WrongOffset
+from murmur.protocol.errors import StorageFull, TooLarge, Unavailable, WrongOffset
 
 PIECE_BYTES = 8 << 20
 LEAST_PIECE_BYTES = 256 << 10  # a proxy that refuses a piece of this size is misconfigured
 MAX_STALL_S = 120.0  # without progress for this long, the upload fails; the next upload resumes it
 PAUSE_S = 1.0  # between attempts while the coordinator is unavailable
-UNKNOWN_ROUTE_STATUSES = (404, 405)  # the responses of a coordinator of version 0.1 to routes that it lacks
 
 
 class SendRequest(Protocol):
@@ -33,17 +32,8 @@ def send_model(request: SendRequest, path: Path) -> str:
     with path.open("rb") as file:
         sha256 = hashlib.file_digest(file, "sha256").hexdigest()
         size = file.tell()
-        try:
-            response = request("POST", "/uploads", json={"sha256": sha256, "size": size})
-            offset = int(response.json()["offset"])
-        except MurmurError as error:
-            # "gateway" is the HTTP status of a response that is not in the coordinator's format.
-            if error.facts.get("gateway") not in UNKNOWN_ROUTE_STATUSES:
-                raise
-            # A coordinator of version 0.1 only accepts the whole file in one request.
-            file.seek(0)
-            response = request("PUT", "/models", content=file)
-            return str(response.json()["sha256"])
+        response = request("POST", "/uploads", json={"sha256": sha256, "size": size})
+        offset = int(response.json()["offset"])
         _send_pieces(request, file, sha256, size, offset)
 
     response = repeat_until_done(lambda: request("POST", f"/uploads/{sha256}/complete"))

@@ -25,10 +25,12 @@ from murmur.protocol.joining import without_credentials
 from murmur.protocol.system.connection_failures import describe_failure
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.system.proxies import proxy_for, transport_to
+from murmur.protocol.version import PROTOCOL_HEADER, PROTOCOL_VERSION, mismatch, parse_version
 from murmur.protocol.views import EventView
 
 READ_S = 60.0  # the default timeout for reading from a response
 TO_TRUST = "To trust a CA, set MURMUR_CA to its PEM file, such as a copy of the coordinator's tls/ca.pem"
+NOT_UNDERSTOOD = (400, 404, 405)  # the statuses for a field or a route that a coordinator lacks
 TIMEOUT = httpx.Timeout(30, read=READ_S)
 
 
@@ -175,6 +177,10 @@ def raise_for_error(response: httpx.Response) -> None:
     """
     if response.is_success:
         return
+
+    version = response.headers.get(PROTOCOL_HEADER)
+    if version not in (None, str(PROTOCOL_VERSION)) and response.status_code in NOT_UNDERSTOOD:
+        raise mismatch(coordinator=parse_version(version), peer=PROTOCOL_VERSION, peer_name="this program")
 
     response.read()  # a streamed response has not loaded its body yet
     try:

@@ -1,4 +1,4 @@
-"""How `--help` groups commands and options, and the old spellings of options, which work but are hidden."""
+"""How `--help` groups commands and options."""
 
 from __future__ import annotations
 
@@ -60,29 +60,9 @@ OPTION_SECTIONS: dict[str, dict[str, str]] = {
     },
 }
 
-# For each command, an option and its old spellings.
-OLD_SPELLINGS: dict[str, tuple[str, ...]] = {
-    "audit fetch": ("--dir", "--client"),
-    "base get": ("--dir", "--site"),
-    "bundle": ("--out", "--to"),
-    "client compare": ("--out", "--save"),
-    "client model pull": ("--out", "--to"),
-    "client receipt": ("--out", "--output", "-o"),
-    "coordinator invite": ("--out", "--to"),
-    "data partition": ("--out", "--save"),
-    "model pull": ("--out", "--to"),
-    "run export": ("--format", "--to"),
-    "simulate": ("--out", "--save"),
-    "study fit": ("--out", "--save"),
-    "study mock": ("--out", "--to"),
-    "study report": ("--out", "--to"),
-    "study result": ("--out", "--save"),
-    "table map": ("--out", "--to"),
-}
-
 
 class RootGroup(TyperGroup):
-    """The command `murmur`, with the sections and old spellings applied to all commands below it."""
+    """The command `murmur`, with the sections applied to all commands below it."""
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
@@ -90,31 +70,12 @@ class RootGroup(TyperGroup):
 
 
 def _lay_out(command: click.Command, path: str) -> None:
-    if path in OLD_SPELLINGS:
-        _add_old_spellings(command, *OLD_SPELLINGS[path])
     if path in OPTION_SECTIONS:
         _arrange_options(command, OPTION_SECTIONS[path])
     if isinstance(command, click.Group):
         _arrange(command, SECTIONS.get(path, {}))
         for name, subcommand in command.commands.items():
             _lay_out(subcommand, f"{path} {name}".strip())
-
-
-def _add_old_spellings(command: click.Command, spelling: str, *old_spellings: str) -> None:
-    """Give an option more names, but leave them out of the command's help and errors."""
-    option = next(param for param in command.params if spelling in param.opts)
-    option.opts = [spelling, *old_spellings]
-    format_help = command.format_help
-
-    def format_help_without_them(context: click.Context, formatter: click.HelpFormatter) -> None:
-        option.opts = [spelling]
-        try:
-            format_help(context, formatter)
-        finally:
-            option.opts = [spelling, *old_spellings]
-
-    vars(command)["format_help"] = format_help_without_them
-    vars(option)["get_error_hint"] = lambda _context: repr(spelling)
 
 
 def _arrange(group: click.Group, sections: dict[str, str]) -> None:

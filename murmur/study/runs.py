@@ -132,7 +132,7 @@ class StudyRuns:
 
         release = self._release_for_run({*plan.columns, self.dictionary().person})
         options = dict(plan.options)
-        if release.n > 1:  # 1 is the default, and older coordinators don't know the option
+        if release.n > 1:  # 1 is the default
             options["release"] = release.n
 
         default_name = self.name if plan.kind == "regression" else f"{self.name}-{plan.kind}"

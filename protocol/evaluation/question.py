@@ -10,6 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from ..arguments import Arguments, RunOptions
 from ..fit_checks import AlertTarget
+from ..reason_types import CodedReason
 from ..recipes.base import Name
 from ..run_kinds import RunKind
 from ..site_code import is_same_code
@@ -47,7 +48,7 @@ class Request(BaseModel):
     external: tuple[Name, ...] | None = None
     alert_rates: tuple[Share, ...] = Field(default=(), max_length=MOST_TARGETS)
     specificities: tuple[Share, ...] = Field(default=(), max_length=MOST_TARGETS)
-    any_code: bool = Field(default=False, exclude_if=lambda allowed: not allowed)
+    any_code: bool = False
 
     @property
     def targets(self) -> list[AlertTarget]:
@@ -114,13 +115,13 @@ class Question(Request):
     groups: tuple[tuple[Name, ...], ...] = ()
     named: tuple[Name, ...] = ()
     private: bool = False
-    codes: tuple[TrainingCode, ...] = Field(default=(), exclude_if=lambda codes: not codes)
-    other_options: tuple[str, ...] = Field(default=(), exclude_if=lambda names: not names)
-    trainings: tuple[Training | None, ...] = Field(default=(), max_length=2, exclude_if=lambda trainings: not trainings)
-    runs: tuple[tuple[str, ...], ...] = Field(default=(), max_length=2, exclude_if=lambda runs: not runs)
-    exposed: tuple[Name, ...] = Field(default=(), exclude_if=lambda sites: not sites)
-    left_out: dict[Name, str] = Field(default={}, exclude_if=lambda reasons: not reasons)
-    first_answers: dict[Name, str] = Field(default={}, exclude_if=lambda answers: not answers)
+    codes: tuple[TrainingCode, ...] = ()
+    other_options: tuple[str, ...] = ()
+    trainings: tuple[Training | None, ...] = Field(default=(), max_length=2)
+    runs: tuple[tuple[str, ...], ...] = Field(default=(), max_length=2)
+    exposed: tuple[Name, ...] = ()
+    left_out: dict[Name, CodedReason] = {}
+    first_answers: dict[Name, str] = {}
 
     def with_other_code(self, code_by_site: Mapping[str, str]) -> list[str]:
         """Return the sites whose code is known, and is not the one that trained the models."""

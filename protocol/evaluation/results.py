@@ -6,10 +6,11 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict
 
 from ..fit_checks import PrecisionRecall, RiskGroup
 from ..metrics import lower_is_better
+from ..reason_types import ReasonText
 from ..studies import MIN_SITES
 from .question import Request
 
@@ -43,7 +44,7 @@ class Estimate(_Values):
     low: float
     high: float
     covers: tuple[int, int] | None = None
-    decimals: int = Field(default=DECIMALS, exclude_if=lambda decimals: decimals == DECIMALS)
+    decimals: int = DECIMALS
 
     @property
     def verdict(self) -> Literal["better", "worse", "unclear"]:
@@ -121,8 +122,8 @@ class Findings(_Values):
     hidden: bool = False
     min_people: int = 1
     rarely_labelled: list[int] = []
-    min_sites: int = Field(default=MIN_SITES, exclude_if=lambda count: count == MIN_SITES)
-    totals_withheld_for: list[str] = Field(default=[], exclude_if=lambda sites: not sites)
+    min_sites: int = MIN_SITES
+    totals_withheld_for: list[str] = []
 
 
 class Evaluation(Findings, Request):
@@ -147,7 +148,7 @@ class Evaluation(Findings, Request):
     other_code: list[str] = []
     without_trained: list[str] = []
     may_test_trained: list[str] = []
-    left_out: dict[str, str] = {}
+    left_out: dict[str, ReasonText] = {}
     first_answers: dict[str, str] = {}
 
 

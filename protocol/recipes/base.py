@@ -17,13 +17,6 @@ class Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 
 
-def without_defaults(section: BaseModel, values: dict[str, Any], *names: str) -> dict[str, Any]:
-    """Return a section's serialized values, without those of the named fields that have their default."""
-    fields = type(section).model_fields
-    omitted = {name for name in names if getattr(section, name) == fields[name].default}
-    return {name: value for name, value in values.items() if name not in omitted}
-
-
 def _flatten_lists(options: Any) -> Any:
     """Give each number of a list in optimizer options its own key: betas = [0.9, 0.95] becomes beta1 and beta2."""
     if not isinstance(options, Mapping):

@@ -12,9 +12,9 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from ..flower_apps import TRAIN_SETTINGS
 from .base import Section
 from .recipe import Recipe, apply_changes, parse_recipe
+from .short_form import short_form
 
 Settings = Mapping[str, Any]
 
@@ -107,8 +107,7 @@ def request_values(recipe: Recipe) -> dict[str, Any]:
     """Return a recipe as JSON from which a coordinator reads the same choices. Presets count as chosen there."""
     recipe = recipe.without_timetable()
     choices = Choices.of(recipe)
-    # Earlier releases reject the newer keys, which a stored recipe lacks while they have their default.
-    written_out = flattened(recipe.model_dump())
+    written_out = flattened(short_form(recipe))
     stored = {key: value for key, value in choices.stored.items() if key in written_out}
     named_keys = _named_keys(recipe)
     named = {key: value for key, value in choices.chosen.items() if key in named_keys}
@@ -116,7 +115,7 @@ def request_values(recipe: Recipe) -> dict[str, Any]:
 
 
 def settings_of(recipe: Recipe) -> dict[str, Any]:
-    """Return every setting as a JSON value, including those that `model_dump` omits."""
+    """Return every setting as a JSON value."""
     values = {name: dict(value) if name in TABLES else value for name, value in recipe}
     return to_jsonable_python(flattened(values))
 
@@ -150,23 +149,25 @@ def as_changes(settings: Settings) -> dict[str, Any]:
 
 
 def _named_keys(recipe: Recipe) -> set[str]:
-    in_tables = {key for table in TABLES for key in named_settings(table, getattr(recipe, table))}
-    return recipe.model_fields_set | in_tables
+    """Return the keys with which a recipe was created. A table with every key only names those of its short form."""
+    in_short_form = flattened(short_form(recipe)).keys()
+    keys = recipe.model_fields_set & in_short_form
+    for table in TABLES:
+        section: Section = getattr(recipe, table)
+        named = named_settings(table, section).keys()
+        is_dump = section.model_fields_set == type(section).model_fields.keys()
+        keys |= named & in_short_form if is_dump else named
+    return keys
 
 
 def _stored_keys(recipe: Recipe) -> set[str]:
-    """Return the keys of the tables that `model_dump` has written, and not a person.
-
-    Such a table names exactly the keys that a dump has. Clients before 0.5.0 send one for each run, in which [train]
-    lacks those of `TRAIN_SETTINGS` that the user has not chosen.
-    """
+    """Return the keys of the tables that Murmur has written, and not a person: in full, or in their short form."""
     keys = set[str]()
     for table in _TABLES_WITH_CHOSEN_DEFAULTS:
         section: Section = getattr(recipe, table)
-        left_out = section.model_dump().keys() ^ section.model_fields_set
-        if left_out <= set(TRAIN_SETTINGS):
-            sent_if_chosen = TRAIN_SETTINGS if left_out else ()
-            keys |= {f"{table}.{name}" for name in type(section).model_fields if name not in sent_if_chosen}
+        all_names = type(section).model_fields.keys()
+        if section.model_fields_set in (all_names, short_form(section).keys()):
+            keys |= {f"{table}.{name}" for name in all_names}
     return keys
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
-from ..messages import CREATE
+from ..messages import AnnouncedPolicy
 from ..run_kinds import RunKind
 from ..views import ClientView, RunView
 from ..views.registry import LineageView
@@ -17,6 +17,7 @@ from .inputs import InputKind
 from .provenance import Provenance, Source
 from .recipe import Recipe, apply_changes, parse_recipe
 from .resolve import Resolved
+from .short_form import short_form
 from .sites import has_code_of, sites_with_task
 from .training import OVERRIDABLE, Train
 
@@ -90,7 +91,7 @@ def keeps_first_model(first: LineageView, clone: Recipe, clients: Sequence[Clien
     """
     original = first.run
     sites = sites_with_task(clone, clients)
-    can_build = any(CREATE in site.info.get("knows", ()) for site in sites)
+    can_build = any(AnnouncedPolicy.in_info(site.info).create_models for site in sites)
     if not first.comes_from_code or not can_build:
         return True
     if original.is_script:
@@ -132,7 +133,7 @@ def _chosen_values(original: RunView) -> dict[str, Any] | None:
 
 def _whole_recipe(original: RunView, changes: Mapping[str, Any]) -> dict[str, Any]:
     recipe = original.recipe
-    values = recipe.without_timetable().model_dump(mode="json")
+    values = short_form(recipe.without_timetable())
     if original.has_model:  # it has trained without
         values.pop("fallback", None)
     if changes.get("train__optimizer", recipe.train.optimizer) != recipe.train.optimizer:
@@ -145,4 +146,4 @@ def _without_own_optimizer(original: RunView) -> dict[str, Any]:
     sources = original.provenance.sources if original.provenance else {}
     own = {name for name in (*OF_OPTIMIZER, "optimizer_options") if sources.get(f"train.{name}") is Source.TASK}
     train = original.recipe.train
-    return train.model_dump(exclude=own) | {"overrides": [name for name in train.overrides if name not in own]}
+    return short_form(train, exclude=own) | {"overrides": [name for name in train.overrides if name not in own]}

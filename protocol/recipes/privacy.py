@@ -52,7 +52,6 @@ class Secure(Section):
     )
     auto_bits: bool = Field(
         default=True,
-        exclude_if=lambda auto_bits: auto_bits,  # earlier releases refuse unknown keys
         description="Send large models in 16 bits or fewer where that is precise enough; false: always ring_bits",
     )
     degree: int = Field(
@@ -147,12 +146,10 @@ class Dp(Section):
     )
     public_sample: bool = Field(
         default=False,
-        exclude_if=lambda is_public: not is_public,  # programs of earlier releases reject it
         description="The data with which you start the run is public, so murmur.shared may take its values from it",
     )
     replaces_app: bool = Field(
         default=False,
-        exclude_if=lambda replaces_app: not replaces_app,  # programs of earlier releases reject it
         description='Train even if a Flower app asks for more noise; writing mode = "off" sets this',
     )
 

@@ -71,13 +71,13 @@ class OwnLoop(Section):
 
     length: int | None = Field(ge=0)
     unit: Literal["epoch", "step"] = "epoch"
-    has_only_sgd: bool = Field(default=False, exclude_if=lambda has_only_sgd: not has_only_sgd)
-    examples_per_step: int = Field(default=0, ge=0, exclude_if=lambda examples: not examples)
-    whole_epochs: bool = Field(default=False, exclude_if=lambda whole_epochs: not whole_epochs)
-    is_repeated: bool = Field(default=True, exclude_if=lambda is_repeated: is_repeated)
-    place: str = Field(default="", pattern=r"^([\w .-]{1,100}, line \d{1,7})?$", exclude_if=lambda place: not place)
-    is_trainer: bool = Field(default=False, exclude_if=lambda is_trainer: not is_trainer)
-    best: OwnBest | None = Field(default=None, exclude_if=lambda best: best is None)
+    has_only_sgd: bool = False
+    examples_per_step: int = Field(default=0, ge=0)
+    whole_epochs: bool = False
+    is_repeated: bool = True
+    place: str = Field(default="", pattern=r"^([\w .-]{1,100}, line \d{1,7})?$")
+    is_trainer: bool = False
+    best: OwnBest | None = None
 
     @property
     def how_to_measure(self) -> str:
@@ -101,8 +101,8 @@ class TaskReport(Section):
     optimizer: OwnOptimizer | None = None
     loader: OwnLoader | None = None
     loop: OwnLoop | None = None
-    use: ModelUse | None = Field(default=None, exclude_if=lambda use: use is None)
-    model_code: str = Field(default="", max_length=MAX_CODE_CHARS, exclude_if=lambda code: not code)
+    use: ModelUse | None = None
+    model_code: str = Field(default="", max_length=MAX_CODE_CHARS)
 
 
 class TaskProfile(TaskReport):

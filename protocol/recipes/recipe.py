@@ -10,7 +10,7 @@ from pydantic import Field, ValidationError, field_validator, model_validator
 
 from ..arguments import MAX_ARGUMENTS, Arguments
 from ..errors import OperatorError
-from ..methods import METHODS, Algorithm, Method
+from ..methods import Algorithm, Method
 from ..metrics import VALIDATION, Direction, parse_metric, selecting_metric, why_target_is_unclear
 from ..mistakes import mistakes
 from ..open_metrics import OPEN_METRICS, stands_for
@@ -24,7 +24,7 @@ from .base import MetricName, Name, Section
 from .counted_settings import Purpose, counted
 from .privacy import LEAST_BITS, SMALLEST_SUM, Dp, Secure, ring_room
 from .rounds import Cohort, Stop, Strategy
-from .timetable import Timetable, timetable_of
+from .timetable import Timetable
 from .training import UNEVEN_STEP_SETTINGS, Parallel, Train
 
 SEEDS = 10**9  # those that Murmur chooses are below this, so that they are short enough to type
@@ -38,29 +38,23 @@ class Recipe(Section):
     task_sha256: str = Field(
         default="",
         pattern=r"^([0-9a-f]{12,64})?$",
-        exclude_if=lambda digits: not digits,
         description="Only sites whose task code has this hash take part; 12 digits or more",
     )
     task_options: dict[str, bool | int | float | str | list[bool | int | float | str]] = Field(
         default={},
-        exclude_if=lambda options: not options,
         description="The [model] table: options that the task names in shared_options, for example {size = 128}",
     )
     args: Arguments = Field(
         default={},
         max_length=MAX_ARGUMENTS,
-        exclude_if=lambda args: not args,  # programs of earlier releases reject it
         description="A script's own arguments at all sites, for example {lr = 0.03}; each site must have opened them",
     )
     description: str = Field(
         default="",
         max_length=2000,
-        exclude_if=lambda description: not description,  # programs of earlier releases reject it
         description="Purpose of the run; sites read it before they approve",
     )
-    tags: tuple[Name, ...] = Field(
-        default=(), max_length=20, exclude_if=lambda tags: not tags, description="Words to find the run by"
-    )
+    tags: tuple[Name, ...] = Field(default=(), max_length=20, description="Words to find the run by")
     rounds: int = Field(
         default=10, ge=0, le=1_000_000, description="Number of training rounds; 0: sites only measure the first model"
     )
@@ -74,17 +68,14 @@ class Recipe(Section):
     metrics: tuple[MetricName, ...] = Field(default=("loss", "accuracy"), description="Task metrics that sites report")
     directions: dict[Name, Direction] = Field(
         default={},
-        exclude_if=lambda directions: not directions,  # programs of earlier releases reject it
         description='Which metrics improve by falling or rising, such as {ece = "min"}; default: by their names',
     )
     totals: bool = Field(
         default=False,
-        exclude_if=lambda totals: not totals,  # programs of earlier releases reject it
         description="With rounds = 0: report each metric's total instead of its mean, as for a Flower app's query",
     )
     fallback: dict[Literal["optimizer", "lr", "precision"], str | float] = Field(
         default={},
-        exclude_if=lambda fallback: not fallback,  # programs of earlier releases reject it
         description="The optimizer, lr and precision of a task without its own optimizer, unless [train] sets them",
     )
     cohort: Cohort = Cohort()
@@ -93,10 +84,9 @@ class Recipe(Section):
     parallel: Parallel = Parallel()
     secure: Secure = Secure()
     dp: Dp = Dp()
-    stop: Stop = Field(default=Stop(), exclude_if=lambda stop: stop == Stop())  # programs of 0.1.0 reject it
+    stop: Stop = Stop()
     timetable: Timetable | None = Field(
         default=None,
-        exclude_if=lambda timetable: timetable is None,  # programs of earlier releases reject it
         description="Set by Murmur: how auto spreads the epochs over the rounds",
     )
 
@@ -163,8 +153,8 @@ class Recipe(Section):
 
     @property
     def run_timetable(self) -> Timetable:
-        """How the rounds map to epochs, also in a run that has stored no `timetable`."""
-        return timetable_of(self.timetable, self.train, self.rounds)
+        """How the rounds map to epochs, also in a run without `auto`."""
+        return self.timetable or Timetable()
 
     @property
     def rounds_per_epoch(self) -> int:
@@ -247,19 +237,12 @@ class Recipe(Section):
 
     @property
     def algorithm(self) -> Algorithm:
-        """The algorithm in the assignments.
-
-        A masked run of SCAFFOLD that was stored without a variant began with two sums, and continues with one.
-        """
-        strategy = self.strategy
-        began_with_two_sums = strategy.method.has_controls_in_version and self.secure.on and not strategy.variant
-        return "scaffold_one_sum" if began_with_two_sums else strategy.algorithm
+        """The algorithm in the assignments."""
+        return self.strategy.algorithm
 
     @property
     def method(self) -> Method:
-        return METHODS[self.algorithm]
-
-    told = assignment_fields  # a public name of earlier releases
+        return self.strategy.method
 
     def repeats(self, other: Recipe) -> bool:
         """Return whether clients would send the same masked updates in both runs, if these start from one model."""
@@ -282,11 +265,6 @@ class Recipe(Section):
         return self.cohort.min // (self.secure.groups or 1)
 
     @property
-    def fewest(self) -> int:
-        """The earlier name of `min_updates_per_sum`, which programs may use."""
-        return self.min_updates_per_sum
-
-    @property
     def bounds_total_weight(self) -> bool:
         """Whether masked rounds after the first are quantized by a bound on the sum of the weights.
 
@@ -304,7 +282,7 @@ class Recipe(Section):
             return Dp()
 
         round_values = {"clip_norm": clip_norm or self.dp.clip_norm}
-        round_values |= {"replaces_app": False, "public_sample": False}  # older agents reject them
+        round_values |= {"replaces_app": False, "public_sample": False}  # they only concern the run's start
         if self.dp.adaptive and not self.dp.bit_noise:
             round_values["bit_noise"] = self.cohort.size / 20
         return self.dp.model_copy(update=round_values)

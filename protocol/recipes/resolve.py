@@ -48,8 +48,6 @@ def resolve(
     *,
     sites: int = 0,
     site_apps: Mapping[str, AppRun] | None = None,
-    sites_without_auto: Sequence[str] = (),
-    sites_without_variants: Sequence[str] = (),
     fit: Callable[[dict[str, Any]], None] | None = None,
 ) -> Resolved:
     """Return a run's recipe. Each setting is the user's, or else that of the run's code, or else the default.
@@ -61,8 +59,6 @@ def resolve(
         profile: What the task, script or app brings.
         sites: The number of sites that may take part, of which a Flower app may draw a share.
         site_apps: The Flower apps that these sites have installed, by site.
-        sites_without_auto: Those whose agents are too old to begin a run of that strategy.
-        sites_without_variants: Those whose agents are too old for the variants of SCAFFOLD and `auto`.
         fit: Changes the nested values before they are checked. A simulation fits the cohort to its clients with it.
 
     Raises:
@@ -91,7 +87,7 @@ def resolve(
     recipe = _with_usual_mu(parse_recipe(values), profile.kind, adoption)
     has_chosen_auto = recipe.strategy.is_auto
     if has_chosen_auto:
-        recipe, why = decide_auto(recipe, named, profile, sites, sites_without_auto)
+        recipe, why = decide_auto(recipe, named, profile, sites)
         notes = [f"auto is FedAvg in this run, because {why}."] if why and recipe.rounds else []
     require_supported(recipe, profile.kind)
     if recipe.args and profile.is_loaded and profile.kind is not InputKind.SCRIPT:
@@ -121,13 +117,8 @@ def resolve(
         warnings.append("[train] lists every default, so the task's own rate replaces it: keep only what you choose")
 
     has_only_sgd = _has_only_sgd(completed, profile, sources)
-    variant = choose_variant(completed, profile.kind, has_only_sgd=has_only_sgd, older_sites=sites_without_variants)
+    variant = choose_variant(completed, profile.kind, has_only_sgd=has_only_sgd)
     completed = completed.model_copy(update={"strategy": completed.strategy.model_copy(update={"variant": variant})})
-    if variant and not completed.method.feature:
-        warnings.append(
-            f"SCAFFOLD has two sums, because the agent of {sites_without_variants[0]} is older than 0.6.0. If that "
-            "site has a time limit or its own learning rate, they reveal its update: upgrade it"
-        )
     if completed.strategy.is_auto:
         notes = describe_auto(completed)
     if has_chosen_auto and trains:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from .auto import WANTED_ROUNDS, why_not_auto, with_divided_epochs
 from .choices import Choices
@@ -33,14 +33,10 @@ def with_a_round_for_each_epoch(choices: Choices) -> Choices:
     return choices.without("train.total_epochs").with_chosen({"rounds": rounds, "train.epochs": 1})
 
 
-def decide_auto(
-    recipe: Recipe, choices: Choices, profile: TaskProfile, sites: int, older_sites: Sequence[str]
-) -> tuple[Recipe, str]:
+def decide_auto(recipe: Recipe, choices: Choices, profile: TaskProfile, sites: int) -> tuple[Recipe, str]:
     """Return the recipe with the rounds and the timetable of `auto`, or else with FedAvg and the reason as a clause."""
     paced = _with_timetable(recipe, choices, profile, sites)
     why = why_not_auto(paced, profile.kind, sites)
-    if not why and older_sites:
-        why = f"the agent of {older_sites[0]} is older than 0.7.0: upgrade it"
     if not why:
         return paced, ""
 

@@ -10,23 +10,21 @@ from pydantic import (
     AfterValidator,
     Field,
     PrivateAttr,
-    SerializerFunctionWrapHandler,
-    model_serializer,
     model_validator,
 )
 
 from ..methods import METHODS, Algorithm, Method, Variant, algorithm_named
-from .base import MetricName, Name, OptimizerOptions, Section, without_defaults
+from .base import MetricName, Name, OptimizerOptions, Section
 from .patience import Patience
 
-BUILT_IN = ("fedavg", "fedprox", "scaffold", "fednova")  # strategies that sites of every release support
+BUILT_IN = ("fedavg", "fedprox", "scaffold", "fednova")
 AUTO = "auto"
 MAX_WEIGHT = 1 << 24  # examples; the largest default that keeps float32's precision in the ring of 48 bits
 NARROW_MAX_WEIGHT = 1 << 16  # replaces that default where sums have fewer bits
 
 
 def _refuse_built_in(name: str) -> str:
-    if name in BUILT_IN:
+    if name in (*BUILT_IN, AUTO):
         raise ValueError(f"{name} is built in: give your algorithm another name")
     return name
 
@@ -49,7 +47,6 @@ class Cohort(Section):
         default=0,
         ge=0,
         le=1000,
-        exclude_if=lambda rounds: not rounds,  # earlier releases refuse unknown keys
         description="Slow sites keep training, and their updates count up to this many rounds late; 0: wait for them",
     )
     patience_s: float = Field(
@@ -59,13 +56,11 @@ class Cohort(Section):
     clients: tuple[Name, ...] = Field(
         default=(),
         max_length=100_000,
-        exclude_if=lambda clients: not clients,  # programs of 0.1.0 refuse it
         description="Only these sites take part; empty: all",
     )
     hold_out: tuple[Name, ...] = Field(
         default=(),
         max_length=100_000,
-        exclude_if=lambda clients: not clients,
         description="These sites take no part; evaluations measure the model there as at external sites",
     )
 
@@ -174,7 +169,7 @@ class Strategy(Section):
 
     @property
     def algorithm(self) -> Algorithm:
-        """The method's row. FedProx is plain training with a proximal term. Rounds use `Recipe.algorithm`."""
+        """The method's row. FedProx is plain training with a proximal term."""
         if self.custom:
             return "plain"
         if self.variant and METHODS[self.variant].name == self.name:
@@ -200,7 +195,7 @@ class Strategy(Section):
 
     @property
     def is_auto(self) -> bool:
-        """Whether this is the method of `recipes.auto`, and not an installed algorithm of the same name."""
+        """Whether this is the method of `recipes.auto`. A stored run may have had an installed algorithm `auto`."""
         return self.name == AUTO and not self.sha256 and not self.options
 
     @property
@@ -263,12 +258,6 @@ class Strategy(Section):
             raise ValueError('flower_options need a Flower strategy: name it, as in flower = "fedyogi"')
         return self
 
-    @model_serializer(mode="wrap")
-    def _omit_new_defaults(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Omit newer fields that have their default, because earlier releases reject unknown ones."""
-        newer_fields = ("options", "sha256", "measuring_rounds", "population_weight", "flower", "flower_options")
-        return without_defaults(self, write(self), *newer_fields, "variant")
-
 
 class Stop(Section):
     """Early stopping: ends the run when a metric no longer improves, or reaches a target."""
@@ -282,17 +271,13 @@ class Stop(Section):
     )
     target: float | Literal["off"] = Field(
         default="off",
-        exclude_if=lambda target: target == "off",  # programs of earlier releases reject it
         description="The run ends once the metric has this value or a better one",
     )
     keep_best: bool = Field(
         default=False,
-        exclude_if=lambda keeps: not keeps,
         description="Scripts end with the best version by this metric, as load_best_model_at_end asks",
     )
-    of_script: Patience | None = Field(
-        default=None, exclude_if=lambda patience: patience is None, description="Set by Murmur: a trainer's patience"
-    )
+    of_script: Patience | None = Field(default=None, description="Set by Murmur: a trainer's patience")
 
     @property
     def target_value(self) -> float | None:

@@ -7,7 +7,6 @@ from typing import Any
 
 from ..arguments import ARGUMENTS, Argument, Value, is_same_value
 from ..errors import OperatorError
-from ..features import has_run_code
 from ..offers import OPEN
 from ..optimizers import suggest_names
 from ..reasons import Reason, Why
@@ -41,8 +40,6 @@ def common_defaults(sites: Sequence[ClientView], task: str) -> dict[str, Value]:
 
 def why_closed(info: Mapping[str, Any], recipe: Recipe) -> Reason | None:
     """Return why a site can't take a run's arguments; None if it can."""
-    if recipe.args and not has_run_code(info):
-        return Why.AGENT_TOO_OLD()
     opened = open_at_site(info, recipe.task, recipe.task_sha256)
     closed = [name for name in recipe.args if name not in opened]
     return why_not_open(recipe.task, closed) if closed else None

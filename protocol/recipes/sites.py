@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..errors import OperatorError
-from ..features import COUNT, FLOWER_MESSAGES, ONE_SUM, TASK_DEFAULTS, lacks
 from ..flower_apps import UNKNOWN_STRATEGY, AppRun
-from ..flower_messages import FlowerMessages
-from ..open_metrics import OPEN_METRICS
 from ..run_kinds import RunKind
 from ..site_code import is_same_code
 from ..task_references import BUILT_IN, SCRIPT
@@ -25,7 +22,7 @@ from .resolve import Resolved, resolve
 def resolve_for_sites(
     recipe: Recipe, clients: Sequence[ClientView], profile: TaskProfile | None = None, choices: Choices | None = None
 ) -> Resolved:
-    """Return the settings of a real run, in a form that all its agents read.
+    """Return the settings of a real run.
 
     Args:
         recipe: The user's recipe.
@@ -34,7 +31,7 @@ def resolve_for_sites(
         choices: The user's choices, if the recipe no longer shows them.
 
     Raises:
-        OperatorError: As in `resolve`; or the run would drop a Flower app's noise, or an agent is too old for it.
+        OperatorError: As in `resolve`; or the run would drop a Flower app's noise.
     """
     choices = choices or Choices.of(recipe)
     sites = sites_with_task(recipe, clients)
@@ -43,35 +40,8 @@ def resolve_for_sites(
     if profile is None or (profile.kind is InputKind.BUILT_IN and not profile.defaults):
         profile = profile_at_sites(recipe, sites)
 
-    older = [site.id for site in sites if lacks(site.info, TASK_DEFAULTS)]
-    warnings: list[str] = []
-    if older and profile.defaults:
-        profile = profile.model_copy(update={"defaults": {}, "metrics": ()})
-        if "train.optimizer" not in choices.decided:
-            warnings.append(f"the task's defaults are not used: upgrade the agent of {older[0]}, or set [train]")
-
-    without_count = [site.id for site in sites if lacks(site.info, COUNT)]
-    if without_count and OPEN_METRICS in profile.metrics:
-        known_names = tuple(name for name in profile.metrics if name != OPEN_METRICS)
-        profile = profile.model_copy(update={"metrics": known_names})
-        warnings.append(f"the run can't show murmur.report(**metrics): upgrade the agent of {without_count[0]}")
-
-    resolved = resolve(
-        choices,
-        profile,
-        sites=len(sites),
-        site_apps=_credible_apps(sites, recipe.task),
-        sites_without_auto=without_count,
-        sites_without_variants=[site.id for site in sites if lacks(site.info, ONE_SUM)],
-    )
-    recipe = _with_checked_noise(resolved.recipe, choices, sites)
-    if recipe.train.flower:
-        recipe = _without_unread_messages(recipe, sites)
-    if older and recipe.train.overrides:
-        recipe = _without_train_setting(recipe, "overrides")
-        if profile.optimizer or len(older) < len(sites):
-            warnings.append(f"if the task has its own optimizer or DataLoader, sites may differ: upgrade {older[0]}")
-    return Resolved(recipe, resolved.provenance).with_warnings(*warnings)
+    resolved = resolve(choices, profile, sites=len(sites), site_apps=_credible_apps(sites, recipe.task))
+    return Resolved(_with_checked_noise(resolved.recipe, choices, sites), resolved.provenance)
 
 
 def sites_with_task(recipe: Recipe, clients: Sequence[ClientView]) -> list[ClientView]:
@@ -83,7 +53,7 @@ def sites_with_task(recipe: Recipe, clients: Sequence[ClientView]) -> list[Clien
 
 def kind_at_sites(task: str, sites: Sequence[ClientView]) -> InputKind:
     """Return whether the sites have a Flower app, a script, or any other task under this name."""
-    connected = [site for site in sites if site.info.get("knows")] or sites
+    connected = [site for site in sites if _has_polled(site)] or sites
     if connected and all(reported_app(site, task) for site in connected):
         return InputKind.FLOWER
     return InputKind.SCRIPT if _class_at_sites(task, sites) == SCRIPT else InputKind.TASK
@@ -111,11 +81,13 @@ def has_code_of(earlier: RunView, recipe: Recipe, sites: Sequence[ClientView]) -
 
 def reported_app(site: ClientView, task: str) -> AppRun | None:
     """Return the run of the Flower app that a site has as this task; None if it has reported none."""
-    if (app := site.info.get("apps", {}).get(task)) is not None:
-        return AppRun.model_validate(app)
-    if defaults := site.info.get("defaults", {}).get(task):  # all that agents of earlier releases report
-        return AppRun(train={name: value for name, value in defaults.items() if value is not None})
-    return None
+    app = site.info.get("apps", {}).get(task)
+    return None if app is None else AppRun.model_validate(app)
+
+
+def _has_polled(site: ClientView) -> bool:
+    """Return whether a site has said what it has installed. Its enrollment only names its tasks."""
+    return bool(site.info.get("algorithms") or site.info.get("apps"))
 
 
 def _credible_apps(sites: Sequence[ClientView], task: str) -> dict[str, AppRun]:
@@ -143,7 +115,7 @@ def _class_at_sites(task: str, sites: Sequence[ClientView]) -> str:
 
 def _with_checked_noise(recipe: Recipe, choices: Choices, sites: Sequence[ClientView]) -> Recipe:
     """Record the user's choice about a Flower app's noise. Raise OperatorError if no site could train without one."""
-    apps = [reported_app(site, recipe.task) for site in sites if site.info.get("knows")]
+    apps = [reported_app(site, recipe.task) for site in sites if _has_polled(site)]
     if apps and not any(apps):  # the task is no Flower app
         return recipe
 
@@ -155,20 +127,3 @@ def _with_checked_noise(recipe: Recipe, choices: Choices, sites: Sequence[Client
             key="dp.mode",
         )
     return recipe
-
-
-def _without_unread_messages(recipe: Recipe, sites: Sequence[ClientView]) -> Recipe:
-    """Leave out `train.flower` if an agent would reject it. Such an agent reads its own ServerApp's first message."""
-    older = [site.id for site in sites if site.info.get("tasks") and FLOWER_MESSAGES not in site.info.get("knows", ())]
-    if not older:
-        return recipe
-    if changing_keys := FlowerMessages.model_validate(recipe.train.flower).changing_keys:
-        raise OperatorError(
-            f"the Flower app changes {min(changing_keys)} between rounds, which the agent of {older[0]} can't follow: "
-            "upgrade it"
-        )
-    return _without_train_setting(recipe, "flower")
-
-
-def _without_train_setting(recipe: Recipe, name: str) -> Recipe:
-    return Recipe.model_validate(recipe.model_dump(exclude={"train": {name}}))

@@ -7,7 +7,6 @@ from typing import NamedTuple
 from pydantic import Field
 
 from .base import Section
-from .training import Train
 
 FEWEST_ROUNDS = 2  # of a divided epoch, however little data there is
 SETTLING_ROUNDS = 4  # after which a round's loss no longer falls fast, unless its site drifts
@@ -50,10 +49,3 @@ class Timetable(Section):
     def epochs_in(self, rounds: int) -> int:
         """Return how many epochs the first `rounds` begin."""
         return -(-rounds // self.rounds_per_epoch)
-
-
-def timetable_of(stored: Timetable | None, train: Train, rounds: int) -> Timetable:
-    """Return a run's timetable. Release 0.6.0 stored none, and divided the run's rounds by `train.total_epochs`."""
-    if stored is not None:
-        return stored
-    return Timetable(rounds_per_epoch=train.rounds_per_epoch(rounds))

@@ -9,16 +9,14 @@ from typing import Annotated, Any, Literal, get_args
 from pydantic import (
     AfterValidator,
     Field,
-    SerializerFunctionWrapHandler,
     ValidationError,
-    model_serializer,
     model_validator,
 )
 
 from ..errors import OperatorError
 from ..flower_messages import FlowerMessages
 from ..mistakes import mistakes
-from .base import OptimizerOptions, Section, without_defaults
+from .base import OptimizerOptions, Section
 
 # The settings of [train] that make a round's steps differ between parameters, or depend on earlier rounds.
 UNEVEN_STEP_SETTINGS = ("lr_factors", "weight_decays", "keep_optimizer", "standardize")
@@ -86,15 +84,13 @@ class Train(Section):
         default=0,
         ge=0,
         le=10_000,
-        exclude_if=lambda epochs: not epochs,  # agents of earlier releases reject it
         description="Epochs of the whole run, for which auto chooses the rounds, up to `rounds`; a script has its own",
     )
     first_passes: int = Field(
         default=0,
         ge=0,
         le=20,
-        exclude_if=lambda passes: not passes,  # agents of earlier releases reject it
-        description="No effect; release 0.6.0 has set it in runs of auto",
+        description="No effect; only stored runs have it",
     )
     batch_size: int = Field(
         default=32, ge=1, le=1 << 20, description="Examples per optimizer step, over all processes of a site"
@@ -161,12 +157,10 @@ class Train(Section):
     overrides: tuple[Overridable, ...] = Field(
         default=(),
         max_length=len(OVERRIDABLE),
-        exclude_if=lambda names: not names,  # agents of earlier releases reject it
         description="Set by Murmur: the settings that replace the task's own even at their default",
     )
     flower: Annotated[dict[str, Any], AfterValidator(_check_flower_messages)] = Field(
         default={},
-        exclude_if=lambda messages: not messages,  # agents of earlier releases reject it
         description="What a Flower app's ServerApp sends in each round; filled in if the app is at hand",
     )
     distill: Distill = Distill()
@@ -212,11 +206,6 @@ class Train(Section):
             return self.batch_size
         return self.micro_batch or self.batch_size
 
-    @property
-    def piece(self) -> int:
-        """The name of `micro_batch_size` in earlier releases."""
-        return self.micro_batch_size
-
     def examples_per_pass(self, replicas: int) -> int:
         """Return the most examples that one of `replicas` copies of the model gets in a forward pass."""
         return min(self.micro_batch_size, -(-self.batch_size // replicas))  # rounded up
@@ -230,15 +219,6 @@ class Train(Section):
         if self.drop_last and examples >= batch_size:
             return examples // batch_size
         return -(-examples // batch_size)  # rounded up
-
-    @property
-    def has_pace(self) -> bool:
-        """Whether release 0.6.0 has started this run of `auto`. Only programs for that release ask."""
-        return self.first_passes > 0
-
-    def rounds_per_epoch(self, rounds: int) -> int:
-        """Return into how many rounds `total_epochs` divides each epoch, in a run without a `Timetable`."""
-        return max(1, rounds // self.total_epochs) if self.total_epochs else 1
 
     def steps_over(self, examples: int) -> int:
         """Return the number of optimizer steps per round for this many examples."""
@@ -263,12 +243,6 @@ class Train(Section):
         if self.standardize and self.keep_zeros:
             raise ValueError("train.standardize would change weights that train.keep_zeros keeps: remove one of them")
         return self
-
-    @model_serializer(mode="wrap")
-    def _omit_new_defaults(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Omit fields with default values, because agents of release 0.1.0 reject unknown settings."""
-        newer_fields = ("wire", "balanced", "mixture", "qat", "keep_zeros", "distill", "steps", "compile", "drop_last")
-        return without_defaults(self, write(self), *newer_fields, *OPTIMIZER_SETTINGS, "lr_decay", "lr_decay_after")
 
 
 def changed_train(train: Train, changes: Mapping[str, Any], who: str) -> Train:
@@ -369,12 +343,6 @@ class Parallel(Section):
                 "activation_checkpoint = false"
             )
         return self
-
-    @model_serializer(mode="wrap")
-    def _omit_new_defaults(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Omit newer fields that have their default, because agents of earlier releases reject unknown ones."""
-        newer_fields = [name for name in type(self).model_fields if name != "data"]
-        return without_defaults(self, write(self), *newer_fields)
 
     def world(self, processes: int) -> int:
         """Return the number of processes that train together: torch's world size.

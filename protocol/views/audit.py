@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from pydantic import Field
 
 from ..encoding import canonical_json
+from ..reason_types import ReasonText
 from ..reasons import Why
 from .base import View
 
@@ -53,7 +54,7 @@ class LogReport(View):
 
     entries: int
     head: str = ""
-    wrong: tuple[str, ...] = Field(default=())
+    wrong: tuple[ReasonText, ...] = Field(default=())
 
     @property
     def ok(self) -> bool:

@@ -6,7 +6,7 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict
 
-from ..reasons import Reason, read
+from ..reasons import Reason, as_reason
 
 
 class View(BaseModel):
@@ -20,7 +20,7 @@ class Explained(View):
 
     Attributes:
         reason: The reason's English text.
-        reason_data: Its code and values; None if it is from an earlier release, or not in the table of reasons.
+        reason_data: Its code and values; None if it is not in the table of reasons.
     """
 
     reason: str = ""
@@ -29,4 +29,4 @@ class Explained(View):
     @property
     def why(self) -> Reason:
         """The reason with its code and values."""
-        return read(self.reason, self.reason_data)
+        return as_reason(self.reason, self.reason_data)

@@ -9,6 +9,8 @@ from datetime import datetime
 from typing import Any, Literal
 
 from ..joining import is_loopback, parse_join
+from ..reasons import Reason
+from ..version import needed_upgrade, protocol_of
 from .base import Explained, View
 
 
@@ -49,8 +51,7 @@ class ClientView(View):
     Attributes:
         online_at: The start of its current or last period online without an absence.
         waits: What it reports about why it is not working.
-        outdated: Whether its agent is of an earlier release or build than the coordinator.
-        lacks: The included algorithms and analyses that its agent lacks in the coordinator's revision.
+        outdated: Whether its agent must be upgraded before it can work with this coordinator.
         move: How far it is with the coordinator's announced move; None if there is none.
     """
 
@@ -68,8 +69,12 @@ class ClientView(View):
     suspended_by: str | None = None
     waits: tuple[SiteWait, ...] = ()
     outdated: bool = False
-    lacks: tuple[str, ...] = ()
     move: MoveState | None = None
+
+    @property
+    def needed_upgrade(self) -> Reason | None:
+        """Which side must be upgraded before its agent can work; None if neither."""
+        return None if self.state == "revoked" else needed_upgrade(protocol_of(self.info))
 
     @property
     def title(self) -> str:

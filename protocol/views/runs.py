@@ -8,9 +8,8 @@ from __future__ import annotations
 from datetime import date, datetime
 from typing import Any, Literal
 
-from pydantic import Field
-
-from ..reasons import Reason, Why, read
+from ..reason_types import ReasonText
+from ..reasons import Reason, Why, as_reason
 from ..recipes.inputs import InputKind
 from ..recipes.provenance import Provenance
 from ..recipes.recipe import Recipe
@@ -54,10 +53,10 @@ class PrivacyView(View):
     delta: float
     unit: Literal["client", "example"]
     accountant: Literal["rdp", "pld"]
-    assumptions: tuple[str, ...] = ()
+    assumptions: tuple[ReasonText, ...] = ()
     budget: float = 0.0
     spent: int = 0
-    meaning: str = ""
+    meaning: ReasonText = ""
 
     @property
     def text(self) -> str:
@@ -119,7 +118,7 @@ class SiteColumns(View):
     Attributes:
         red: The columns that its table lacks or that don't fit.
         yellow: The columns that someone at the site should check or confirm.
-        mappings: By column, a digest that changes with the site's mapping. Agents of earlier releases report none.
+        mappings: By column, a digest that changes with the site's mapping.
     """
 
     red: tuple[str, ...] = ()
@@ -150,7 +149,7 @@ class RunView(Explained):
         best: The best value of each metric.
         cause: In a failed run, the first client that its last round lost, and why.
         code: The task's code that the sites ran at first. Until then, the one that the recipe demands or most have.
-        other_code: The code of each site where it ever differed; empty for an agent that is too old for the recipe.
+        other_code: The code of each site where it ever differed.
         code_changes: When each site began to run other code than before, or than `code`; oldest first.
         model_code: The SHA-256 of the task that made the first model; empty if it is unknown.
         model_is_random: Whether the first model is known to be drawn from the recipe's seed.
@@ -196,9 +195,9 @@ class RunView(Explained):
     model_code: str = ""
     model_is_random: bool = False
     model_is_from_code: bool = False
-    why_model_replaced: str = ""
-    ends_with: int | None = Field(default=None, exclude_if=lambda version: version is None)
-    without_offer: dict[str, str] = {}
+    why_model_replaced: ReasonText = ""
+    ends_with: int | None = None
+    without_offer: dict[str, ReasonText] = {}
     arguments: dict[str, int | float | str | None] = {}
     other_arguments: dict[str, dict[str, int | float | str | None]] = {}
     changed_arguments: dict[str, tuple[str, ...]] = {}
@@ -348,8 +347,7 @@ class SiteReport(View):
     Attributes:
         weight: The weight of its update.
         metrics: The means of its metrics, unless its policy hides them.
-        compare: Whether it allows pages to show them. Agents of release 0.1 have no such policy: they neither allow
-            nor hide.
+        compare: Whether it allows pages to show them.
     """
 
     client: str
@@ -428,4 +426,4 @@ class EventView(View):
     @property
     def why(self) -> Reason:
         """The reason in `data` with its code and values; empty if there is none."""
-        return read(str(self.data.get("reason", "")), self.data.get("reason_data"))
+        return as_reason(str(self.data.get("reason", "")), self.data.get("reason_data"))

@@ -18,6 +18,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.choices import Choices
 from murmur.protocol.recipes.resolve import Resolved
+from murmur.protocol.recipes.short_form import short_form
 
 from ..algorithm_identity import fingerprint
 from ..backends.base import Backend
@@ -53,7 +54,7 @@ class Trial:
     @classmethod
     def of(cls, candidate: Candidate, seed: int) -> Trial:
         """Return the trial, whose key covers what its folder's settings don't: the algorithm and the seed."""
-        strategy = candidate.resolved_strategy.model_dump(mode="json")
+        strategy = short_form(candidate.resolved_strategy)
         description = candidate.name
         if candidate.algorithm is not None and strategy.get("sha256") == fingerprint(candidate.algorithm):
             # The user's own algorithm may read settings that the recipe's hash does not cover.
@@ -133,7 +134,7 @@ class Experiment:
     def settings(self, federation: Federation) -> dict[str, Any]:
         """Return everything but the data that decides the results of all algorithms, as nested JSON values."""
         without_effect = {"name", "task", "description", "tags", "seed"}
-        settings = self.resolve(federation).recipe.model_dump(mode="json", exclude=without_effect)
+        settings = short_form(self.resolve(federation).recipe, exclude=without_effect)
         # Other objects, such as arrays, are recognized by the data that they lead to.
         settings["options"] = {
             name: value for name, value in self.options.items() if isinstance(value, bool | int | float | str)

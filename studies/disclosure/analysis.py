@@ -92,12 +92,7 @@ def phase_of(model: Mapping[str, Tensor]) -> Phase:
 
 def verdict_of(model: Tensors) -> Tensors:
     """Return the latest verdict without its prefix. It is empty in the first round."""
-    verdict = model.under(VERDICT)
-    if not verdict:
-        return verdict
-    # A run that an earlier release began has a verdict without these entries.
-    defaults = Tensors(joined=torch.zeros_like(verdict["used"]), neighbour=torch.zeros_like(verdict["limit"]))
-    return defaults | verdict
+    return model.under(VERDICT)
 
 
 def limit_of(model: Mapping[str, Tensor]) -> int:

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 import torch
 
-from murmur.aggregation.algorithm.revisions import EARLIER_REVISIONS
 from murmur.algorithms.fedavgm import FedAvgM
 from murmur.algorithms.feddyn import FedDyn
 from murmur.protocol.errors import OperatorError
@@ -93,20 +92,3 @@ def test_a_run_is_not_resumed_with_other_settings(tmp_path: Path) -> None:
         simulate(clients, **call | {"algorithm": FedAvgM(momentum=0.1)})
     same = {"server_options": {"momentum": 0.9}}
     assert len(simulate(clients, **call | {"algorithm": None, "strategy": same}).rounds) == 2
-
-
-@pytest.mark.release
-def test_a_run_of_the_first_revision_of_power_of_choice_finishes_with_it(
-    run: Callable[..., History], clients: Federation, tmp_path: Path
-) -> None:
-    [(name, sha256)] = EARLIER_REVISIONS
-    strategy = Strategy(name=name, sha256=sha256, options={"candidates": 4, "chosen": 2})
-    whole = run(strategy=strategy)
-    assert [len(done.cohort) for done in whole.rounds] == [4, 2, 4, 2]  # revision 2 asks all clients first
-
-    store = RunStore(tmp_path)
-    with pytest.raises(Cut):
-        run(strategy=strategy, store=store, on_round=cut_after(1))
-    store.close()
-    again = simulate(clients, store=tmp_path, resume=store.id, backend="sequential")
-    torch.testing.assert_close(again.state_dict(), whole.state_dict(), rtol=0, atol=0)

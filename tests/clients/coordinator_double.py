@@ -23,7 +23,9 @@ from murmur.privacy.fixed_point import decode
 from murmur.privacy.server import ServerSession
 from murmur.privacy.terms import block_of, context_of
 from murmur.protocol.availability import Availability, OpenRuns
+from murmur.protocol.catch_up import CoordinatorMemory, Forgotten
 from murmur.protocol.data_names import FoundNames
+from murmur.protocol.encoding import unb64
 from murmur.protocol.errors import (
     Conflict,
     MurmurError,
@@ -56,6 +58,7 @@ from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.signatures import verify
 from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, check_file, map_file, masked_layout, write_file
+from murmur.protocol.version import PROTOCOL_VERSION
 
 MODEL = Layout(
     (
@@ -112,9 +115,6 @@ class Part:
 
 
 class CoordinatorDouble:
-    compares_names = True
-    shows_omitted = True
-
     def __init__(
         self,
         folder: Path,
@@ -162,12 +162,12 @@ class CoordinatorDouble:
         self.nonces: set[tuple[str, str]] = set()
         self.tokens: dict[str, str] = {}
         self.requests: list[str] = []
-        self.with_assignment = ""  # the model as base64, as newer coordinators send a small one
+        self.with_assignment = ""  # the model as base64, as the coordinator sends a small one
         self.bytes_sent = 0
         self.handed: set[str] = set()
         self.approved = True
-        self.adds_steps = False  # to the responses to messages, unlike earlier releases
-        self.open_runs: OpenRuns | None = None  # None: it takes no reports, like earlier releases
+        self.adds_steps = False  # to the responses to messages
+        self.open_runs = OpenRuns()
         self.reports: list[Availability] = []
         self.faults = 0.0
         self.random = random.Random(1)
@@ -266,7 +266,7 @@ class CoordinatorDouble:
         return response
 
     def answer_with(self, error: MurmurError) -> httpx.Response:
-        headers = {"Murmur-Protocol": "1", "Content-Type": "application/problem+json"}
+        headers = {"Murmur-Protocol": str(PROTOCOL_VERSION), "Content-Type": "application/problem+json"}
         return httpx.Response(error.status, json=error.problem(), headers=headers)
 
     def _safely(self, request: httpx.Request) -> httpx.Response:
@@ -274,7 +274,7 @@ class CoordinatorDouble:
             found = self._route(request)
         except MurmurError as error:
             return self.answer_with(error)
-        headers = {"Murmur-Protocol": "1"}
+        headers = {"Murmur-Protocol": str(PROTOCOL_VERSION)}
         if found is None:
             return httpx.Response(204, headers=headers)
         if isinstance(found, httpx.Response):
@@ -294,12 +294,10 @@ class CoordinatorDouble:
         if what == "poll":
             return self._poll(self._bearer(request), Poll.model_validate_json(body))
         if what == "availability":
-            if self.open_runs is None:
-                raise NotFound
             self.reports.append(Availability.model_validate_json(body))
             return self.open_runs
-        if what == "catch-up":  # like a coordinator of an earlier release
-            raise NotFound
+        if what == "catch-up":  # it remembers nothing, and has lost nothing
+            return CoordinatorMemory() if request.method == "GET" else Forgotten()
         if what == "blobs":
             return self._blob(self._bearer(request), rest[0], request.headers.get("Range"))
         assignment, verb = rest[0], rest[1]
@@ -344,19 +342,23 @@ class CoordinatorDouble:
                 return UploadState(offset=len(part.received), size=part.offer.size)
             case "POST", "complete":
                 message = Complete.model_validate_json(body)
-                assert hashlib.sha256(part.received).hexdigest() == message.sha256 == part.offer.sha256
+                if message.data is None:
+                    assert message.sha256 == part.offer.sha256
+                else:
+                    part.received = unb64(message.data)
+                assert hashlib.sha256(part.received).hexdigest() == message.sha256
                 assert part.complete in (None, message)
                 part.complete = message
             case "POST", "failure":
                 part.failure = Failure.model_validate_json(body)
                 part.left, part.gone = True, "it failed"
-            case "POST", "names" if self.compares_names:
+            case "POST", "names":
                 assert part.complete is None, "names come before the update"
                 part.names.append(FoundNames.model_validate_json(body))
             case "POST", "code":
                 assert part.complete is None, "the code comes before the update"
                 part.code.append(json.loads(body)["code"])
-            case "POST", "omitted" if self.shows_omitted:
+            case "POST", "omitted":
                 part.omitted.append(Omitted.model_validate_json(body))
             case "POST", "progress":
                 part.progress.append((time.monotonic(), Progress.model_validate_json(body)))

@@ -11,6 +11,7 @@ from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.identity import Identity
 from murmur.protocol.messages import AgentInfo, Assignment, Kind, Poll
 from murmur.protocol.recipes.training import Train
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from .coordinator_double import Wire
 
@@ -20,7 +21,7 @@ A = Assignment(
     id="r.1.1.alpha", fence=3, run="r", round=1, attempt=1, kind=Kind.TRAIN, task="t", model="0" * 64, model_bytes=1,
     train=Train(), mu=0, weighting="examples", max_weight=10, metrics=(), seed=0, patience_s=60, secure=None,
 )  # fmt: skip
-V1 = {"Murmur-Protocol": "1"}
+V1 = {"Murmur-Protocol": str(PROTOCOL_VERSION)}
 
 
 def ok(value=None, status=200, **headers):

@@ -12,8 +12,8 @@ import time
 
 import pytest
 
+from murmur.clients.agent import conversation, training, transfers
 from murmur.clients.agent import conversation as conversation_module
-from murmur.clients.agent import training, transfers
 from murmur.clients.agent.work_folders import work_digest
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import parse_settings, write_settings
@@ -188,6 +188,7 @@ def again(party, coordinator, **policy):
 @pytest.fixture
 def killed_in_mid_upload(plain, coordinator, monkeypatch):
     """An agent that hangs after the first piece of its update has arrived; released at the end of the test."""
+    monkeypatch.setattr(conversation, "INLINE_BYTES", 0)
     monkeypatch.setattr(transfers, "PIECE_BYTES", 3000)
     stuck, free = threading.Event(), threading.Event()
     real = coordinator.handle
@@ -335,26 +336,6 @@ def test_a_killed_rank_costs_one_start_from_the_checkpoint(errors, checkpoint, r
 
 
 # Heartbeats
-
-
-@pytest.mark.slow
-def test_who_waits_for_its_turn_shows_how_far_the_job_in_front_is(plain, coordinator, tmp_path, identities):
-    second = CoordinatorDouble(tmp_path / "second", identities, masked=False, attempt=2)
-    second.assignments["alpha"] = second.assignments["alpha"].model_copy(update={"run": "run2"})
-    trainer = plain.trainers["alpha"]
-    trainer.hold.clear()
-    (one,) = plain.start(coordinator, "alpha").values()
-    assert trainer.started.wait(60)
-    (two,) = plain.start(second, "alpha").values()
-    signs = second.parts["alpha"].progress
-    until(lambda: len({sign.step for _, sign in signs}) > 5, "steps of the job in front")
-    waiting = [sign for _, sign in signs if sign.step]
-    assert {(sign.phase, sign.steps) for sign in waiting} == {("waiting", 1000)}
-    assert [sign.step for sign in waiting] == sorted(sign.step for sign in waiting)
-    trainer.hold.set()
-    for thread in (one, two):
-        thread.join(60)
-    assert second.counted() == ["alpha"]
 
 
 def test_who_waits_for_a_download_shows_how_far_it_is(plain, coordinator, tmp_path, monkeypatch):

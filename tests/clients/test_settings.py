@@ -203,10 +203,7 @@ def test_a_written_file_is_never_overwritten(tmp_path):
 
 def test_the_smallest_file_has_the_given_settings_and_no_defaults(tmp_path):
     settings = parse_settings({**SMALLEST, "tasks": {"t": {"reference": "a:B"}}}, tmp_path)
-    assert tomllib.loads(write_settings(settings).read_text()) == {
-        **SMALLEST,
-        "tasks": {"t": {"reference": "a:B", "options": {}}},
-    }
+    assert tomllib.loads(write_settings(settings).read_text()) == {**SMALLEST, "tasks": {"t": {"reference": "a:B"}}}
 
 
 def test_the_file_lists_each_setting_with_its_default(tmp_path):

@@ -17,6 +17,7 @@ from murmur.coordinator.store import tables
 from murmur.protocol.encoding import b64
 from murmur.protocol.messages import Assignment
 from murmur.protocol.signatures import sign
+from murmur.protocol.version import PROTOCOL_VERSION
 
 BASE = "http://127.0.0.1"
 
@@ -46,7 +47,7 @@ class Caller:
             "created": int(time.time()),
             "nonce": self.nonces.to_bytes(16, "big"),
         }
-        return sign("POST", BASE + path, body, **(given | changes)) | {"Murmur-Protocol": "1"}
+        return sign("POST", BASE + path, body, **(given | changes)) | {"Murmur-Protocol": str(PROTOCOL_VERSION)}
 
     def signed(self, path: str, message: Any, **changes: Any) -> httpx.Response:
         body = message if isinstance(message, bytes) else json.dumps(message).encode()
@@ -57,7 +58,7 @@ class Caller:
 
     @property
     def bearer(self) -> dict[str, str]:
-        return {"Authorization": f"Bearer {self.token}", "Murmur-Protocol": "1"}
+        return {"Authorization": f"Bearer {self.token}", "Murmur-Protocol": str(PROTOCOL_VERSION)}
 
     def log_in(self) -> None:
         self.token = self.signed("/v1/token", {}).json()["token"]

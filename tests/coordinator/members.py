@@ -14,7 +14,6 @@ from murmur.clients.identity import Identity
 from murmur.clients.settings import SitePolicy
 from murmur.engine.task.job import Result
 from murmur.protocol.errors import PrivacyRefusal
-from murmur.protocol.features import SAME_UPDATES
 from murmur.protocol.messages import AnswerKind, Failure, Step, StepKind
 from murmur.protocol.studies import MIN_PEOPLE, MIN_SITES
 from murmur.protocol.tensors import read_layout, write_file
@@ -29,9 +28,13 @@ class Member:
         folder.mkdir()
         self.agent, self.folder = agent, folder
         self.memory = PeerJournal(folder)
-        self.memory.require(MIN_SITES, (), is_strict=SAME_UPDATES not in agent.info.features)  # as older agents are
         self.memory.remember_peers(partners or {})
         self.refused = ""
+
+    def require_waiting(self, is_required: bool = True) -> None:
+        """Change this setting of the site's policy, which also makes its rules for sums stricter."""
+        self.memory.require(MIN_SITES, (), is_strict=is_required)
+        self.agent.announce(require_waiting=is_required)
 
     def start(self, *, busy: bool = False) -> None:
         assert self.agent.poll(busy=busy) is not None, self.agent.name

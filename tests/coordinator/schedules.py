@@ -202,7 +202,7 @@ class Player:
         )
         values = [np.full(context.dim, self.value[0], np.float32)] if context.dim else []
         body = b"".join(bytes(c) for c in agent.session.mask(values, weight=weight, aux=aux))
-        self.data = masked_layout(context.dim, context.aux).header() + body
+        self.data = masked_layout(context.dim, context.aux, context.ring_bits).header() + body
 
 
 @dataclass

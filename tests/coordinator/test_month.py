@@ -113,7 +113,7 @@ class Site:
         """Poll and answer; returns whether something happened."""
         world, name, moved = self.agent.world, self.agent.name, False
         busy = {id: Progress(phase="training", step=job.steps) for id, job in self.jobs.items()}
-        if a := world.conversation.poll(name, Poll(info=INFO, busy=busy), knows=self.agent.knows).assignment:
+        if a := world.conversation.poll(name, Poll(info=INFO, busy=busy)).assignment:
             agent, moved = Agent(world=world, name=name, key=self.agent.key, work=a), True
             self.jobs[a.id] = Job(agent, left=1 if a.task == "study" else self.draw.randint(1, 4))
             if a.secure:

@@ -29,11 +29,12 @@ from murmur.coordinator.store.sql.migrate import SCRIPTS
 from murmur.privacy.verification import verify
 from murmur.protocol.messages import StepKind
 from murmur.protocol.metrics import lower_is_better
+from murmur.protocol.recipes.clones import cloned_recipe
 from murmur.protocol.tensors import masked_layout
 from murmur.protocol.views.run_lists import RunQuery
 
-from ..fixtures.release import FOLDER, Member, recall, restore
-from .harness import MODEL, World, masked_round, plain_file
+from ..fixtures.release import FOLDER, Member, identity, recall, restore
+from .harness import MODEL, World, masked_round, plain_file, service
 
 pytestmark = pytest.mark.slow
 
@@ -185,21 +186,20 @@ def test_a_plain_run_of_the_first_release_ends_in_the_right_model(upgraded: tupl
     assert "starts_late" in {note.code for note in report.notes}
 
 
-def test_a_masked_run_of_the_first_release_ends_in_the_right_model(upgraded: tuple[World, dict[str, Any]]):
+def test_a_masked_run_of_the_first_release_stops_and_its_clone_trains(upgraded: tuple[World, dict[str, Any]]):
     world, saved = upgraded
-    run, agents = saved["masked"]["run"], everybody(world, saved["masked"])
-    inbox = saved["masked"]["agents"]["k"]["said"]["inbox"]
-    mask_again(world, agents["k"], inbox, 0.5, 1)
-    agents["l"].upload_masked(-0.25, 2)
-    agents["m"].upload_masked(0.25, 1)
-    for stage in ("agree", "reveal"):
-        world.tick()
-        for agent in agents.values():
-            getattr(agent, stage)()
-    together(world, list(agents.values()))
-    np.testing.assert_allclose(model(world, run, 1), 0.0625, atol=2e-6)
-    masked_round(world, list(agents.values()), [0.0] * 3, [0] * 3)
-    assert world.store.runs.detail(run).run.state == "finished"
+    run = saved["masked"]["run"]
+    world.tick()
+    view = world.store.runs.view(run)
+    assert (view.state, view.why.values) == ("stopped", {"command": f"murmur run clone {run} --init {run}@0"})
+
+    agents = [Member(world=world, name=name, key=identity(name)) for name in saved["masked"]["agents"]]
+    for agent in agents:
+        agent.poll()
+    (first_model,) = world.store.runs.versions(run)
+    clone = service(world).start_run(cloned_recipe(view, {}), first_model.sha256, by="ada")
+    masked_round(world, agents, [0.5, -0.25, 0.25], [1, 2, 1])
+    np.testing.assert_allclose(model(world, clone, 1), 0.0625, atol=2e-6)
 
 
 def mask_again(world: World, agent: Member, inbox: str, value: float, weight: int) -> None:
@@ -224,6 +224,10 @@ def together(world: World, agents: list[Member]) -> None:
     world.tick()
 
 
+# The restart resets deadlines. store/test_earlier_rules.py and test_reasons.py cover what migrations do to the others.
+CHANGED_COLUMNS = {"attempt.state_at", "client.info"}
+
+
 def test_every_row_of_the_first_release_is_still_there(upgraded: tuple[World, dict[str, Any]], tmp_path: Path):
     """An upgrade adds columns and tables, and does not change existing values."""
     world, _ = upgraded
@@ -238,8 +242,7 @@ def test_every_row_of_the_first_release_is_still_there(upgraded: tuple[World, di
         for name, table in before.tables.items():
             if name in ("alembic_version", "sqlite_sequence"):
                 continue
-            # The restart resets every deadline in `attempt.state_at`; nothing else has changed.
-            columns = [column.name for column in table.columns if (name, column.name) != ("attempt", "state_at")]
+            columns = [column.name for column in table.columns if f"{name}.{column.name}" not in CHANGED_COLUMNS]
             assert rows(a, table, columns) == rows(b, after.tables[name], columns), name
     raw.close()
     old.dispose()

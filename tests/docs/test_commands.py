@@ -9,8 +9,6 @@ from collections.abc import Iterator
 import click
 import pytest
 
-from murmur.commands.layout import OLD_SPELLINGS
-
 from ..command import COMMANDS
 from .examples import ROOT
 
@@ -40,8 +38,6 @@ def test_each_command_lists_exactly_its_visible_options_with_their_help() -> Non
     for path, command in all_commands(COMMANDS):
         options = [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
         visible = {name: option.help for option in options for name in (*option.opts, *option.secondary_opts)}
-        for old_spelling in OLD_SPELLINGS.get(path, ())[1:]:
-            del visible[old_spelling]
 
         documented = documented_options(path)
         assert documented.keys() == visible.keys(), path

@@ -53,7 +53,7 @@ def test_the_commands_of_the_docs_run(tmp_path: Path, monkeypatch: pytest.Monkey
             join_a_site(stack, name)
         succeeds(["recipe", "new", "recipe.toml", "--task", "heart"])
         assert "is finished" in succeeds(["run", "start", "recipe.toml", "--watch"])
-        succeeds(["model", "pull", "heart", "--to", "model.safetensors"])
+        succeeds(["model", "pull", "heart", "--out", "model.safetensors"])
         with Client() as coordinator:
             newest = coordinator.versions()[0]
         use_models(newest.run, newest.n)
@@ -96,7 +96,7 @@ def use_api(run_id: str) -> None:
 def audit(run_id: str) -> None:
     """Run the commands of the page about users and audits. The user is removed last."""
     Path("models").mkdir()
-    succeeds(["model", "pull", f"{run_id}@0", "--to", "models/first.safetensors"])
+    succeeds(["model", "pull", f"{run_id}@0", "--out", "models/first.safetensors"])
 
     page_commands = commands(USERS, {"RUN": run_id, "murmur-client": "st-mary-client"})
     for command in sorted(page_commands, key=lambda command: "--remove" in command):

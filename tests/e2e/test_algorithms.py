@@ -98,7 +98,7 @@ def start(sites: Sites, recipe: str, *options: str) -> dict[str, Any]:
 
 def pull(sites: Sites, run: str) -> Arrays:
     file = sites.folder / f"{run}.safetensors"
-    assert murmur("model", "pull", run, "--to", file, "--data", sites.data).code == 0
+    assert murmur("model", "pull", run, "--out", file, "--data", sites.data).code == 0
     return load_file(file)
 
 

@@ -67,7 +67,7 @@ def test_three_unequal_sites_train_the_pooled_model_under_masks(tmp_path: Path):
         assert run["state"] == "finished"
         assert run["recipe"]["secure"]["on"]
         assert (
-            murmur("model", "pull", run["id"], "--to", tmp_path / "model.safetensors", "--data", sites.data).code == 0
+            murmur("model", "pull", run["id"], "--out", tmp_path / "model.safetensors", "--data", sites.data).code == 0
         )
 
         # Averaging needs no PyTorch.

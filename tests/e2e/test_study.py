@@ -105,7 +105,7 @@ def test_a_study_tried_on_one_machine_continues_at_real_sites_where_questions_wa
             sites.join(hospital)
         sites.until(lambda: sum(s["ready"] for s in sites.told("study", "status", "heart")["sites"]) == 3, "the sites")
 
-        _, fitted = sites.told("study", "report", "heart", "--questions", "tried/questions.toml", "--to", "paper")
+        _, fitted = sites.told("study", "report", "heart", "--questions", "tried/questions.toml", "--out", "paper")
         assert "to_check" not in fitted
         assert Path("paper/2-values.csv").read_text() == Path("tried/report/2-values.csv").read_text()
 
@@ -160,13 +160,13 @@ def test_a_study_tried_on_one_machine_continues_at_real_sites_where_questions_wa
         assert "outdated: sites have since changed the mapping of rate (cleveland)" in predicted.out
         for use in (("promote", model, "--as", "staging"), ("pull", model)):
             assert "This result is outdated" in murmur("model", *use, "--data", sites.data).err
-        sites.told("study", "result", model, "--save", "old.safetensors")
+        sites.told("study", "result", model, "--out", "old.safetensors")
         assert "This result is outdated" in murmur("predict", "old.safetensors", *new_rows).out
 
-        sites.told("study", "report", "heart", "--to", "marked")
+        sites.told("study", "report", "heart", "--out", "marked")
         assert "This result is outdated" in Path("marked/report.html").read_text()
-        sites.told("study", "report", "heart", "--questions", "marked/questions.toml", "--to", "again")
-        assert not any("outdated" in result for result in sites.told("study", "report", "heart", "--to", "stored"))
+        sites.told("study", "report", "heart", "--questions", "marked/questions.toml", "--out", "again")
+        assert not any("outdated" in result for result in sites.told("study", "report", "heart", "--out", "stored"))
 
 
 def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
@@ -190,7 +190,7 @@ def test_three_hospitals_get_the_result_of_one_table_and_show_none_of_theirs(
         fitted = sites.told("study", "fit", "heart", formula, "--watch")
         watched = murmur("study", "fit", "heart", formula, "--watch", "--data", sites.data).out
         assert "743 complete rows from 3 sites" in watched and "rate 54" in watched
-        assert sites.told("study", "report", "heart", "--to", "paper") == [found, table, curves, fitted]
+        assert sites.told("study", "report", "heart", "--out", "paper") == [found, table, curves, fitted]
         maps = [f"{hospital}/heart/map.toml" for hospital in HEADERS]
         assert fitted.pop("to_check")["rate"] == [*HEADERS]  # nobody has confirmed the proposed mappings
         assert "rate (cleveland, hungarian, va)" in watched

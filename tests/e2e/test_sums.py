@@ -51,5 +51,5 @@ def test_three_sites_fit_a_line_through_all_their_rows(tmp_path: Path, monkeypat
         run = sites.run(f"{table}:Table", "--watch")["run"]
         assert (run["state"], run["version"]) == ("finished", 1)
         model = tmp_path / "model.safetensors"
-        assert murmur("model", "pull", run["id"], "--to", model, "--data", sites.data).code == 0
+        assert murmur("model", "pull", run["id"], "--out", model, "--data", sites.data).code == 0
     assert load_file(model)["weights"] == pytest.approx(np.array([2, -1, 3]), abs=1e-9)

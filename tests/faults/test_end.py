@@ -10,6 +10,7 @@ import pytest
 
 from murmur.coordinator.service.sign_in import hash_token
 from murmur.coordinator.store import Store
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from ..command import murmur
 from .federation import SITES, Coordinator, Federation, check_exact, finish, recipe, wait_until
@@ -35,7 +36,8 @@ def park(one: Coordinator, count: int) -> list[socket.socket]:
     for n in range(count):
         connection = socket.create_connection(("127.0.0.1", one.port))
         head = (
-            f"POST /v1/poll HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}-{n}\r\nMurmur-Protocol: 1\r\n"
+            f"POST /v1/poll HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}-{n}\r\n"
+            f"Murmur-Protocol: {PROTOCOL_VERSION}\r\n"
             f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
         )
         connection.sendall(head.encode() + body)

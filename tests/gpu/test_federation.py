@@ -148,7 +148,7 @@ def sent_updates(sites: Sites, hospital: str, run_id: str) -> list[SentMessage]:
 
 def pull_weights(sites: Sites, version: str) -> Tensor:
     file = sites.folder / f"{version}.safetensors"
-    sites.told("model", "pull", version, "--to", file)
+    sites.told("model", "pull", version, "--out", file)
     model = Hospital(patients=0).model()
     model.load_state_dict(load_file(file))
     return parameters_to_vector(model.parameters()).detach()

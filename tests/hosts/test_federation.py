@@ -63,7 +63,7 @@ def start_federation(network: Network, *, at_lyon: str) -> Host:
 def assert_model_of_simulation(network: Network) -> None:
     hub = network.hosts["hub"]
     hub.wait_for("run", "is finished")
-    hub.run("murmur model pull line --to model.safetensors")
+    hub.run("murmur model pull line --out model.safetensors")
     assert all("masked=True" in network.hosts[site].log("agent") for site in SITES)
 
     tasks = {site: task.Line(str(network.hosts[site].home / "rows.txt")) for site in SITES}

@@ -63,7 +63,7 @@ def test_a_run_is_started_shown_listed_and_stopped_and_its_first_model_pulled(da
     listed = json.loads(murmur("run", "list", "--data", data, "--json").out)
     assert [r["state"] for r in listed if r["id"] == run] == ["running"]
     assert run in murmur("run", "list", "--data", data).out
-    pulled = murmur("model", "pull", f"{run}@0", "--to", tmp_path / "m.safetensors", "--data", data, "--json")
+    pulled = murmur("model", "pull", f"{run}@0", "--out", tmp_path / "m.safetensors", "--data", data, "--json")
     assert json.loads(pulled.out)["version"] == 0
     from safetensors.numpy import load_file
 
@@ -92,7 +92,7 @@ def run(data: Path, tmp_path: Path) -> Iterator[str]:
 
 
 def test_a_model_that_cannot_be_written_leaves_a_message_and_no_file(data: Path, run: str, tmp_path: Path):
-    pull = ("model", "pull", f"{run}@0", "--data", data, "--to")
+    pull = ("model", "pull", f"{run}@0", "--data", data, "--out")
     nowhere = murmur(*pull, tmp_path / "none/m.safetensors")
     assert (nowhere.code, nowhere.err) == (1, f"error: {tmp_path}/none/m.safetensors: No such file or directory\n")
     with small_disk(tmp_path / "small", "8k") as small:
@@ -179,7 +179,7 @@ def test_the_log_of_a_run_is_printed_as_text_and_as_json_lines(data: Path, run: 
     kinds = [json.loads(line)["kind"] for line in murmur("run", "logs", run, "--data", data, "--json").out.splitlines()]
     assert kinds[0] == "run" and "phase" in kinds
     to = tmp_path / "events.jsonl"
-    assert murmur("run", "export", run, "--to", "jsonl", "--out", to, "--data", data).code == 0
+    assert murmur("run", "export", run, "--format", "jsonl", "--out", to, "--data", data).code == 0
     kept = [json.loads(line)["kind"] for line in to.read_text().splitlines()]
     assert kept[: len(kinds)] == kinds
 
@@ -224,7 +224,7 @@ def test_an_alias_is_promoted_pulled_by_name_and_rolled_back(data: Path, run: st
     moved = json.loads(murmur("model", "promote", second, "--as", "production", "--data", data, "--json").out)
     assert (moved["n"], moved["version"], moved["before"]) == (2, {"run": second, "n": 0}, {"run": first, "n": 0})
     assert f"{second}@0  production" in murmur("model", "list", "--run", second, "--data", data).out
-    pull = ("model", "pull", "line@production", "--to", tmp_path / "m.safetensors", "--data", data, "--json")
+    pull = ("model", "pull", "line@production", "--out", tmp_path / "m.safetensors", "--data", data, "--json")
     pulled = json.loads(murmur(*pull).out)
     assert (pulled["run"], pulled["sha256"]) == (second, moved["sha256"])
     assert hashlib.sha256((tmp_path / "m.safetensors").read_bytes()).hexdigest() == moved["sha256"]
@@ -292,7 +292,7 @@ def test_manifests_are_fetched_by_those_who_may_read_them(data: Path, run: str, 
     join = json.loads(murmur("coordinator", "invite", "outsider", "--data", data, "--json").out)["join"]
     murmur("client", "enroll", join, "--name", "outsider", "--dir", tmp_path / "outsider")
     murmur("coordinator", "approve", "outsider", "--data", data)
-    refused = murmur("audit", "fetch", run, "--client", tmp_path / "outsider", *out)
+    refused = murmur("audit", "fetch", run, "--dir", tmp_path / "outsider", *out)
     murmur("coordinator", "revoke", "outsider", "--data", data)  # an active client without the task blocks later runs
     assert refused.code == 4 and "not selected for this run" in refused.err
 

@@ -77,9 +77,9 @@ def test_a_coordinator_that_is_away_is_exit_code_four(path: tuple[str, ...], tmp
         "start": (tmp_path / "recipe.toml", "--init", tmp_path / "model.safetensors"),
         "fetch": ("--out", tmp_path / "out"),
     }
-    more["export"] = ("--int8",) if path[0] == "model" else ("--to", "csv")
+    more["export"] = ("--int8",) if path[0] == "model" else ("--format", "csv")
     more["export"] += ("--out", tmp_path / "small")
-    more["report"] = ("--to", tmp_path / "paper") if path[0] == "study" else ()
+    more["report"] = ("--out", tmp_path / "paper") if path[0] == "study" else ()
     more["promote"] = ("--as", "production")
     more |= {"prune": ("x",), "predict": ("--out", tmp_path / "out"), "fit": ("--trees",)}
     if path[0] == "images":  # its file is a recipe

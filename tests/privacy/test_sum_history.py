@@ -9,6 +9,7 @@ from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.recipes.rounds import MAX_WEIGHT, NARROW_MAX_WEIGHT
+from murmur.protocol.recipes.timetable import Timetable
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.run_kinds import SHARED
@@ -146,5 +147,6 @@ def test_a_corrected_mean_is_a_changed_row():
 @pytest.mark.parametrize(("examples", "expected"), [(2000, "other_weights"), (1500, "")])
 def test_a_large_site_refuses_a_short_first_round_of_auto_from_the_model_of_a_whole_one(examples: int, expected: str):
     rows = RowSketch(rows=examples)
-    changes = {"train": Train(total_epochs=1), "round": 1, "rounds": 16, "algorithm": "auto"}
+    timetable = Timetable(rounds_per_epoch=16)
+    changes = {"train": Train(total_epochs=1), "round": 1, "rounds": 16, "algorithm": "auto", "timetable": timetable}
     assert refusal(history_of((FIRST, rows)), CLONE.model_copy(update=changes), rows) == expected

@@ -10,8 +10,6 @@ from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import OwnLoop, TaskProfile
 from murmur.protocol.recipes.resolve import resolve
 from murmur.protocol.recipes.rounds import Strategy
-from murmur.protocol.recipes.sites import resolve_for_sites
-from murmur.protocol.views import ClientView
 
 FEDAVG = {"name": "run", "task": "task"}
 AUTO = FEDAVG | {"strategy": {"name": "auto"}}
@@ -93,13 +91,6 @@ def test_a_stored_recipe_resolves_to_itself_and_to_its_epochs_with_another_strat
     assert (fedavg.timetable, fedavg.train.total_epochs) == (None, 0)
 
 
-def test_a_recipe_of_the_last_release_has_its_timetable_in_its_total_epochs():
-    recipe = parse_recipe(AUTO | {"rounds": 12, "train": {"total_epochs": 3, "first_passes": 4}})
-    assert [recipe.run_timetable.place(round) for round in (4, 5)] == [(0, 3, True), (1, 0, False)]
-    assert not recipe.awaits_count
-    assert recipe.assignment_fields["train"] == recipe.train
-
-
 def test_the_users_total_epochs_stay_in_the_recipe_and_reach_no_site():
     recipe = resolved({"train": {"total_epochs": 3}}).recipe
     assert (recipe.train.total_epochs, recipe.assignment_fields["train"].total_epochs) == (3, 0)
@@ -150,16 +141,6 @@ def test_it_is_fedavg_where_it_cannot_apply_and_says_why(settings: dict, kind: I
     recipe, provenance = resolve(Choices.of(parse_recipe(AUTO | settings)), TaskProfile(kind=kind), sites=4)
     assert recipe.strategy.name == "fedavg"
     assert cause in provenance.notes[-1]
-
-
-def test_it_needs_agents_that_know_it():
-    def with_agent(**info):
-        return resolve_for_sites(parse_recipe(AUTO), [ClientView.model_construct(id="a", state="active", info=info)])
-
-    assert with_agent(knows=["auto_strategy", "one_sum", "count"]).recipe.rounds == 20
-    for older in (with_agent(knows=["auto_strategy", "one_sum"]), with_agent(version="0.6.0")):
-        assert (older.recipe.strategy.name, older.recipe.rounds, older.recipe.timetable) == ("fedavg", 10, None)
-        assert "the agent of a is older than 0.7.0: upgrade it" in older.provenance.notes[0]
 
 
 def test_its_first_round_repeats_that_of_fedavg():

@@ -32,8 +32,3 @@ def recipe(cohort: dict[str, Any] | None = None, **values: Any) -> Recipe:
 def test_other_combinations_are_refused_with_the_reason(values: dict[str, Any], reason: str):
     with pytest.raises(OperatorError, match=reason):
         recipe(**values)
-
-
-def test_a_recipe_without_late_updates_stays_readable_for_earlier_releases():
-    assert recipe(strategy={"name": "fedprox", "mu": 0.1, "server": "Adam"}).model_dump()["cohort"]["max_late"] == 5
-    assert "max_late" not in recipe({"max_late": 0}).model_dump()["cohort"]

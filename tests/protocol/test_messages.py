@@ -104,11 +104,6 @@ def test_all_settings_that_affect_the_training_are_in_its_digest(change):
     assert ASSIGNMENT.model_copy(update=change).settings_sha256() != ASSIGNMENT.settings_sha256()
 
 
-def test_what_earlier_releases_do_not_know_stays_out_where_nothing_asks_for_it():
-    assert "algorithm" not in ASSIGNMENT.model_dump() and "distill" not in ASSIGNMENT.model_dump()["train"]
-    assert "algorithm" not in ASSIGNMENT.settings() and "distill" not in ASSIGNMENT.settings()["train"]
-
-
 def test_effective_steps_are_reported_where_the_server_needs_them():
     assert ASSIGNMENT.reported_metrics == ("train_loss", "loss")
     assert ASSIGNMENT.model_copy(update={"algorithm": "fednova"}).reported_metrics == (

@@ -41,7 +41,6 @@ def test_a_recipe_keeps_directions_apart_from_the_names_that_agents_get() -> Non
     assert (recipe.assignment_fields["metrics"], recipe.stop.metric) == (("ece", "gap"), "gap")
     assert recipe.directions == {"ece": "min", "gap": "min"}
     assert parse_recipe(recipe.model_dump(mode="json")) == recipe
-    assert "directions" not in parse_recipe(dict(NAMED)).model_dump()
 
 
 @pytest.mark.parametrize(

@@ -58,16 +58,6 @@ def test_what_cannot_work_is_named(change, words):
         parse_recipe({**SMALLEST, **change})
 
 
-def test_fields_unknown_to_release_0_1_0_are_sent_only_when_set():
-    plain = parse_recipe(SMALLEST).model_dump(mode="json")
-    assert not {"steps", "compile"} & plain["train"].keys() and plain["parallel"] == {"data": 0}
-    asked = {"train": {"steps": 5, "compile": True}, "parallel": {"reduce": "gossip", "sync_every": 4}}
-    recipe = parse_recipe(SMALLEST | asked)
-    assert recipe.model_dump(mode="json")["parallel"] == {"data": 0, "reduce": "gossip", "sync_every": 4}
-    assert Recipe.model_validate_json(recipe.model_dump_json()) == recipe
-    assert (recipe.train.steps, recipe.train.compile, recipe.parallel.local) == (5, True, True)
-
-
 GROUPED = {"cohort": {"min": 15}, "secure": {"groups": 5}, "strategy": {"combine": "median"}}
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from murmur.privacy.own_parts import CHANGED_ROWS, OTHER_WEIGHTS
 from murmur.privacy.sum_history import SUMMED_BEFORE
+from murmur.protocol.reasons import Why
 from murmur.protocol.refusals import REASONS
 from murmur.web.text.refusals import client_reason_text
 
@@ -32,4 +33,4 @@ def test_every_reason_has_words_and_all_words_are_used():
 
 
 def test_the_code_of_an_error_is_not_shown():
-    assert client_reason_text("task_error: no rows are left") == "no rows are left"
+    assert client_reason_text(Why.SITE_FAILED(error="task_error", why="no rows are left")) == "no rows are left"

@@ -9,7 +9,6 @@ import pytest
 from murmur.commands.recipe import template
 from murmur.engine.task.task_code import task_code
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.features import FEATURES, TASK_DEFAULTS
 from murmur.protocol.metrics import is_no_better_than_majority
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.choices import request_values
@@ -20,10 +19,10 @@ from murmur.web.pages.recipe_form import values_of
 IMAGES = {"name": "t", "task": "images", "model": {"base": "b"}}
 
 
-def started(knows: str = FEATURES, **values: Any) -> tuple[Recipe, str]:
+def started(**values: Any) -> tuple[Recipe, str]:
     """Return a run's recipe and the note about it, after their way through a client's request."""
     recipe = parse_recipe(IMAGES | values)
-    site = SimpleNamespace(id="north", state="active", info={"tasks": [recipe.task], "knows": knows.split(",")})
+    site = SimpleNamespace(id="north", state="active", info={"tasks": [recipe.task]})
     completed, provenance = resolve_for_sites(parse_recipe(request_values(recipe)), [site])
     return parse_recipe(completed.model_dump(mode="json")), " ".join((*provenance.notes, *provenance.warnings))
 
@@ -60,7 +59,6 @@ def test_chosen_settings_win_even_at_the_general_defaults():
     [
         ({"strategy": {"name": "scaffold"}}, "scaffold"),
         ({"dp": {"mode": "local", "noise_multiplier": 1.0}}, "differential privacy"),
-        ({"knows": FEATURES.replace(TASK_DEFAULTS, "")}, "upgrade the agent of north"),
     ],
 )
 def test_a_recipe_that_the_defaults_do_not_suit_keeps_its_settings_and_gets_a_note(values: dict, cause: str):
@@ -117,7 +115,7 @@ def test_a_sites_own_task_with_the_name_of_a_built_in_one_gets_no_defaults():
 
 
 def started_as_xray(*references: str) -> tuple[Recipe, str]:
-    infos = [{"tasks": ["xray"], "knows": FEATURES.split(","), "code": {"xray": task_code(one)}} for one in references]
+    infos = [{"tasks": ["xray"], "code": {"xray": task_code(one)}} for one in references]
     sites = [SimpleNamespace(id=f"site-{number}", state="active", info=info) for number, info in enumerate(infos)]
     completed, provenance = resolve_for_sites(
         parse_recipe(request_values(parse_recipe(IMAGES | {"task": "xray"}))), sites

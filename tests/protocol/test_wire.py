@@ -65,11 +65,3 @@ def test_a_narrow_update_that_is_not_finite_is_refused(tmp_path: Path):
 def test_a_masked_run_refuses_it():
     with pytest.raises(OperatorError, match="plain runs"):
         parse_recipe({"name": "r", "task": "t", "train": {"wire": "bf16"}})
-
-
-def test_agents_of_the_earlier_release_hear_of_it_only_where_it_is_on():
-    plain = {"name": "r", "task": "t", "secure": {"on": False}}
-    assert "wire" not in parse_recipe(plain).model_dump(mode="json")["train"]
-    narrow_run = parse_recipe(plain | {"train": {"wire": "bf16"}})
-    assert narrow_run.model_dump(mode="json")["train"]["wire"] == "bf16"
-    assert parse_recipe(narrow_run.model_dump(mode="json")) == narrow_run

@@ -12,7 +12,6 @@ from torch import nn
 from murmur import Algorithm, Ask, Server
 from murmur.aggregation.algorithm.installed import installed, make
 from murmur.protocol.algorithms import RoundPlan
-from murmur.protocol.features import RUN_LR
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.training import Train
 from murmur.rounds.round_settings import SMALLEST_LR, train_of_round
@@ -67,11 +66,10 @@ def test_real_clients_get_the_rate_of_their_round(tmp_path: Path) -> None:
     world = World(tmp_path)
     agents = [world.agent(f"c{n}") for n in range(3)]
     world.start(secure={"on": False}, rounds=2, train={"lr": 0.4, "lr_decay": 0.5})
-    agents[0].knows = (RUN_LR,)
     for rate, run_lr in ((0.4, 0), (0.2, 0.4)):
         plain_round(world, agents, [1.0] * 3, [1.0] * 3)
         assert agents[0].assignment.train == Train(lr=rate)
-        assert [agent.assignment.run_lr for agent in agents] == [run_lr, 0, 0]
+        assert [agent.assignment.run_lr for agent in agents] == [run_lr] * 3
     world.store.close()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from murmur import Algorithm
-from murmur.simulation.algorithm_identity import fingerprint, has_fingerprint
+from murmur.simulation.algorithm_identity import fingerprint
 
 MODULE = """
 import argparse, dataclasses, functools, logging, pathlib
@@ -78,16 +78,3 @@ def test_using_a_logger_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 def test_the_hash_of_a_stored_run_does_not_depend_on_where_murmurs_functions_are(tmp_path, monkeypatch) -> None:
     hash_in_release_0_3_0 = "9b56dc352ef064ecf798aff6b7f2a36306096faf908833ac584997e65bdb810e"
     assert hash_of("from murmur import merge_lora as used", tmp_path, monkeypatch) == hash_in_release_0_3_0
-
-
-@pytest.mark.parametrize(
-    "stored",
-    [
-        pytest.param("9b56dc352ef064ecf798aff6b7f2a36306096faf908833ac584997e65bdb810e", id="Python 3.11"),
-        pytest.param("116e9c523bc1c9ad4bedb9000e2c830b767b86be713630e615a470c5e443f7fc", id="Python 3.12"),
-        pytest.param("734e2a5e2a7e3332c2fe31f3c55763f8a93e976b70e568b1c1766c0652cca930", id="Python 3.13"),
-    ],
-)
-def test_an_algorithm_is_recognized_after_an_upgrade_of_python(stored: str, tmp_path, monkeypatch) -> None:
-    assert has_fingerprint(algorithm_with("from murmur import merge_lora as used", tmp_path, monkeypatch), stored)
-    assert not has_fingerprint(algorithm_with("used = 1", tmp_path, monkeypatch), stored)

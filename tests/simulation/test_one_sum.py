@@ -121,7 +121,7 @@ def test_a_site_with_far_more_steps_than_the_others_keeps_the_run_stable():
     assert error(simulate(clients, **settings, **SCAFFOLD), clients) < 0.01
 
 
-def test_a_site_sends_no_second_sum_after_other_steps_than_the_recipes(tmp_path: Path):
+def test_a_site_sends_no_second_sum_under_masks(tmp_path: Path):
     model = tmp_path / "model"
     first_version(model, write_tensors({"w": torch.zeros(2)}, model), METHODS["scaffold"], model)
     fields = {"id": "job", "kind": "train", "mu": 0.0, "metrics": (), "seed": 0, "round": 1, "client": "a"}
@@ -130,13 +130,12 @@ def test_a_site_sends_no_second_sum_after_other_steps_than_the_recipes(tmp_path:
     parameters = {"w": torch.nn.Parameter(torch.zeros(2))}
 
     assert rule_for(job, parameters).finish(steps=4).tensors.keys() == {"control/w"}
-    assert rule_for(masked, parameters).finish(steps=5).tensors.keys() == {"control/w"}
-    with pytest.raises(OperatorError, match="two sums would reveal"):
-        rule_for(masked, parameters).finish(steps=4)  # as after a time limit
-    with pytest.raises(OperatorError, match="two sums would reveal"):
-        rule_for(replace(masked, round_lr=0.5), parameters).finish(steps=5)  # the task has its own rate
-    with pytest.raises(OperatorError, match="two sums would reveal"):
+    with pytest.raises(OperatorError, match="two masked sums could reveal"):
+        rule_for(masked, parameters).finish(steps=5)
+    with pytest.raises(OperatorError, match="two masked sums could reveal"):
         rule_for(masked, parameters, own_steps=True)
+    with pytest.raises(OperatorError, match="two masked sums could reveal"):
+        rule_for(replace(masked, algorithm="scaffold_one_sum"), parameters, own_steps=True)
 
 
 class Wide(tasks.Line):

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 import tasks
-from murmur.aggregation.algorithm.revisions import identity
 from murmur.aggregation.control_variates import CONTROL
 from murmur.aggregation.selection import select
 from murmur.aggregation.strategies import fedavg, fednova, scaffold
@@ -22,7 +21,6 @@ from murmur.engine.task.job import Job
 from murmur.engine.task.local_state import LocalState
 from murmur.engine.task.updates import metrics_of, weight_of
 from murmur.engine.training.loop import run_job
-from murmur.protocol.algorithms import header_entry
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.messages import Total
 from murmur.protocol.recipe import Recipe, parse_recipe
@@ -126,18 +124,6 @@ def test_scaffold_has_no_drift_with_momentum_and_some_of_its_unequal_clients() -
     best = np.linalg.lstsq(x, y, rcond=None)[0]
     many = recipe(train={"epochs": 4, "batch_size": 32, "optimizer_options": {"momentum": 0.5}}, rounds=30)
     assert np.abs(weights(simulate(clients, many, strategy=scaffold(), cohort=3)) - best).max() < 1e-4
-
-
-def test_scaffold_with_momentum_waits_for_agents_that_know_it(world: World) -> None:
-    agents = [world.agent(f"c{n}") for n in range(3)]
-    train = {"optimizer_options": {"momentum": 0.9}}
-    world.start(secure={"on": False}, strategy={"name": "scaffold"}, train=train)
-    for upgraded in (False, True):
-        for agent in agents:
-            agent.knows += (header_entry("scaffold", identity("scaffold")),) if upgraded else ()
-            agent.poll()
-        world.tick()
-        assert [agent.poll() is not None for agent in agents] == [upgraded] * 3
 
 
 # Masks would fill up a shorter last batch, which the paper doesn't.

@@ -180,7 +180,7 @@ def test_the_area_and_its_interval_can_be_checked_by_hand():
 @pytest.mark.release
 def test_the_command_reports_heterogeneity_through_real_masks(study: Federation, tmp_path: Path):
     dictionary, maps = local(study)
-    options = ("--where", "visit == 1 | age < 0", "--where", "age > 0", "--site-effects", "--save")
+    options = ("--where", "visit == 1 | age < 0", "--where", "age > 0", "--site-effects", "--out")
     saved = str(tmp_path / "fit.safetensors")
     done = murmur("study", "fit", str(dictionary), "pain ~ treated + age", *map(str, maps), *options, saved)
     assert done.code == 0 and "Heterogeneity between sites" in done.out

@@ -67,7 +67,7 @@ def stored(analysis: plan.Analysis, rounds: int) -> dict[str, torch.Tensor]:
 @pytest.mark.release
 def test_an_event_that_is_listed_first_is_modelled_and_named_in_every_output():
     made(f'[columns]\nx = {YES_NO}\ny = {{ categories = [1, 0], labels = {{ 1 = "Yes", 0 = "No" }} }}', TWO_BY_TWO)
-    files = ("--csv", "fit.csv", "--plot", "fit.svg", "--save", "fit.safetensors")
+    files = ("--csv", "fit.csv", "--plot", "fit.svg", "--out", "fit.safetensors")
     done = murmur("study", "fit", "study.toml", "y ~ x", "0.toml", "1.toml", "2.toml", *files)
     for text in (done.out, Path("fit.csv").read_text(), Path("fit.svg").read_text()):
         assert "Event: y = Yes, 21 events. Reference levels: x = no." in text.replace("\n", " ")

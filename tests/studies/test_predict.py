@@ -119,7 +119,7 @@ def test_a_large_table_is_read_in_blocks_with_the_same_result(folder: Path, monk
 def fit(folder: Path, *options: str) -> str:
     maps = [folder / f"{site}.toml" for site in range(3)]
     model = folder / "other.safetensors"
-    done = murmur("study", "fit", folder / "made.toml", "ill ~ crp", *maps, "--save", model, *options)
+    done = murmur("study", "fit", folder / "made.toml", "ill ~ crp", *maps, "--out", model, *options)
     assert done.code == 0, done.err
     return done.out
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from murmur import Server, Tensors
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.study_results import RiskFit, read_result
 from murmur.studies import plan
@@ -115,25 +113,6 @@ def test_a_model_has_its_own_bins_also_in_its_xgboost_file(version: Mapping[str,
     booster = xgboost.Booster(model_file=bytearray(xgboost_json(version).encode()))
     risks = model({"amount": inputs[:, 0], "noise": inputs[:, 1]})
     assert booster.inplace_predict(inputs) == pytest.approx(risks, abs=1e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("upgrade_after", ["merged", "edges"])  # before and after the bins are chosen
-def test_a_run_that_began_with_32_bins_finishes_with_them(payments: Federation, upgrade_after: str):
-    small_trees = {"rounds": 1, "together": 1, "depth": 2}
-    earlier = plan.risk_model(payments.study, "trees", options=small_trees | {"bins": 32})
-    current = plan.risk_model(payments.study, "trees", options=small_trees)
-
-    sites = tuple(payments.sites)
-    server = Server(model=Tensors(), round=0, clients=sites, asked=sites, rng=random.Random(0))
-    while current.ask(server):
-        trees = current if upgrade_after in server.model else earlier
-        server.round += 1
-        trees.step(server, payments._sum(trees, server))
-
-    stored = read_result(server.model).to_dict()
-    assert current.bin_count(stored["people"]) == 64
-    assert stored["bins"] == 32 and stored["auc"] > 0.95
 
 
 def test_a_report_repeats_the_options(result: RiskFit, payments: Federation, tmp_path: Path):

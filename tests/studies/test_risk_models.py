@@ -85,7 +85,7 @@ def test_a_model_learns_what_a_regression_cannot(kind: str, tmp_path: Path, monk
     young, well, old, _ = risks = [float(row["risk"]) for row in rows]
     assert well < 0.5 < min(young, old) and rows[3]["missing"] == "crp, ward"
     assert murmur("predict", "model.safetensors", "new.csv", "--out", "new.csv").code
-    saved = murmur("study", "result", "model.safetensors", "--save", "model.json")
+    saved = murmur("study", "result", "model.safetensors", "--out", "model.json")
     if kind == "network":
         assert saved.code and "trees and curves" in saved.err
     else:

@@ -118,7 +118,7 @@ def test_the_command_names_assumed_ranges_and_overwrites_nothing(tmp_path: Path)
     dictionary.write_text(study_text(STUDY))
     file = tmp_path / "mock.csv"
 
-    done = murmur("study", "mock", dictionary, "--rows", "20", "--to", file)
+    done = murmur("study", "mock", dictionary, "--rows", "20", "--out", file)
     assert done.out.splitlines() == [
         "born has no range, so its values are from 2015-01-01 to 2024-12-31",
         "score has no range, so its values are from 0 to 100",

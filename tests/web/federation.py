@@ -28,7 +28,8 @@ from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat
 from murmur.coordinator.store.privacy import Spent
 from murmur.coordinator.store.simulations import StoredVersion
 from murmur.privacy.dp.plan import event_of, view_of
-from murmur.protocol.messages import CREATE, Kind, Progress
+from murmur.protocol.messages import Kind, Progress
+from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import Layout, TensorSpec
 from murmur.protocol.views import EventView
@@ -40,8 +41,9 @@ HOSPITALS = tuple(EXAMPLES)
 PASSWORD = "the right password"
 MODEL = Layout((TensorSpec("weight", "F32", (4588,)),))  # a file of 18,432 bytes
 UPDATE_BYTES = 73_912
-SILENT = "no contact for 60 s while collecting"
+SILENT = Why.NO_CONTACT(s=60, state="collecting")
 SAID_SILENT = "no contact for 60 s while training and sending"  # as it is displayed
+TOO_FEW_LEFT = Why.CLIENTS_LEFT(n=2, state="collecting", needed=3)
 DISTRIBUTED = {"mode": "distributed", "noise_multiplier": 5.0, "clip_norm": 1.0, "budget": 8.0}
 MASKED_STATES = (State.KEYS, State.SHARES, State.COLLECTING, State.AGREEING, State.REVEALING, State.AGGREGATING)
 PLAIN_STATES = (State.COLLECTING, State.AGGREGATING)
@@ -99,6 +101,8 @@ class Federation:
 
     def emit(self, kind: str, run: str | None = None, **data: Any) -> int:
         """Append an event without any other change; returns its id."""
+        if "reason" in data:
+            data |= reason_fields(data["reason"])
         with self.store.db.write() as t:
             t.append_event(kind, run, **data)
         return t.newest_event
@@ -117,7 +121,13 @@ class Federation:
 
     def add_client(self, name: str, state: str = "active", *, online: bool = True, **info: Any) -> None:
         """Invite and enroll a client, and approve or revoke it unless it is to be "pending"."""
-        about = {"version": __version__, "tasks": ["heart-disease"], "gpus": [], "cpus": 16, "knows": [CREATE]} | info
+        about = {
+            "version": __version__,
+            "tasks": ["heart-disease"],
+            "gpus": [],
+            "cpus": 16,
+            "policy": {"create_models": True},
+        } | info
         with self.earlier(3 if online else 1.5 * HOUR_S):
             self.store.clients.invite(name, hash_token(name), by="ada", lifetime_s=7 * DAY_S)
             self.store.clients.enrol(name, hash_token(name), hashlib.sha256(name.encode()).digest(), about)
@@ -145,7 +155,7 @@ class Federation:
             self.store.runs.start(id, recipe(id, **changes), **about)
             for n in range(1, done + 1):
                 if n == 9:
-                    self.fail_attempt(id, "2 clients left while collecting, 3 needed", retry=True)
+                    self.fail_attempt(id, TOO_FEW_LEFT, retry=True)
                 self.play_round(id, lost=("va",) if n in (9, 17) else ())
 
     def add_simulation(self, id: str, done: int, *, worlds: Sequence[Any] = (), **changes: Any) -> None:
@@ -267,7 +277,7 @@ def add_hospitals(federation: Federation) -> None:
             federation.add_client(name, gpus=["NVIDIA L4"] if name != "va" else [])
     with federation.earlier(26 * HOUR_S):
         federation.add_run("heart-first-try", 3, dp=DISTRIBUTED)
-        federation.fail_attempt("heart-first-try", "2 clients left while collecting, 3 needed", retry=False)
+        federation.fail_attempt("heart-first-try", TOO_FEW_LEFT, retry=False)
     with federation.earlier(5 * HOUR_S):
         federation.add_run("heart-pilot", 12, by="rhea", rounds=12, secure={"on": False})
         federation.choose("heart-pilot", *HOSPITALS)  # the final evaluation
@@ -287,4 +297,4 @@ def add_hospitals(federation: Federation) -> None:
     with federation.earlier(2):
         federation.upload(run, "cleveland", "switzerland")
         federation.report(run, "hungarian", phase="training", step=14, steps=20)
-        federation.drop(run, "va", reason="no progress for 60 s while collecting")
+        federation.drop(run, "va", reason=Why.NO_PROGRESS(s=60, state="collecting"))

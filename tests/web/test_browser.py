@@ -13,6 +13,7 @@ import pytest
 
 from murmur.coordinator.core.rounds import State
 from murmur.coordinator.service.service import Service
+from murmur.protocol.reasons import Why
 
 from .federation import DISTRIBUTED, PASSWORD, Federation
 from .harness import PAGES, RUN, serving
@@ -181,7 +182,7 @@ def test_focus_and_scroll_position_survive_a_replaced_fragment(
     page.locator("summary", has_text="Stop run").click()
     page.get_by_role("table", name="Rounds").get_by_role("link", name="Version 17").focus()
     page.evaluate("scrollTo({top: 20})")
-    federation.fail_client("heart-disease", "hungarian", "task_error: no such column")
+    federation.fail_client("heart-disease", "hungarian", Why.SITE_FAILED(error="task_error", why="no such column"))
     federation.emit("model", run="heart-disease", version=17, contributors=3)
     page.get_by_text("hungarian: no such column").wait_for()
     assert page.get_by_role("button", name="Stop this run").is_visible()

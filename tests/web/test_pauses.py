@@ -6,6 +6,7 @@ import pytest
 from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
+from murmur.protocol.reasons import Why
 from murmur.protocol.run_length import remaining_s
 from murmur.web.pages.rendering import Renderer
 from murmur.web.text import refusals
@@ -151,14 +152,18 @@ def test_missing_clients_are_grouped_by_reason_and_many_are_counted() -> None:
 @pytest.mark.parametrize(
     ("reason", "brief", "said"),
     [
-        ("privacy_refusal:policy_plain: secure only", True, "refused: its policy requires secure aggregation"),
         (
-            "privacy_refusal:summed_before: over 4 clients",
+            Why.SITE_REFUSED(refusal="policy_plain", why="secure only"),
+            True,
+            "refused: its policy requires secure aggregation",
+        ),
+        (
+            Why.SITE_REFUSED(refusal="summed_before", why="over 4 clients"),
             False,
             "refused: its update was already summed with other sites (over 4 clients)",
         ),
-        ("privacy_refusal:of_tomorrow: two moons", True, "refused: two moons"),
-        ("privacy_refusal:of_tomorrow: ", False, "refused: of_tomorrow"),
+        (Why.SITE_REFUSED(refusal="of_tomorrow", why="two moons"), True, "refused: two moons"),
+        (Why.SITE_REFUSED(refusal="of_tomorrow", why=""), False, "refused: of_tomorrow"),
         ("no contact for 60 s", False, "no contact for 60 s"),
     ],
 )
@@ -167,7 +172,7 @@ def test_a_refusal_is_shown_as_text(reason: str, brief: bool, said: str) -> None
 
 
 def test_a_refusal_is_explained_in_the_cohort_the_rows_and_the_log(admin: TestClient, federation: Federation) -> None:
-    reason = "privacy_refusal:policy_min_clients: 4 clients in the cohort, this site requires 5"
+    reason = Why.SITE_REFUSED(refusal="policy_min_clients", why=Why.COHORT_TOO_SMALL(n=4, asked=5))
     federation.fail_client("heart-disease", "hungarian", reason)
     said = " ".join(tab(admin, name) for name in ("sites", "rounds", "events"))
     asks = "refused: its policy requires more sites in a sum: raise cohort.min"

@@ -143,7 +143,7 @@ def _seed_run(console: Console, algorithm: str, run: RunView, metric: str) -> Se
     seed_run = SeedRun(algorithm=algorithm, seed=run.recipe.seed, run=run.id)
     if run.state != "finished":
         has_reason = run.state == "failed" and run.reason
-        return replace(seed_run, failure=translate_reason(run.reason) if has_reason else labels.RUN[run.word][0])
+        return replace(seed_run, failure=translate_reason(run.why) if has_reason else labels.RUN[run.word][0])
 
     rounds = list(console.all_rounds(run.id))
     training_rounds = list(accumulate((round.kind == "train" for round in rounds), initial=0))
@@ -159,7 +159,7 @@ def _seed_run(console: Console, algorithm: str, run: RunView, metric: str) -> Se
         curve=one_per_round(points),
         client_values=_client_values(rounds, metric.removeprefix("test_")),
         failure=failure,
-        ended=translate_reason(run.reason),
+        ended=translate_reason(run.why),
     )
 
 

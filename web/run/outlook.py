@@ -39,7 +39,6 @@ _PASSING = {
     Why.TOO_FEW_FAST,
     Why.SHARES_AWAITED,
     Why.SAME_SITES_AWAITED,
-    Why.LATE_NEEDS_UPGRADE,
     Why.KEY_UNCONFIRMED,  # the sites that must confirm it have waits of their own
 }
 

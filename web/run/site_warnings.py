@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from murmur.protocol.reasons import Why, read
+from murmur.protocol.reasons import Why, as_reason
 from murmur.protocol.site_code import digest_of, short_hash
 from murmur.protocol.views import RunDetail, RunView
 from murmur.protocol.views.runs import NameDifference
@@ -56,14 +56,10 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
                 code=code_hash,
             )
 
-    outdated = sorted(site for site, site_hash in run.other_code.items() if not site_hash)
-    if outdated:
-        yield _("Left out until their agents are upgraded, as the recipe needs: {clients}.", clients=names(outdated))
-
     waited_for = {wait.client for wait in detail.waits}  # these are shown with their reasons already
     has_begun = run.round or (detail.current and detail.current.n and detail.current.state != "selecting")
     for site, reason in sorted(run.without_offer.items()):
-        may_still_take_part = not has_begun and read(reason).code in (Why.AWAITS_CODE, Why.CHECKING_CODE)
+        may_still_take_part = not has_begun and as_reason(reason).code in (Why.AWAITS_CODE, Why.CHECKING_CODE)
         if site not in waited_for and not may_still_take_part:
             yield _("{client} was left out: {why}.", client=site, why=translate_reason(reason))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from murmur.protocol.reasons import Reason, Why, fill, read
+from murmur.protocol.reasons import Reason, Why, as_reason, fill
 
 from .language import ENGLISH, _, current_language
 
@@ -39,7 +39,7 @@ def translate_reason(text: str, *, simulated: bool = False) -> str:
 
     The meaning and the assumptions of an epsilon are about sites, unless its run is `simulated`.
     """
-    reason = read(text)
+    reason = as_reason(text)
     if reason.code is None:
         return text
 

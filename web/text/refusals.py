@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import cast
 
-from murmur.protocol.errors import without_markers
-from murmur.protocol.reasons import Why, read
+from murmur.protocol.reasons import Why, as_reason
 from murmur.protocol.refusals import REASONS
 
 from .language import _
@@ -22,18 +21,18 @@ def client_reason_text(text: str, *, brief: bool = False) -> str:
         text: The stored reason. An unknown text is not translated.
         brief: Whether to leave out a refusal's detail, which has the numbers and names of the round.
     """
-    reason = read(text)
+    reason = as_reason(text)
     # These two reasons wrap a site's own message.
     if reason.code not in (Why.SITE_FAILED, Why.SITE_REFUSED):
-        return without_markers(translate_reason(reason))
+        return translate_reason(reason)
 
     detail = cast("str", reason.values["why"])
     if reason.code is Why.SITE_FAILED:
-        return without_markers(translate_reason(detail))
+        return translate_reason(detail)
 
     refusal_code = str(reason.values["refusal"])
     explanation = REASONS.get(refusal_code)
-    if explanation is None:  # the code is from a newer agent
+    if explanation is None:
         return _("refused: {why}", why=detail or refusal_code)
 
     sentence = _("refused: {why}", why=_(explanation))

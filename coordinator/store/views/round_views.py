@@ -11,8 +11,7 @@ from typing import Any
 
 from sqlalchemy import Connection, RowMapping, and_, func, select
 
-from murmur.protocol.features import ROUNDS
-from murmur.protocol.messages import COMPARE
+from murmur.protocol.messages import AnnouncedPolicy
 from murmur.protocol.open_metrics import with_names
 from murmur.protocol.views import AssignmentView, MetricPoint, Phase, RoundView, SiteReport
 
@@ -105,12 +104,9 @@ def site_reports(connection: Connection, run_id: str) -> tuple[SiteReport, ...]:
 
     reports: list[SiteReport] = []
     for row in connection.execute(query):
-        features = row.info.get("knows", ())  # what the agent announces
-        allows_comparison = COMPARE in features
-        has_policy = ROUNDS in features  # an agent without this feature is too old to have a policy on comparisons
-        hidden = has_policy and not allows_comparison
+        allows_comparison = AnnouncedPolicy.in_info(row.info).compare_metrics
         totals = with_names({name: (total["sum"], total["count"]) for name, total in (row.metrics or {}).items()})
-        means = {name: total / count for name, (total, count) in totals.items() if count and not hidden}
+        means = {name: total / count for name, (total, count) in totals.items() if count and allows_comparison}
         reports.append(
             SiteReport(
                 client=row.client, version=newest - 1, weight=row.weight, metrics=means, compare=allows_comparison

@@ -21,7 +21,7 @@ from sqlalchemy import (
 )
 
 from murmur.protocol.metrics import lower_is_better
-from murmur.protocol.reasons import Why, read
+from murmur.protocol.reasons import Why, as_reason
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import OVER, Best, Missing, PrivacyView, RunView, SimulationView
 from murmur.protocol.views.registry import BestVersion
@@ -216,13 +216,13 @@ def _filter_conditions(query: RunQuery) -> list[ColumnElement[bool]]:
 
 def _failed_run(row: RowMapping) -> str:
     """Return the id of a failed run, or that of its run of values if it has failed there."""
-    why = read(row["reason"], row["reason_data"])
+    why = as_reason(row["reason"], row["reason_data"])
     return str(why.values["run"]) if why.code is Why.VALUES_FAILED else row["id"]
 
 
 def _has_failure(row: RowMapping) -> bool:
     """Return whether a run has failed, or its further rounds have."""
-    return row["state"] == "failed" or read(row["reason"], row["reason_data"]).code is Why.MORE_ROUNDS_FAILED
+    return row["state"] == "failed" or as_reason(row["reason"], row["reason_data"]).code is Why.MORE_ROUNDS_FAILED
 
 
 def _failure_cause(connection: Connection, run_id: str) -> Missing | None:

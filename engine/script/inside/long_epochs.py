@@ -187,8 +187,8 @@ class LongEpochs:
             cursor.begin_round(self._part)
             return
 
-        if self._stored is not None:  # release 0.6.0 stored no position, so the next round jumps to its start
-            cursor.pause_at = self._stored.get("position", cursor.accumulated)
+        if self._stored is not None:
+            cursor.pause_at = self._stored["position"]
         if self._stored is None or not self._has_own_index:  # only its batches restore the `i` of a loop's `enumerate`
             cursor.jump_to_last_step()
 

@@ -32,8 +32,7 @@ def stop_after_round(settings: Settings) -> None:
         switch.withdraw_request()
         stop_command = command_line("murmur", "client", "stop", dir=settings.directory)
         raise OperatorError(
-            "the agent does not answer, so the site is not stopped. An agent of an earlier release can't stop after "
-            f"its round: run `{stop_command}` between two rounds"
+            f"the agent does not answer, so the site is not stopped: run `{stop_command}` between two rounds"
         )
     if switch.is_unanswered():  # there is no agent, and so no work
         switch.stop(AFTER_ROUND)

@@ -163,8 +163,8 @@ def list_clients(data: Data = None, json_: Json = False) -> None:
     print_table("Clients", ("client", "state", "", "seen", "fingerprint"), rows)
 
     for site in sites:  # not a column, which would cut the fingerprints in a narrow terminal
-        if site.outdated and site.state != "revoked":
-            out.print(plain(f"{site.id}: outdated agent ({site.info.get('version')}), upgrade it"), soft_wrap=True)
+        if site.needed_upgrade:
+            out.print(plain(f"{site.id}: {site.needed_upgrade}"), soft_wrap=True)
 
     if pending := [site.id for site in sites if site.state == "pending"]:
         out.print(f"Waiting for approval: {', '.join(pending)}")

@@ -68,9 +68,6 @@ def evaluate(
         present = {known.id for known in client.clients() if known.online and not known.waits}
         evaluation = _evaluate(client, start, replaceable=present if pooled_sites is None else set())
 
-        if (alert_rate or specificity) and not evaluation.targets:
-            err.print("This coordinator is too old to find thresholds: upgrade it.", style="yellow")
-
         section = evaluation_section(evaluation)
         if not json_ and (difference := _describe_difference(client, evaluation)):
             section = replace(section, notes=[*section.notes, difference])

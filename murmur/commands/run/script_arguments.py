@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 from murmur.commands.output import err, plain, print_warning
 from murmur.engine.task.script_arguments import declarations_of, own_words
 from murmur.protocol.arguments import is_value, options_in, value_of, words_for
-from murmur.protocol.features import has_run_code
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.site_arguments import common_defaults, how_to_open, open_at_any
 from murmur.protocol.recipes.sites import sites_with_task
@@ -42,8 +41,7 @@ def divide_arguments(
     sites = sites_with_task(recipe, clients)
     declarations = declarations_of(code)
     open_names = {*open_at_any(sites, recipe.task)}
-    connected = [site for site in sites if site.info.get("knows")]  # a new site has not listed its features yet
-    if is_offer and all(has_run_code(site.info) for site in connected):
+    if is_offer:
         open_names |= declarations.by_name.keys()
 
     words = own_words(options)

@@ -114,11 +114,11 @@ def _show_versions(history: History, *, ideal: bool) -> None:
 
 def _show_warnings(history: History) -> None:
     """Warn if the simulation ended early, clipped many values for masking, or had rounds that changed no weight."""
-    from murmur.protocol.reasons import Why, read
+    from murmur.protocol.reasons import Why, as_reason
     from murmur.protocol.recipes.privacy import CLIPPED
     from murmur.rounds.steps import why_unmoved
 
-    if read(history.ended).code is Why.TARGET_REACHED:
+    if as_reason(history.ended).code is Why.TARGET_REACHED:
         out.print(plain(history.ended), soft_wrap=True)
     elif history.ended:
         err.print(f"[bold red]ended early[/]: {plain(history.ended)}", soft_wrap=True)

@@ -214,6 +214,7 @@ def _list_points(
     from murmur.protocol.recipes.choices import as_changes
     from murmur.protocol.recipes.inputs import InputKind
     from murmur.protocol.recipes.resolve import require_supported
+    from murmur.protocol.recipes.short_form import short_json
     from murmur.simulation.resolve_recipe import UNNAMED, recipe_file_of
     from murmur.simulation.search.effects import require_effect
     from murmur.simulation.search.sweep import axes, grid
@@ -246,7 +247,7 @@ def _list_points(
 
         varied_flags = [_flag(name, json.dumps(value)) for name, value in params.items()]
         point_arguments = (target, *arguments, *varied_flags, *fixed_flags)
-        point = SweepPoint(params=params, arguments=point_arguments, recipe=recipe.model_dump_json())
+        point = SweepPoint(params=params, arguments=point_arguments, recipe=short_json(recipe))
         points_by_key[point.key] = point
     return list(points_by_key.values())
 

@@ -515,8 +515,7 @@ def test_a_recipe_that_says_two_things_is_refused(strategy: dict[str, Any], word
         parse_recipe({"name": "t", "task": "t", "strategy": strategy})
 
 
-def test_options_keep_their_types_and_unset_ones_are_not_written() -> None:
+def test_options_keep_their_types() -> None:
     options = {"num_malicious_nodes": 1, "eta": 1.0, "on": True, "weighted_by_key": "n"}
     written = Strategy.model_validate_json(flower("krum", **options).model_dump_json())
     assert [type(value) for value in written.flower_options.values()] == [int, float, bool, str]
-    assert "flower" not in fedavg().model_dump_json()

@@ -15,13 +15,12 @@ from murmur.clients.identity import create_identity, load_identity
 from murmur.clients.settings import parse_settings, write_settings
 from murmur.clients.site.stop_switch import Switch
 from murmur.protocol.encoding import b64
-from murmur.protocol.errors import BadRequest, OperatorError, ProtocolMismatch
-from murmur.protocol.flower_apps import AppRun
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import AnswerKind
 from murmur.protocol.system.logs import FieldFormatter
 
 from ..conftest import FakeTrainer
-from ..coordinator_double import CoordinatorDouble, Wire
+from ..coordinator_double import CoordinatorDouble
 from ..running import Running, until
 from ..servers import serve
 
@@ -66,22 +65,6 @@ def test_a_model_that_comes_with_its_assignment_is_not_downloaded(running, coord
     running.start(coordinator)
     until(lambda: len(coordinator.said(AnswerKind.REVEAL)) == 4, "four reveals")
     assert any("/blobs/" in request for request in coordinator.requests) is not whole
-
-
-def test_settings_of_apps_are_left_out_for_a_coordinator_that_rejects_them(running, coordinator, monkeypatch):
-    rejected, answer = [], coordinator._poll
-
-    def older(name, poll):
-        if poll.info.defaults:
-            rejected.append(name)
-            raise BadRequest("info.defaults: Extra inputs are not permitted")
-        return answer(name, poll)
-
-    monkeypatch.setattr(coordinator, "_poll", older)
-    monkeypatch.setattr(agent_module, "app_runs", lambda *_: {"digits": AppRun(train={"lr": 0.1})})
-    running.start(coordinator)
-    until(lambda: len(coordinator.said(AnswerKind.REVEAL)) == 4, "four reveals")
-    assert sorted(set(rejected)) == [*NAMES] and len(rejected) <= 4 * len(NAMES)  # newer fields go first
 
 
 @pytest.mark.release
@@ -182,18 +165,6 @@ def test_two_agents_never_run_from_one_directory(running, coordinator):
     again = Agent(running.homes["alpha"], link=coordinator.link("alpha"), make_trainer=lambda n, e: FakeTrainer())
     again.stop()
     again.run()
-
-
-def test_an_agent_of_another_protocol_ends(running, coordinator):
-    import httpx
-
-    def other(request):
-        return httpx.Response(200, content=b"{}", headers={"Murmur-Protocol": "2"})
-
-    link = coordinator.link("alpha", transport=Wire(other))
-    agent = Agent(running.homes["alpha"], link=link, make_trainer=lambda n, e: FakeTrainer())
-    with pytest.raises(ProtocolMismatch, match="install the coordinator's release"):
-        agent.run()
 
 
 def test_a_revoked_agent_asks_on_without_hurry(running, coordinator, caplog):

@@ -155,13 +155,6 @@ def test_a_job_waits_until_its_data_is_fixed(site, error, code):
     assert coordinator.parts["alpha"].failure is None
 
 
-def test_an_earlier_coordinator_gets_the_error_instead(site):
-    running, trainer, coordinator = site
-    trainer.error, coordinator.open_runs = ContractViolated("age"), None
-    running.start(coordinator)
-    until(lambda: coordinator.parts["alpha"].failure, "the failure")
-
-
 @pytest.mark.parametrize("code", ["stopped", "shut_down"])
 def test_a_site_says_that_it_leaves_before_it_gives_up_its_work(site, code):
     running, trainer, coordinator = site
@@ -171,7 +164,8 @@ def test_a_site_says_that_it_leaves_before_it_gives_up_its_work(site, code):
     Switch(running.homes["alpha"].directory).stop("ada") if code == "stopped" else running.stop()
     until(lambda: coordinator.parts["alpha"].failure, "the failure")
     paths = [request.rpartition("/")[2] for request in coordinator.requests]
-    assert paths[: paths.index("failure")].count("availability") == 2 and coordinator.reports[1].site == Wait(code=code)
+    reports_before = paths[: paths.index("failure")].count("availability")
+    assert coordinator.reports[reports_before - 1].site == Wait(code=code)
 
 
 @pytest.mark.parametrize("site", [{"ask": True}], indirect=True)

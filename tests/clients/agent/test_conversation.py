@@ -18,6 +18,7 @@ from murmur.protocol.errors import OperatorError, TooLate, Unavailable
 from murmur.protocol.messages import AnswerKind, Kind, Total
 from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import FLOATS, Layout, check_file, map_file
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from ...waiting import wait_until
 from ..conftest import NAMES, FakeTrainer, examples_of, update_of
@@ -166,7 +167,8 @@ def test_a_job_is_what_the_assignment_says(double, party):
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_a_round_comes_through_lost_requests_lost_replies_and_restarts(double, party, seed):
+def test_a_round_comes_through_lost_requests_lost_replies_and_restarts(double, party, seed, monkeypatch):
+    monkeypatch.setattr(conversation_module, "INLINE_BYTES", 0)
     print("seed", seed)
     coordinator = double()
     coordinator.random.seed(seed)
@@ -278,6 +280,7 @@ def test_settings_that_cannot_work_are_reported(double, party):
 
 
 def test_a_full_disk_of_the_coordinator_loses_nothing_and_heartbeats_continue(double, party, monkeypatch):
+    monkeypatch.setattr(conversation_module, "INLINE_BYTES", 0)
     party.policies["alpha"] = {"require_secure": False}
     coordinator = double(masked=False)
     full, real = threading.Event(), coordinator.handle
@@ -285,7 +288,7 @@ def test_a_full_disk_of_the_coordinator_loses_nothing_and_heartbeats_continue(do
 
     def handle(request):
         if full.is_set() and ("upload" in request.url.path or "complete" in request.url.path):
-            return httpx.Response(507, headers={"Murmur-Protocol": "1"})
+            return httpx.Response(507, headers={"Murmur-Protocol": str(PROTOCOL_VERSION)})
         return real(request)
 
     monkeypatch.setattr(coordinator, "handle", handle)

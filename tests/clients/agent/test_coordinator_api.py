@@ -15,6 +15,7 @@ from murmur.protocol.errors import (
 )
 from murmur.protocol.messages import AnswerKind, Progress, StepKind
 from murmur.protocol.signatures import verify
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from ..coordinator_double import Wire
 from ..scripted import KEY, POLL, V1, A, Script, ok, problem
@@ -36,12 +37,8 @@ def test_addresses_and_headers_are_those_of_the_protocol():
         "POST /v1/assignments/r.1.1.alpha/progress?fence=3",
     ]
     poll, _, answer, _ = script.requests
-    assert all(r.headers["Murmur-Protocol"] == "1" for r in script.requests)
+    assert all(r.headers["Murmur-Protocol"] == str(PROTOCOL_VERSION) for r in script.requests)
     assert poll.headers["Authorization"] == "Bearer token1" and "Signature" not in poll.headers
-    assert poll.headers["Murmur-Knows"] == (
-        "model,rounds,total_weight,wide_ring,long_block,task_terms,flower_messages,totals_answers,task_defaults,scaled,"
-        "late_updates,run_lr,auto_strategy,kept_work,one_sum,prepares,count"
-    )
     assert answer.content == b'{"a":1}' and "Authorization" not in answer.headers
     target = answer.url.raw_path.decode()
     keys = {"alpha": KEY.public_key().public_bytes_raw()}

@@ -15,6 +15,7 @@ from murmur.protocol.errors import NotAllowed, OperatorError, Unavailable
 from murmur.protocol.joining import format_join
 from murmur.protocol.messages import AgentInfo, Enrol, Poll
 from murmur.protocol.signatures import verify
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from ..servers import Authority, serve
 
@@ -32,7 +33,7 @@ class Enrolling:
         self.ca_pem, self.seen, self.paths, self.lose = ca_pem, [], [], 0
 
     def handle(self, request):
-        headers = {"Murmur-Protocol": "1"}
+        headers = {"Murmur-Protocol": str(PROTOCOL_VERSION)}
         self.paths.append(request.url.path)
         if request.url.path == "/v1/ca":
             return httpx.Response(200, content=self.ca_pem)

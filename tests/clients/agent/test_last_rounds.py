@@ -59,14 +59,14 @@ def test_a_run_gets_no_new_round_while_another_finishes(tmp_path):
     assert reporter.left_runs == set() and not switch.stopped()
 
 
-@pytest.mark.parametrize("pid", [None, 1], ids=["no agent", "earlier agent"])
+@pytest.mark.parametrize("pid", [None, 1], ids=["no agent", "silent agent"])
 def test_without_an_answer_the_site_stops_only_if_no_agent_runs(tmp_path, monkeypatch, pid):
     monkeypatch.setattr(after_round, "agent_pid", lambda directory: pid)
     monkeypatch.setattr(after_round, "ANSWER_S", 0)
     monkeypatch.setattr(after_round, "UNSEEN_S", 0)
     settings = SimpleNamespace(directory=tmp_path)
     if pid:
-        with pytest.raises(OperatorError, match="earlier release"):
+        with pytest.raises(OperatorError, match="does not answer"):
             after_round.stop_after_round(settings)
     else:
         after_round.stop_after_round(settings)

@@ -7,16 +7,16 @@ from pathlib import Path
 import httpx
 import pytest
 
-from murmur.clients.agent import requests, responses
+from murmur.clients.agent import requests
 from murmur.clients.agent.moving import Moving
 from murmur.clients.identity import create_identity
 from murmur.clients.settings import load_settings
 from murmur.coordinator import tls
 from murmur.coordinator.announcer import Announcer
 from murmur.coordinator.settings import Settings
-from murmur.protocol import PROTOCOL_VERSION
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.moves import AskMove, Move, Whereabouts
+from murmur.protocol.version import PROTOCOL_HEADER, PROTOCOL_VERSION
 
 OLD = "https://old.example"
 NEW = "https://new.example"
@@ -46,7 +46,7 @@ class World:
         self.answer = lambda question: self.announcer.answer("a", question)
 
     def respond(self, request: httpx.Request) -> httpx.Response:
-        headers = {responses.HEADER: str(PROTOCOL_VERSION)} if request.url.host in self.reachable else {}
+        headers = {PROTOCOL_HEADER: str(PROTOCOL_VERSION)} if request.url.host in self.reachable else {}
         body = self.answer(AskMove.model_validate_json(request.content)).model_dump_json() if headers else ""
         return httpx.Response(200, headers=headers, content=iter([body.encode()]))
 

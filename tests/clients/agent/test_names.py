@@ -25,9 +25,8 @@ PLAIN = {"require_secure": False}
 def talk(tmp_path, identities, party):
     """Let alpha, whose data has names, take part in a plain round, and return what the coordinator has of it."""
 
-    def talk(policy=PLAIN, compares_names=True, **terms):
+    def talk(policy=PLAIN, **terms):
         coordinator = CoordinatorDouble(tmp_path / "coordinator", identities, masked=False, **terms)
-        coordinator.compares_names = compares_names
         party.policies["alpha"] = policy
         party.trainers["alpha"].names = FOUND.model_dump(mode="json")
         party.talk(coordinator, "alpha")
@@ -40,11 +39,6 @@ def talk(tmp_path, identities, party):
 def test_names_are_reported_once_for_each_run(talk):
     assert talk() == [FOUND]
     assert talk(attempt=2) == []
-
-
-def test_an_earlier_coordinator_still_gets_the_update(talk, caplog):
-    assert talk(compares_names=False) == []
-    assert "too old to compare" in caplog.text
 
 
 @pytest.mark.parametrize("shares", [False, True])

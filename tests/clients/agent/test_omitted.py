@@ -14,9 +14,8 @@ LOCAL_DP = {"dp": Dp(mode="local", noise_multiplier=1.0)}
 def talk(tmp_path, identities, party):
     """Let alpha, which has left out 3 examples, take part in a plain round, and return what it reports."""
 
-    def talk(policy=None, is_current=True, **terms):
+    def talk(policy=None, **terms):
         coordinator = CoordinatorDouble(tmp_path / "coordinator", identities, masked=False, **terms)
-        coordinator.shows_omitted = is_current
         party.policies["alpha"] = {"require_secure": False} | (policy or {})
         party.trainers["alpha"].omitted = {"left_out": 3, "cut": 0}
         party.talk(coordinator, "alpha")
@@ -37,11 +36,6 @@ def test_counts_are_rounded_up(count, min_people, rounded):
 def test_rounded_numbers_are_reported_once_for_each_run(talk):
     assert talk({"min_people": 15}) == [Omitted(left_out=15)]
     assert talk({"min_people": 15}, attempt=2) == []
-
-
-def test_an_earlier_coordinator_still_gets_the_update(talk, caplog):
-    assert talk(is_current=False) == []
-    assert "too old to show" in caplog.text
 
 
 @pytest.mark.parametrize("shares", [False, True])

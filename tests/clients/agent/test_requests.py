@@ -15,11 +15,11 @@ from murmur.protocol.errors import (
     NotApproved,
     NotAuthenticated,
     PeerError,
-    ProtocolMismatch,
     TooLate,
     Unavailable,
 )
 from murmur.protocol.messages import AnswerKind, Complete, Progress
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from ..coordinator_double import Wire
 from ..scripted import KEY, POLL, V1, A, Script, ok, problem
@@ -171,8 +171,6 @@ def test_a_right_clock_is_not_blamed():
         (httpx.Response(200, content=b'{"void": [], "void": []}', headers=V1), PeerError),
         (httpx.Response(200, content=b"<html>", headers=V1), PeerError),
         (httpx.Response(404, content=b"\xff" * 100, headers=V1), PeerError),
-        (httpx.Response(200, content=b"{}", headers={"Murmur-Protocol": "2"}), ProtocolMismatch),
-        (problem("protocol_mismatch", 426), ProtocolMismatch),
     ],
 )
 def test_an_answer_becomes_the_error_that_it_is(answer, kind):
@@ -303,3 +301,14 @@ def test_an_answer_to_a_poll_may_come_forty_seconds_late_and_others_take_a_minut
     assert [r.extensions["timeout"]["read"] for r in script.requests] == [280, 280, 160, 60, 60]
     assert {r.extensions["timeout"]["connect"] for r in script.requests} == {10}
     assert [r.headers.get("Prefer") for r in script.requests[3:]] == [None, None]
+
+
+@pytest.mark.parametrize(("difference", "older_side"), [(1, "this agent"), (-1, "the coordinator")])
+def test_with_another_protocol_version_it_names_the_older_side_once_and_tries_again(difference, older_side, caplog):
+    refusal = httpx.Response(426, content=b"{}", headers={"Murmur-Protocol": str(PROTOCOL_VERSION + difference)})
+    script = Script(*[refusal] * 20, ok({}))
+
+    assert script.link.poll(POLL).assignment is None
+    assert len(script.slept) == 20
+    (warning,) = [record for record in caplog.records if record.levelname == "WARNING"]
+    assert warning.why.endswith(f"upgrade {older_side}")

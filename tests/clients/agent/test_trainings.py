@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import json
 import os
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,7 +19,6 @@ from murmur.protocol.late_updates import rate_ratio
 from murmur.protocol.messages import Assignment, Kind, LateUpdate, OpenRound
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.system.files import file_sha256
 from murmur.protocol.tensors import Layout, TensorSpec, map_file, write_file
 
 from ..conftest import Party
@@ -181,14 +179,6 @@ def test_a_result_is_not_used_if_a_power_loss_has_damaged_one_of_its_files(party
     damaged = work.folder / name
     damaged.write_bytes(bytes(damaged.stat().st_size))
     assert work.result() is None
-
-
-def test_a_result_that_release_0_5_0_has_kept_is_used(party: Party):
-    work = Site(party).first.training.work
-    result = work.result()
-    stored = {"digest": work.digest, "sha256": file_sha256(work.update), "result": result.to_json()}
-    work.folder.joinpath("result.json").write_text(json.dumps(stored))
-    assert work.result() == result
 
 
 def test_a_state_whose_first_sync_has_failed_is_never_delivered(party: Party, monkeypatch: pytest.MonkeyPatch):

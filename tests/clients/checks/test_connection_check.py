@@ -16,6 +16,7 @@ from murmur.clients.identity import create_identity
 from murmur.clients.settings import Settings, parse_settings
 from murmur.engine.task.check_result import Report
 from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, NotFound
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from ..coordinator_double import Wire
 from ..scripted import ok
@@ -36,12 +37,14 @@ def coordinator(fails: MurmurError | None = None, *, clock_ahead_s: float = 0.0)
     def handle(request: httpx.Request) -> httpx.Response:
         date = email.utils.formatdate(time.time() - clock_ahead_s, usegmt=True)
         if fails is not None and (request.url.path == "/v1/token") == (not isinstance(fails, NotFound)):
-            response = httpx.Response(fails.status, json=fails.problem(), headers={"Murmur-Protocol": "1"})
+            response = httpx.Response(
+                fails.status, json=fails.problem(), headers={"Murmur-Protocol": str(PROTOCOL_VERSION)}
+            )
         elif request.url.path == "/v1/token":
             response = ok({"token": "t", "expires_s": 600})
         elif request.method == "GET":
             content = bytes(int(request.url.params["bytes"]))
-            response = httpx.Response(200, content=content, headers={"Murmur-Protocol": "1"})
+            response = httpx.Response(200, content=content, headers={"Murmur-Protocol": str(PROTOCOL_VERSION)})
         else:
             taken.append(len(request.read()))
             response = ok({"accepted": True})
@@ -94,7 +97,6 @@ def test_a_transfer_too_short_to_measure_gives_a_bound(
     [
         (NotApproved("an admin has to approve this client's key first"), "yellow", "has not approved this client yet"),
         (NotAuthenticated(), "red", "does not accept this client"),
-        (NotFound("no such address"), "yellow", "its release cannot measure transfers"),
     ],
 )
 def test_a_refusal_of_the_coordinator_is_reported_with_advice(

@@ -17,7 +17,6 @@ from murmur.clients.site.page_routes import site_app
 from murmur.coordinator.core.cohorts import CHECK_S
 from murmur.engine.task.check_result import green, red, yellow
 from murmur.protocol.errors import NotAllowed, NotFound
-from murmur.protocol.features import TASK_TERMS
 from murmur.protocol.messages import Failure, Poll
 from murmur.protocol.offers import OPEN, Offer, OfferAnswer, OfferList
 from murmur.protocol.reasons import Why
@@ -45,7 +44,7 @@ class Federation:
         for name in "abcd":
             key = self.world.agent(name).key
             info = INFO.model_copy(update={"code": {"t": "d" * 64 + ":Task" if name == "d" else OPEN}})
-            self.world.conversation.poll(name, Poll(info=info), knows=(TASK_TERMS,))
+            self.world.conversation.poll(name, Poll(info=info))
             values = {"name": name, "coordinator": "https://example.org", "tasks": {"t": {"offers": "data.csv"}}}
             values["site"] = {"webhook": {"url": "https://example.org/hook"}}
             self.sites[name] = AgentState(parse_settings(values, folder / name), Identity(key))
@@ -141,7 +140,7 @@ def test_the_first_round_waits_a_while_for_a_site_that_is_checking(federation, e
         federation.world.now += CHECK_S
         for name in "abc":
             open_task = Poll(info=INFO.model_copy(update={"code": {"t": OPEN}}))
-            federation.world.conversation.poll(name, open_task, knows=(TASK_TERMS,))
+            federation.world.conversation.poll(name, open_task)
     federation.world.tick()
     cohort = "".join(assignment.client for assignment in federation.service.run(run).current.assignments)
     assert cohort == ("abc" if ends_check else "ab")
@@ -212,7 +211,7 @@ def test_a_denial_during_a_round_uses_no_attempt(federation):
     federation.settle()
     conversation = federation.world.conversation
     poll = Poll(info=INFO.model_copy(update={"code": {"t": OPEN}}))
-    assignment = conversation.poll("a", poll, knows=(TASK_TERMS,)).assignment
+    assignment = conversation.poll("a", poll).assignment
 
     federation.sites["a"].offers.decide(FIRST.sha256, "denied")
     conversation.fail("a", assignment.id, Failure(fence=assignment.fence, code="not_allowed", detail=Why.CODE_DENIED()))

@@ -65,7 +65,7 @@ def descend(weights, x, y, steps):
 
 def test_a_site_compares_three_models_and_its_page_keeps_the_verdict(site):
     folder = site.settings.directory
-    done = murmur("client", "compare", folder / "last", "--dir", folder, "--save", folder / "tuned", "--json")
+    done = murmur("client", "compare", folder / "last", "--dir", folder, "--out", folder / "tuned", "--json")
     assert done.code == 0, done.err
     result, task = json.loads(done.out), load_task(f"{folder}/task.py:Risk", {})
     train, (x, y) = ([t.numpy().squeeze() for t in task.data(split).tensors] for split in ("train", "test"))

@@ -7,7 +7,7 @@ from starlette.testclient import TestClient
 from murmur.clients.site.page_links import signed_link
 from murmur.clients.site.page_routes import site_app
 
-from ..scripted import A, Script, ok, problem
+from ..scripted import A, Script, ok
 
 KEY = "k" * 64
 PATH = f"/runs/{A.run}/errors/{A.id}"
@@ -15,7 +15,7 @@ PATH = f"/runs/{A.run}/errors/{A.id}"
 
 def test_only_the_reviewed_text_is_sent_and_recorded(party):
     site = party.site("alpha")
-    script = Script(problem("not_found", 404), ok({}))
+    script = Script(ok({}))
     site.link = script.link
     site.link.before_sending = site.before_sending
     site.record.add_assignment(A)
@@ -34,7 +34,6 @@ def test_only_the_reviewed_text_is_sent_and_recorded(party):
 
     site.switch.resume()
     edited = {"text": "KeyError\r\nin task.py"}
-    assert "too old" in browser.post(PATH, data=edited).text
     assert "Text of an error" in browser.post(PATH, data=edited).text
     (message,) = site.record.outgoing.sent(A.run)
     assert json.dumps(message.said) == '{"text": "KeyError\\nin task.py"}'

@@ -30,6 +30,7 @@ from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.comparison import ALONE, FEDERATED, SiteComparison
 from murmur.protocol.evaluation.predictions import Predictions
+from murmur.protocol.reasons import to_json
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.training import Train
 from murmur.web.text.language import LANGUAGES
@@ -134,7 +135,7 @@ def test_the_first_page_has_the_runs_and_leads_to_the_messages_and_the_policy(so
 
 def test_the_reason_for_a_refusal_is_shown_in_the_viewers_language(somebody, site):
     for detail in (refusal().detail, ""):
-        body = json.dumps({"fence": 3, "code": "privacy_refusal:policy_stopped", "detail": detail}).encode()
+        body = json.dumps({"fence": 3, "code": "privacy_refusal:policy_stopped", "detail": to_json(detail)}).encode()
         site.before_sending(httpx.Request("POST", f"{URL}/v1/assignments/{A.id}/failure", content=body))
     text = somebody.get("/sent", headers={"accept-language": "zh-CN"}).text
     assert "本站点已被其用户停止" in text

@@ -104,11 +104,10 @@ def test_auto_cannot_repeat_data_under_a_privacy_budget():
         check(assignment().model_copy(update={"controls": "0" * 64}))
 
 
-def test_two_masked_sums_of_scaffold_need_equal_steps():
+def test_two_masked_sums_of_scaffold_are_refused():
     two_sums = assignment().model_copy(update={"algorithm": "scaffold"})
-    with pytest.raises(NotAllowed, match="two sums would reveal its update"):
+    with pytest.raises(NotAllowed, match="two masked sums could reveal"):
         check(two_sums)
-    check(two_sums.model_copy(update={"train": two_sums.train.model_copy(update={"steps": 5})}))
     check(two_sums.model_copy(update={"algorithm": "scaffold_one_sum"}), SitePolicy(algorithms=("scaffold",)))
 
 

@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 import httpx
 import pytest
 
+from murmur.clients.agent import conversation
 from murmur.clients.agent import conversation as conversation_module
 from murmur.clients.identity import Identity
 from murmur.clients.site.message_kinds import KINDS, describe
@@ -72,7 +73,10 @@ def until(condition, what):
 # Sent data
 
 
-def test_each_message_of_a_masked_round_is_on_the_record_with_the_hash_that_the_coordinator_knows(double, noted):
+def test_each_message_of_a_masked_round_is_recorded_with_the_hash_that_the_coordinator_knows(
+    double, noted, monkeypatch
+):
+    monkeypatch.setattr(conversation, "INLINE_BYTES", 0)
     coordinator = double()
     record = noted(coordinator)
     rows = {m.kind: m for m in record.outgoing.sent()}
@@ -96,9 +100,9 @@ def test_of_a_plain_round_the_record_has_the_weight_and_the_metrics_that_left(do
     party.policies = {name: {"require_secure": False} for name in NAMES}
     record = noted(double(masked=False))
     rows = {m.kind: m for m in record.outgoing.sent()}
-    assert rows["update"].masked is False and rows["result"].masked is False
-    assert rows["result"].said["weight"] == 100  # alpha's examples
-    assert rows["result"].said["metrics"]["loss"] == {"sum": 2.5, "count": 10.0}
+    assert rows["update"].masked is False
+    assert rows["update"].said["weight"] == 100  # alpha's examples
+    assert rows["update"].said["metrics"]["loss"] == {"sum": 2.5, "count": 10.0}
     (asked,) = record.assignments()
     assert asked.state == "delivered" and asked.about.task == "digits" and asked.ended_at
 

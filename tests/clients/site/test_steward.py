@@ -20,11 +20,11 @@ from murmur.clients.site.page_links import signed_link
 from murmur.clients.site.page_routes import site_app
 from murmur.clients.site.run_requests import request_in_words
 from murmur.clients.site.steward import Steward
-from murmur.protocol import PROTOCOL_VERSION
 from murmur.protocol.encoding import b64, fingerprint
 from murmur.protocol.errors import MurmurError, NotApproved, NotFound, Unavailable
 from murmur.protocol.studies import dictionary_sha256
 from murmur.protocol.system.delivery import Email, LoginRefused
+from murmur.protocol.version import PROTOCOL_VERSION
 from murmur.tables.study import load_mapping, load_study
 
 from ...mailbox import smtp_server
@@ -228,7 +228,7 @@ def test_the_policy_form_changes_the_file_and_the_running_agent(site, browser, t
     assert "Saved." in words(browser.post("/policy", data=form))
     policy = load_settings(tmp_path).policy
     assert (policy.ask, policy.min_clients, policy.algorithms) == (True, 5, ("fedavg", "study.*"))
-    assert site.settings.policy.model_dump() == policy.model_dump() and site.link.allows == ()
+    assert site.settings.policy.model_dump() == policy.model_dump()
     assert (tmp_path / "client.toml").read_text().startswith(FILE)
     assert browser.post("/policy", data=form).status_code == 409
     form["digest"] = re.search(r'name="digest" value="(\w+)"', browser.get("/policy").text)[1]

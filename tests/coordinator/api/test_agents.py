@@ -9,18 +9,15 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from fastapi.testclient import TestClient
 
-from murmur.clients.identity import Identity
 from murmur.coordinator.api import agents as agents_api
 from murmur.coordinator.api.http import MAX_BODY_BYTES, Parts
 from murmur.coordinator.service.sign_in import hash_token
-from murmur.protocol.features import WIDE_RING
-from murmur.protocol.messages import Enrol
+from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import Layout, TensorSpec
+from murmur.protocol.version import PROTOCOL_VERSION
 
-from ...fixtures import dialogue
-from ...fixtures.release import identity
 from ..harness import MODEL, plain_file
-from ..http_agents import INFO, Caller, enrolled, facts, refused, upload
+from ..http_agents import INFO, Caller, enrolled, facts, refused, tick, upload
 
 
 def good() -> bytes:
@@ -29,12 +26,12 @@ def good() -> bytes:
 
 def test_a_good_update_is_accepted_and_repeating_every_request_changes_nothing(parts: Parts, callers: list[Caller]):
     assignment = callers[0].poll()
-    assert upload(callers[0], assignment, good()).json() == {"accepted": True}
+    assert upload(callers[0], assignment, good()).json()["accepted"]
     before = facts(parts)
     data = good()
     digest = hashlib.sha256(data).hexdigest()
     complete = {"fence": 1, "sha256": digest, "weight": 1.0, "metrics": {}}
-    assert callers[0].signed(f"/v1/assignments/{assignment.id}/complete", complete).json() == {"accepted": True}
+    assert callers[0].signed(f"/v1/assignments/{assignment.id}/complete", complete).json()["accepted"]
     assert facts(parts) == before
 
 
@@ -221,10 +218,32 @@ def test_a_body_that_is_not_the_message_is_refused(callers: list[Caller], body: 
     refused(callers[0].http.post("/v1/poll", content=body, headers=callers[0].bearer), 422, "bad_request")
 
 
-def test_another_version_of_the_protocol_is_refused_with_the_supported_one(callers: list[Caller]):
-    answer = callers[0].http.post("/v1/poll", json={"info": INFO}, headers=callers[0].bearer | {"Murmur-Protocol": "2"})
-    assert refused(answer, 426, "protocol_mismatch")["speaks"] == [1]
-    assert answer.headers["murmur-protocol"] == "1"
+@pytest.mark.parametrize(("difference", "why"), [(-1, Why.AGENT_TOO_OLD()), (1, Why.COORDINATOR_TOO_OLD())])
+def test_another_protocol_version_is_refused_and_the_run_says_which_side_to_upgrade(
+    parts: Parts, callers: list[Caller], difference: int, why: str
+):
+    def waits() -> dict[str, str]:
+        tick(parts)
+        return {wait.client: wait.why for wait in parts.service.run("next").waits}
+
+    first = parts.service.run("run")
+    (model,) = parts.store.runs.versions("run")
+    parts.store.runs.start("next", first.run.recipe, sha256=model.sha256, size=model.bytes, by="admin")
+
+    other_version = {"Murmur-Protocol": str(PROTOCOL_VERSION + difference)}
+    stranger = {"Authorization": "Bearer invented"}
+    answer = callers[0].http.post("/v1/poll", json={"info": INFO}, headers=stranger | other_version)
+    assert refused(answer, 426, "protocol_mismatch")["speaks"] == [PROTOCOL_VERSION]
+    assert not any(site.needed_upgrade for site in parts.service.clients())
+
+    answer = callers[0].http.post("/v1/poll", json={"of": "another form"}, headers=callers[0].bearer | other_version)
+    refused(answer, 426, "protocol_mismatch")
+    assert answer.headers["murmur-protocol"] == str(PROTOCOL_VERSION)
+    assert parts.service.clients()[0].needed_upgrade == waits()["a"] == why
+
+    busy = {callers[0].poll().id: {"phase": "training"}}  # such a poll is answered only after it is stored
+    callers[0].http.post("/v1/poll", json={"info": INFO, "busy": busy}, headers=callers[0].bearer)
+    assert not parts.service.clients()[0].needed_upgrade and waits().get("a") != why
 
 
 def test_a_secure_answer_in_a_plain_round_is_refused(callers: list[Caller]):
@@ -247,12 +266,3 @@ def test_a_cloned_agent_is_refused_and_the_first_one_is_notified(
         assert poll(process, n).status_code == 200
     refused(poll(second, 5), 409, "conflict")
     assert poll(first, 6).headers["Murmur-Cloned"] == "1"
-
-
-def test_an_agents_features_are_known_before_its_first_poll(http: TestClient, parts: Parts):
-    """Otherwise a run that starts right after the approval has a coarse first round."""
-    token, key = "a-invitation-token", Identity(identity("a")).public_b64
-    dialogue.perform(parts, {"do": "invite", "client": "a", "token": token})
-    link = dialogue.link_over("a", dialogue.Recorder(http, "a", []))
-    link.enrol(Enrol(token=token, name="a", public_key=key, info=dialogue.INFO))
-    assert parts.store.clients.all_have_feature(["a"], WIDE_RING)

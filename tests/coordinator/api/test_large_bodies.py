@@ -4,7 +4,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from murmur.coordinator.api.http import Parts
-from murmur.protocol import PROTOCOL_VERSION
+from murmur.protocol.version import PROTOCOL_VERSION
 from murmur.web.request_limits import MAX_BODY_BYTES
 
 from ...large_bodies import CHUNK, bytes_read_by_route

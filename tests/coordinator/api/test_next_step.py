@@ -25,7 +25,7 @@ def test_a_step_that_follows_later_is_left_out_and_a_repeated_message_gets_it(
     monkeypatch.setattr(agents_api, "NEXT_STEP_S", 0.0)
     paths = [f"/v1/assignments/{caller.poll().id}/complete?after=" for caller in callers]
     for caller, path in zip(callers, paths, strict=True):
-        assert caller.signed(path, COMPLETE).json() == {"accepted": True}
+        assert caller.signed(path, COMPLETE).json()["accepted"]
     tick(parts)
     assert callers[0].signed(paths[0], COMPLETE).json() == DONE
 

@@ -14,6 +14,7 @@ from hypothesis import given as drawn
 
 from murmur.commands.coordinator.group import openapi_document
 from murmur.coordinator.api import agents as agents_api
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from ..http_agents import Caller
 
@@ -59,7 +60,10 @@ def attack(http: TestClient, tokens: list[dict[str, str]], cases: int, *, derand
             for role, token in zip(("admin", "agent"), tokens, strict=True):
                 try:
                     answer = http.request(
-                        given["method"], given["url"], headers={**headers, "Murmur-Protocol": "1", **token}, **known
+                        given["method"],
+                        given["url"],
+                        headers={**headers, "Murmur-Protocol": str(PROTOCOL_VERSION), **token},
+                        **known,
                     )
                 except httpx.InvalidURL, UnicodeEncodeError:
                     return  # not possible for HTTP clients

@@ -14,7 +14,7 @@ from murmur.coordinator.api.http import Parts
 from murmur.coordinator.store import Store, tables
 from murmur.coordinator.store.run_steps import end_run
 from murmur.coordinator.store.sql.migrate import migrate
-from murmur.protocol.errors import Conflict, NotAllowed, NotFound
+from murmur.protocol.errors import Conflict, NotAllowed
 from murmur.protocol.messages import Poll
 from murmur.protocol.questions import FitQuestion
 from murmur.protocol.recipe import parse_recipe
@@ -81,16 +81,6 @@ def test_only_the_owner_or_an_admin_replaces_a_dictionary_or_makes_a_release(app
 def test_a_study_has_no_field_that_earlier_programs_reject(app: FastAPI, parts: Parts):
     document = api(app, "otto")._http.get("/v1/admin/studies/heart").json()
     assert document.keys() == {"name", "sha256", "values", "by", "published_at", "releases"}
-
-
-def test_a_study_on_an_earlier_coordinator_has_no_owner(app: FastAPI, parts: Parts, monkeypatch: pytest.MonkeyPatch):
-    otto = api(app, "otto")
-    with pytest.raises(NotFound, match="no study 'lung'"):
-        otto.study_owner("lung")
-
-    request_json = otto._request_json
-    monkeypatch.setattr(otto, "_request_json", lambda method, path: request_json(method, f"{path}/unknown"))
-    assert otto.study_owner("heart") is None
 
 
 def test_a_new_account_with_the_owners_name_owns_nothing(app: FastAPI, parts: Parts):

@@ -15,7 +15,7 @@ def test_a_client_measures_its_way_in_both_directions_and_nothing_is_kept(caller
         assert (answer.status_code, len(answer.content)) == (200, size)
         assert answer.headers["content-length"] == str(size)
     given = {"content": bytes(100_000), "headers": caller.bearer}
-    assert caller.http.post("/v1/transfer", **given).json() == {"accepted": True}
+    assert caller.http.post("/v1/transfer", **given).json()["accepted"]
     assert facts(parts) == before
 
 

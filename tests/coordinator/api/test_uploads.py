@@ -112,19 +112,6 @@ def test_work_that_takes_long_is_asked_for_again(app: FastAPI, tmp_path: Path, m
     assert sum(path.endswith("/complete") for _, path, _ in client.asked) > 3
 
 
-def test_a_coordinator_of_release_0_1_gets_the_model_at_once(app: FastAPI, tmp_path: Path):
-    def old(request: httpx.Request, body: bytes, ask: Any) -> Any:
-        new = request.url.path.startswith("/v1/admin/uploads") or (
-            request.method == "PUT" and "/runs/" in request.url.path
-        )
-        return httpx.Response(404 if "uploads" in request.url.path else 405, json={"detail": "no"}) if new else ask()
-
-    client = Through(app, old)
-    run = client.start_run(RECIPE, model(tmp_path, 10))
-    assert client.run(run).run.state == "running"
-    assert [m for m, *_ in client.asked][:4] == ["POST", "PUT", "PUT", "POST"]
-
-
 def test_an_invalid_model_is_refused(app: FastAPI, tmp_path: Path):
     path = tmp_path / "x"
     path.write_bytes(b"no model")

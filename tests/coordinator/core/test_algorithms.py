@@ -9,7 +9,6 @@ import pytest
 
 from murmur.aggregation.algorithm.installed import INCLUDED_ALGORITHMS, digest
 from murmur.coordinator.core.algorithms import Algorithms, begin
-from murmur.protocol.algorithms import header_entry
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Total
 from murmur.protocol.recipe import parse_recipe
@@ -20,8 +19,8 @@ from ..harness import ALGORITHMS, Agent, World, plain_round
 pytestmark = pytest.mark.slow
 
 PLAIN = {"on": False}
-FEDDYN = header_entry("feddyn", digest(str(INCLUDED_ALGORITHMS / "feddyn.py")))
-POWER_OF_CHOICE = header_entry("power_of_choice", digest(str(INCLUDED_ALGORITHMS / "power_of_choice.py")))
+FEDDYN = {"feddyn": digest(str(INCLUDED_ALGORITHMS / "feddyn.py"))}
+POWER_OF_CHOICE = {"power_of_choice": digest(str(INCLUDED_ALGORITHMS / "power_of_choice.py"))}
 
 
 @pytest.fixture
@@ -29,18 +28,16 @@ def world(tmp_path: Path) -> World:
     return World(tmp_path)
 
 
-def agents(world: World, count: int, *knows: str) -> list[Agent]:
+def agents(world: World, count: int, algorithms: dict[str, str] | None = None) -> list[Agent]:
     found = [world.agent(f"c{n}") for n in range(count)]
     for agent in found:
-        agent.knows = (*agent.knows, *knows)
-        agent.poll()
+        agent.install(algorithms or {})
     return found
 
 
 def test_only_clients_with_the_same_file_are_asked(world: World) -> None:
     able, other = agents(world, 3, FEDDYN), world.agent("other")
-    other.knows = (*other.knows, header_entry("feddyn", "0" * 64))
-    other.poll()
+    other.install({"feddyn": "0" * 64})
     run = world.start(secure=PLAIN, strategy={"name": "feddyn"})
     world.tick()
     assert other.poll() is None

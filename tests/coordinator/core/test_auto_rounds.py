@@ -7,7 +7,6 @@ from murmur.clients.site.record import Record
 from murmur.clients.site.run_requests import request_in_words
 from murmur.clients.site.terms import terms_of
 from murmur.protocol.errors import Conflict
-from murmur.protocol.features import AUTO_STRATEGY, ONE_SUM
 from murmur.protocol.messages import Kind, Total
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipes.clones import cloned_recipe, values_to_repeat
@@ -17,7 +16,7 @@ from murmur.protocol.tensors import Layout, read_layout
 from murmur.web.run.settings import RunSettings
 from murmur.web.run.site_warnings import site_warnings
 
-from ..harness import PLAIN, SQLITE_IN_CI, Agent, World, count, new_site, plain_file, service, start
+from ..harness import PLAIN, SQLITE_IN_CI, Agent, World, count, plain_file, service, start
 
 pytestmark = SQLITE_IN_CI
 
@@ -26,7 +25,7 @@ AUTO = PLAIN | {"strategy": {"name": "auto"}, "train": {"total_epochs": 2}, "met
 
 @pytest.fixture
 def sites(world: World) -> list[Agent]:
-    agents = [new_site(world, name) for name in "abc"]
+    agents = [world.agent(name) for name in "abc"]
     for agent in agents:
         agent.poll()
     return agents
@@ -115,14 +114,3 @@ def test_the_form_of_a_repeated_run_leaves_the_rounds_to_auto(world: World, site
     values = values_to_repeat(world.store.runs.view(run), InputKind.TASK)
     assert values["train"]["total_epochs"] == 2
     assert "rounds" not in values
-
-
-@pytest.mark.release
-def test_an_agent_of_the_last_release_cannot_join(world: World, sites: list[Agent]):
-    start(world, **AUTO | {"train": {"total_epochs": 2, "optimizer": "Adam"}})
-    older = new_site(world, "d")
-    older.knows = (AUTO_STRATEGY, ONE_SUM)
-    older.poll()
-    world.tick()
-    assert sites[0].poll() is not None
-    assert older.poll() is None

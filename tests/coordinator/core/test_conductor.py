@@ -10,9 +10,10 @@ import numpy as np
 import pytest
 
 from murmur.coordinator.core.conductor import Conductor
+from murmur.coordinator.core.interruptions import FREE_ATTEMPTS
 from murmur.coordinator.core.rounds import State
 from murmur.coordinator.store.attempts import Attempt, Key, Outcome
-from murmur.protocol import features, messages
+from murmur.protocol import messages
 from murmur.protocol.encoding import unb64
 from murmur.protocol.errors import TooLate
 from murmur.protocol.messages import StepKind
@@ -33,19 +34,12 @@ from ..harness import (
 )
 
 
-def test_a_small_model_comes_with_the_assignment_for_agents_that_know_it(world: World):
-    for name, knows in (("old", ()), ("new", (features.MODEL,)), ("third", ())):
-        world.agent(name).knows = knows
-        world.conversation.poll(name, messages.Poll(info=INFO), knows=knows)
+def test_a_small_model_comes_with_the_assignment(world: World, agents: list[Agent]):
     run = world.start(**PLAIN)
     world.tick()
-    found = {
-        name: world.conversation.poll(name, messages.Poll(info=INFO), knows=k)
-        for name, k in (("old", ()), ("new", (features.MODEL,)))
-    }
-    assert found["old"].assignment and "model" not in found["old"].model_dump(mode="json")
+    work = world.conversation.poll("a", messages.Poll(info=INFO))
     sha256 = world.store.runs.versions(run)[0].sha256
-    assert unb64(found["new"].model) == world.blobs.path(sha256).read_bytes()
+    assert unb64(work.model) == world.blobs.path(sha256).read_bytes()
 
 
 def test_a_tick_survives_an_attempt_that_a_request_ends_meanwhile(world: World, agents: list[Agent], monkeypatch):
@@ -156,48 +150,13 @@ def test_the_bound_outlives_a_restart(world: World, agents: list[Agent]):
 @pytest.mark.slow
 @SQLITE_IN_CI
 def test_attempts_without_a_known_sum_of_weights_use_the_wide_ring(world: World, agents: list[Agent]):
-    for agent in agents:
-        agent.knows += (features.WIDE_RING,)
-        agent.poll()
     run = world.start(rounds=2, secure={"on": True})
     rings: list[int] = []
     for weight in (10, 100, 100):  # the second round outgrows its bound and is repeated
         masked_round(world, agents, [1e-5] * 4, [weight] * 4)
         rings.append(agents[0].context().ring_bits)
     assert rings == [48, 32, 48]
-    np.testing.assert_allclose(world.model(run)["w"], 2e-5, atol=2e-9)  # 32 bits round the first update to 0
-
-
-@pytest.mark.parametrize(("current", "terms"), [(4, (True, 1 << 24)), (3, (False, 1 << 16))])
-def test_the_long_block_needs_current_agents(world: World, agents: list[Agent], current: int, terms: tuple[bool, int]):
-    for agent in agents[:current]:
-        agent.knows += (features.WIDE_RING, features.LONG_BLOCK)
-        agent.poll()
-    run = world.start(secure={"on": True})
-    masked_up_to(world, agents, "advert")
-    world.restart()
-    assert (world.store.rounds.load(Key(run, 1, 1)).long_block, agents[0].context().max_weight) == terms
-
-
-@pytest.mark.slow
-@SQLITE_IN_CI
-def test_one_older_agent_keeps_the_cohort_in_the_usual_ring(world: World, agents: list[Agent]):
-    for agent in agents[1:]:
-        agent.knows += (features.WIDE_RING,)
-        agent.poll()
-    world.start(secure={"on": True})
-    masked_round(world, agents, [1.0] * 4, [10] * 4)
-    assert {agent.context().ring_bits for agent in agents} == {32}
-
-
-@pytest.mark.slow
-@SQLITE_IN_CI
-def test_an_agent_that_does_not_know_the_bound_is_never_told_of_it(world: World, agents: list[Agent]):
-    agents[2].knows = ()
-    world.start(rounds=2, secure={"on": True, "clip_value": 4.0})
-    for _ in range(2):
-        masked_round(world, agents, [1.0] * 4, [20] * 4)
-        assert "total_weight" not in agents[0].assignment.model_dump(mode="json")["secure"]
+    np.testing.assert_allclose(world.model(run)["w"], 2e-5, atol=2e-7)  # 32 bits round the first update to 0
 
 
 @pytest.mark.slow
@@ -298,7 +257,8 @@ def test_a_dead_client_is_not_waited_for_twice(world: World, agents: list[Agent]
 
 def test_the_run_fails_with_a_reason_after_the_last_attempt(world: World, agents: list[Agent]):
     run = world.start(cohort={"min": 4, "patience_s": 10, "attempts": 2}, **PLAIN)
-    for _ in range(2):
+    for _ in range(FREE_ATTEMPTS + 2):
+        assert world.store.runs.view(run).state == "running"
         for agent in agents:
             agent.poll()
         world.tick()

@@ -1,6 +1,6 @@
 """Ordinary work trips no guard of the sites: the coordinator foresees their refusals. Their journals are real.
 
-These agents are strict, like those of release 0.6.0, until a test upgrades them.
+Unless a test says otherwise, the sites' journals are strict, and a has `require_waiting`. So no other seed helps.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from murmur.coordinator.blobs.disk import Disk
 from murmur.coordinator.core import cleanup
 from murmur.coordinator.store.unmasked_sums import UnmaskedSums
 from murmur.protocol.errors import OperatorError, StorageDenied
-from murmur.protocol.features import LATER_FEATURES
-from murmur.protocol.messages import TOTALS_AGREED, WAITING, Progress
+from murmur.protocol.messages import Progress
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec
@@ -40,7 +39,19 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 @pytest.fixture
 def sites(world: World, tmp_path: Path) -> list[Member]:
+    return strict([Member(world.agent(name), tmp_path / name) for name in "abcd"])
+
+
+@pytest.fixture
+def default_sites(world: World, tmp_path: Path) -> list[Member]:
     return [Member(world.agent(name), tmp_path / name) for name in "abcd"]
+
+
+def strict(sites: list[Member]) -> list[Member]:
+    for site in sites:
+        site.memory.require(3, (), is_strict=True)
+    sites[0].require_waiting()
+    return sites
 
 
 def play(world: World, group: list[Member]) -> None:
@@ -72,7 +83,7 @@ def test_a_second_run_waits_for_the_absent_site_and_a_new_model_needs_none(world
     service(world).suspend("d", "ada")
     second = start(world, **MASKED, train={"lr": 0.5})
     why = why_waiting(world, second)
-    assert why == Why.EARLIER_CLIENTS_NEEDED(clients="d", run=first, what=Why.END_STRICTNESS(clients="a, b, c, d, e"))
+    assert why == Why.EARLIER_CLIENTS_NEEDED(clients="d", run=first, what=Why.END_STRICTNESS(clients="a"))
     assert [wait.client for wait in service(world).run(second).waits] == ["d"]
 
     first_round(world, sites[:3], layout=OTHER_MODEL)
@@ -143,9 +154,8 @@ def test_an_unforeseen_refusal_pauses_the_run(world: World, sites: list[Member],
 
 def agree_to_reveal(sites: list[Member], name: str) -> None:
     for member in sites:
-        member.memory.require(3, [name])
-        member.agent.knows += (TOTALS_AGREED + name,)
-        member.agent.poll()
+        member.memory.require(3, [name], is_strict=True)
+        member.agent.announce(totals_agreed=(name,))
 
 
 def test_totals_agreed_makes_an_exception_only_for_the_listed_site(world: World, sites: list[Member]):
@@ -167,17 +177,17 @@ def test_totals_agreed_makes_an_exception_only_for_the_listed_site(world: World,
 
 
 def test_after_a_refusal_by_a_higher_min_clients_the_run_waits_for_the_earlier_sites(world: World, tmp_path: Path):
-    sites = [Member(world.agent(name), tmp_path / name) for name in "abcdef"]
+    sites = strict([Member(world.agent(name), tmp_path / name) for name in "abcdef"])
     first = first_round(world, sites)
     for member in sites:
-        member.memory.require(4, ())
+        member.memory.require(4, (), is_strict=True)
     for name in "def":
         service(world).suspend(name, "ada")
 
     second = start(world, **MASKED, train={"lr": 0.5}, cohort={"attempts": 1})
     attempt(world, sites[:3])
     assert any(member.refused for member in sites)
-    remedy = Why.END_STRICTNESS(clients="a, b, c, d, e, f")
+    remedy = Why.END_STRICTNESS(clients="a")
     assert why_waiting(world, second) == Why.EARLIER_CLIENTS_NEEDED(clients="d, e, f", run=first, what=remedy)
 
     for name in "def":
@@ -211,7 +221,7 @@ def test_a_run_from_an_open_runs_newest_version_does_not_block_it(world: World, 
 
 
 def test_a_sum_that_is_being_unmasked_counts_in_combinations(world: World, tmp_path: Path):
-    sites = [Member(world.agent(name), tmp_path / name) for name in "abcdefg"]
+    sites = strict([Member(world.agent(name), tmp_path / name) for name in "abcdefg"])
     first_round(world, sites)
     runs = [start(world, **MASKED, seed=1, cohort={"clients": [*names], "attempts": 1}) for names in ("abc", "def")]
     attempt(world, sites[:6])
@@ -223,7 +233,7 @@ def test_no_combination_of_first_rounds_isolates_a_site(world: World, tmp_path: 
     """Each two of these sums differ by three sites or more, so no site would refuse. But abcdefg - abc - def is g."""
     agents = [world.agent(name) for name in "abcdefg"]
     keys = {agent.name: agent.key.public_key().public_bytes_raw() for agent in agents}
-    sites = [Member(agent, tmp_path / agent.name, keys) for agent in agents]
+    sites = strict([Member(agent, tmp_path / agent.name, keys) for agent in agents])
     first_round(world, sites[:3], seed=1, cohort={"clients": list("abc")})
     first_round(world, sites[3:6], seed=2, cohort={"clients": list("def")})
     with pytest.raises(OperatorError, match=r"waiting can't help: .* could reveal g, .* from new random weights"):
@@ -243,79 +253,64 @@ def test_a_run_from_a_middle_version_needs_that_rounds_sites_and_one_from_the_ne
     service(world).revoke("d", "ada")
 
     recipe = parse_recipe({"name": "t", "task": "t", "seed": 7} | MASKED)
-    with pytest.raises(OperatorError, match=r"could reveal d, .* to upgrade an agent"):
+    with pytest.raises(OperatorError, match=r"could reveal d, .* to turn off require_waiting"):
         service(world).start_run(recipe, middle, by="ada")
     second = service(world).start_run(recipe, newest, by="ada")
     play(world, sites[:3])
     assert world.store.runs.view(second).version == 1
 
 
-def upgrade(sites: list[Member]) -> None:
-    for site in sites:
-        site.agent.info = site.agent.info.model_copy(update={"features": LATER_FEATURES})
-        site.agent.poll()
-        site.memory.require(3, ())
-
-
 @pytest.mark.parametrize(
     ("changes", "present"),
     [({}, 3), ({"strategy": {"max_weight": 5}}, 4), ({"train": {"steps": 3}}, 4), ({"train": {"batch_size": 64}}, 4)],
 )
-def test_other_sites_or_weights_get_another_seed_and_keep_the_model(world: World, sites, changes, present: int):
-    upgrade(sites)
-    first = first_round(world, sites, seed=7)
+def test_other_sites_or_weights_get_another_seed_and_keep_the_model(world: World, default_sites, changes, present: int):
+    first = first_round(world, default_sites, seed=7)
     service(world).suspend("d", "ada", suspended=present < 4)
 
     seeds = set()
     for _ in range(2):
-        run = world.store.runs.view(first_round(world, sites[:present], seed=7, **changes))
+        run = world.store.runs.view(first_round(world, default_sites[:present], seed=7, **changes))
         assert run.why_model_replaced == Why.OTHER_SEED(seed=run.recipe.seed, run=first)
         assert world.store.runs.versions(run.id)[-1].sha256 == world.store.runs.versions(first)[-1].sha256
-        seeds.add(sites[0].agent.assignment.seed)
+        seeds.add(default_sites[0].agent.assignment.seed)
     assert len(seeds - {7}) == 1
 
 
-def test_the_same_sites_keep_their_seed_and_other_seeds_need_none(world: World, sites: list[Member]):
-    upgrade(sites)
-    runs = [first_round(world, sites, seed=7), first_round(world, sites, seed=7)]
+def test_the_same_sites_keep_their_seed_and_other_seeds_need_none(world: World, default_sites: list[Member]):
+    runs = [first_round(world, default_sites, seed=7), first_round(world, default_sites, seed=7)]
     service(world).suspend("d", "ada")
-    runs.append(first_round(world, sites[:3], seed=8))
+    runs.append(first_round(world, default_sites[:3], seed=8))
     assert [world.store.runs.view(run).recipe.seed for run in runs] == [7, 7, 8]
 
 
-def test_no_seed_helps_if_a_site_demands_waiting(world: World, sites: list[Member]):
-    upgrade(sites)
-    demand_waiting(sites[3])
-    first_round(world, sites, seed=7)
+def test_no_seed_helps_if_a_site_demands_waiting(world: World, default_sites: list[Member]):
+    default_sites[3].require_waiting()
+    first_round(world, default_sites, seed=7)
     with pytest.raises(OperatorError, match=r"had another strategy\.max_weight, .* ask d to turn off require_waiting"):
         start(world, **MASKED | {"strategy": {"max_weight": 5}}, seed=8)
 
-    demand_waiting(sites[3], demands=False)
-    first_round(world, sites, seed=8, strategy={"max_weight": 5})
+    default_sites[3].require_waiting(False)
+    first_round(world, default_sites, seed=8, strategy={"max_weight": 5})
 
 
 def test_small_sites_end_a_run_with_another_batch_size(world: World, sites: list[Member]):
     first = first_round(world, sites)
     second = start(world, **MASKED, train={"batch_size": 64})
     attempt(world, sites)
-    why = Why.OTHER_WEIGHTS(run=first, setting="train.batch_size", what=Why.END_STRICTNESS(clients="a, b, c, d"))
+    why = Why.OTHER_WEIGHTS(run=first, setting="train.batch_size", what=Why.END_STRICTNESS(clients="a"))
     assert (world.store.runs.view(second).state, world.store.runs.view(second).reason) == ("failed", why)
 
 
-def demand_waiting(site: Member, demands: bool = True) -> None:
-    site.agent.knows = (*site.agent.knows, WAITING) if demands else site.agent.knows[:-1]
-    site.agent.poll()
-
-
-def test_a_run_and_its_continuation_wait_for_a_site_that_demands_it(world: World, sites: list[Member]):
-    demand_waiting(sites[3])
+def test_a_run_and_its_continuation_wait_for_a_site_that_demands_it(world: World, default_sites: list[Member]):
+    default_sites[3].require_waiting()
     first = start(world, **MASKED, rounds=3)
-    play(world, sites)
-    assert sites[3].agent.assignment.waits and not sites[0].agent.assignment.waits
+    play(world, default_sites)
+    assert default_sites[3].agent.assignment.waits and not default_sites[0].agent.assignment.waits
 
     service(world).suspend("d", "ada")
     why = Why.SITES_DEMAND_WAITING(clients="d", what=Why.END_WAITING(clients="d"))
-    for member in sites[:3]:
+    for member in default_sites[:3]:
         member.start()
     assert why_waiting(world, first) == why
 
@@ -323,15 +318,15 @@ def test_a_run_and_its_continuation_wait_for_a_site_that_demands_it(world: World
     recipe = parse_recipe({"name": "t", "task": "t", "seed": 7} | MASKED)
     second = service(world).start_run(recipe, world.store.runs.versions(first)[0].sha256, by="ada")
     assert why_waiting(world, second) == why
-    demand_waiting(sites[3], demands=False)
-    play(world, sites[:3])
+    default_sites[3].require_waiting(False)
+    play(world, default_sites[:3])
     assert world.store.runs.view(second).version == 1
 
 
-def test_the_demand_outlasts_the_site(world: World, sites: list[Member]):
-    demand_waiting(sites[3])
+def test_the_demand_outlasts_the_site(world: World, default_sites: list[Member]):
+    default_sites[3].require_waiting()
     run = start(world, **MASKED, rounds=3)
-    play(world, sites)
+    play(world, default_sites)
     service(world).stop_run(run, "ada")
     service(world).revoke("d", "ada")
     service(world).resume_run(run, "ada")
@@ -339,24 +334,24 @@ def test_the_demand_outlasts_the_site(world: World, sites: list[Member]):
     assert world.store.runs.view(run).state == "failed"
 
 
-def test_a_demanding_site_does_not_join_a_run_that_began_without_it(world: World, sites: list[Member]):
-    demand_waiting(sites[3])
+def test_a_demanding_site_does_not_join_a_run_that_began_without_it(world: World, default_sites: list[Member]):
+    default_sites[3].require_waiting()
     service(world).suspend("d", "ada")
     run = start(world, **MASKED, rounds=3)
     world.tick()
     service(world).suspend("d", "ada", suspended=False)
-    play(world, sites[:3])
-    play(world, sites[:3])
+    play(world, default_sites[:3])
+    play(world, default_sites[:3])
     assert world.store.runs.versions(run)[0].who == ("a", "b", "c")
 
 
-def test_others_may_drop_out_until_that_would_isolate_the_demanding_site(world: World, sites: list[Member]):
+def test_others_may_drop_out_until_that_would_isolate_the_demanding_site(world: World, default_sites: list[Member]):
     """The sums abcd, abd and acd give c and b, and so the sum of a and d."""
-    demand_waiting(sites[3])
+    default_sites[3].require_waiting()
     run = start(world, **MASKED, rounds=5)
-    attempt(world, sites)
+    attempt(world, default_sites)
     service(world).suspend("c", "ada")
-    play(world, [sites[0], sites[1], sites[3]])
+    play(world, [default_sites[0], default_sites[1], default_sites[3]])
     assert world.store.runs.view(run).version == 2
 
     service(world).stop_run(run, "ada")
@@ -368,7 +363,7 @@ def test_others_may_drop_out_until_that_would_isolate_the_demanding_site(world: 
 
 
 def test_a_dropout_does_not_let_the_groups_reveal_a_site(world: World, tmp_path: Path):
-    sites = [Member(world.agent(name), tmp_path / name) for name in "abcdefghijkl"]
+    sites = strict([Member(world.agent(name), tmp_path / name) for name in "abcdefghijkl"])
     first = first_round(world, sites)
     grouped = {"secure": MASKED["secure"] | {"groups": 3}, "strategy": {"combine": "median", "max_weight": 10}}
     second = start(world, **grouped, seed=1, cohort={"min": 9, "attempts": 1})

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.features import ROUNDS
 from murmur.protocol.messages import Kind
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout
@@ -38,14 +37,10 @@ def test_a_metric_that_no_client_measures_is_refused() -> None:
         parse_recipe({"name": "t", "task": "t", "stop": {"patience": 2, "metric": "auc"}})
 
 
-def test_only_agents_that_know_the_field_get_the_number_of_rounds(world: World, agents: list[Agent]) -> None:
-    """Agents of release 0.1.0 reject assignments with unknown fields."""
-    new, old = agents[:2]
-    new.knows = (*new.knows, ROUNDS)
+def test_an_assignment_has_the_number_of_rounds(world: World, agents: list[Agent]) -> None:
     world.start(**PLAIN, rounds=7)
     world.tick()
-    assert new.poll() is not None and new.assignment.rounds == 7
-    assert old.poll() is not None and "rounds" not in old.assignment.model_dump(mode="json")
+    assert agents[0].poll().rounds == 7
 
 
 @pytest.mark.matrix(at_most=1)

@@ -14,7 +14,7 @@ from murmur.clients.site.terms import covers, terms_of
 from murmur.coordinator.sinks.files import CsvSink
 from murmur.coordinator.sinks.following import send_events
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal, TooLarge
-from murmur.protocol.messages import CREATE, Complete, Failure, Kind, UploadOffer
+from murmur.protocol.messages import Complete, Failure, Kind, UploadOffer
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout
@@ -27,8 +27,7 @@ ONES = plain_file(MODEL, 1.0)
 
 def start(world: World, creators: list[Agent], **recipe: Any) -> str:
     for agent in creators:
-        agent.knows = (CREATE,)
-        agent.poll()
+        agent.announce(create_models=True)
     settings = {"name": "t", "task": "t", "rounds": 1, "cohort": {"min": 3, "patience_s": 10}} | recipe
     console = service(world)
     console.algorithms = ALGORITHMS, 600.0
@@ -96,7 +95,7 @@ def test_a_site_with_another_model_is_the_first_cause_if_it_fails_first(world: W
 def test_agents_that_do_not_offer_it_are_never_asked(world: World, agents: list[Agent]):
     current = world.store.runs.detail(start(world, [])).current
     assert current and (current.n, current.reason) == (0, Why.NO_CREATOR())
-    assert current.kind == "train"  # Python clients of earlier releases reject new kinds
+    assert current.kind == "train"
     assert not any(agent.poll() for agent in agents)
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from sqlalchemy import update
 
+from murmur.coordinator.store.tables import client
 from murmur.protocol.flower_apps import AppRun, Noise, Rule, Sampling
-from murmur.protocol.messages import CREATE
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.choices import Choices, request_values
@@ -25,10 +26,10 @@ FOR_NOISE = RECIPE | {"cohort": {"size": 4}, "strategy": {"weighting": "uniform"
 
 
 @pytest.fixture(autouse=True)
-def only_enrolled(agents: list[Agent]) -> None:
-    for agent in agents:
-        agent.knows = ()
-        agent.poll()
+def only_enrolled(world: World, agents: list[Agent]) -> None:
+    """The agents have not reported their apps yet."""
+    with world.store.db.write() as transaction:
+        transaction.execute(update(client).values(info={"tasks": ["t"]}))
 
 
 def start(world: World, recipe: Recipe) -> str:
@@ -37,12 +38,10 @@ def start(world: World, recipe: Recipe) -> str:
 
 def any_gets_work(world: World, agents: list[Agent]) -> bool:
     for agent in agents:
-        agent.knows = (CREATE,)
         agent.info = INFO.model_copy(update={"apps": {"t": PRIVATE}})
-        agent.poll()
+        agent.announce(create_models=True)
     world.tick()
     assignments = [assignment for agent in agents if (assignment := agent.poll())]
-    assert not any("replaces_app" in assignment.model_dump_json() for assignment in assignments)  # for older agents
     return bool(assignments)
 
 

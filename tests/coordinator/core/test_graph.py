@@ -176,27 +176,3 @@ def test_an_attempt_that_an_earlier_release_began_keeps_the_complete_graph(world
     before = replace(attempt, threshold=35)  # two thirds of 51, plus one
     assert (masked_round.degree(before), masked_round.needed(before)) == (0, 35)
     assert agents[0].poll() is not None
-
-
-@pytest.mark.parametrize("steps", [("advert",), ("advert", "share")])
-def test_a_round_with_the_sparse_masks_of_an_earlier_release_starts_again(
-    world: World, sparse_masks: None, monkeypatch: pytest.MonkeyPatch, steps: tuple[str, ...]
-):
-    agents = [world.agent(f"a{i:02}") for i in range(8)]
-    run = world.start(**RING)
-    masked_up_to(world, agents, *steps)
-    monkeypatch.undo()
-    world.restart()
-    world.tick()
-
-    masked_up_to(world, agents, "advert", "share")
-    terms = agents[0].assignment.secure
-    assert terms and (agents[0].assignment.attempt, terms.degree, terms.threshold) == (2, 0, 6)
-    for agent in agents:
-        agent.upload_masked(1.0, 1)
-    for step in ("agree", "reveal"):
-        world.tick()
-        for agent in agents:
-            getattr(agent, step)()
-    world.tick()
-    np.testing.assert_allclose(world.model(run)["w"], 1.0, atol=1e-5)

@@ -13,7 +13,6 @@ from murmur.aggregation import server
 from murmur.coordinator.core import aggregate, cleanup
 from murmur.coordinator.store.attempts import Attempt
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.features import LONG_BLOCK, WIDE_RING
 from murmur.protocol.memory import Need
 from murmur.protocol.tensors import Layout, TensorSpec
 from murmur.rounds import steps
@@ -30,12 +29,9 @@ def world(tmp_path: Path) -> World:
     return World(tmp_path)
 
 
-def delivered(world: World, layout: Layout, knows: tuple[str, ...], **recipe: Any) -> Attempt:
+def delivered(world: World, layout: Layout, **recipe: Any) -> Attempt:
     """A round of three clients whose sum is next."""
     agents = [world.agent(name) for name in "abc"]
-    for agent in agents:
-        agent.knows = knows
-        agent.poll()
     start(world, layout, **recipe)
     masked = recipe["secure"]["on"]
     masked_up_to(world, agents, *["advert", "share"] * masked)
@@ -49,13 +45,12 @@ def delivered(world: World, layout: Layout, knows: tuple[str, ...], **recipe: An
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("knows", [(), (WIDE_RING, LONG_BLOCK)], ids=str)
 @pytest.mark.parametrize("secure", [PLAIN, MASKED], ids=["plain", "masked"])
 def test_pieces_give_the_same_version_and_manifest_with_a_fraction_of_the_memory(
-    world: World, secure: dict[str, Any], knows: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+    world: World, secure: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ):
     layout = Layout((TensorSpec("a", "F32", (77,)), TensorSpec("b", "F32", (2_000_003,))))
-    attempt = delivered(world, layout, knows, **secure | {"strategy": ADAM})
+    attempt = delivered(world, layout, **secure | {"strategy": ADAM})
 
     def summed():
         tracemalloc.start()

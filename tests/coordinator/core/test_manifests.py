@@ -19,7 +19,7 @@ from murmur.coordinator.store.attempts import Key
 from murmur.privacy.manifest import read
 from murmur.privacy.verification import Report, verify
 from murmur.protocol.encoding import b64
-from murmur.protocol.messages import TOTALS_AGREED
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from ..harness import (
     MASKED,
@@ -106,8 +106,7 @@ def test_counts_of_examples_do_not_reveal_a_site_that_dropped_out(world: World, 
     assert counts(agents, agents[1:], agents, seed=1) == [10, 0, 10]
 
     for agent in agents:  # otherwise they would refuse the next run's first sum
-        agent.knows += tuple(TOTALS_AGREED + other.name for other in agents)
-        agent.poll()
+        agent.announce(totals_agreed=tuple(other.name for other in agents))
     # The same first model at three sites gets no metrics.
     assert counts(agents[:3], agents[:3], agents, seed=2) == [0, 10]
 
@@ -188,4 +187,6 @@ def test_only_viewers_and_selected_clients_can_read_manifests(http: TestClient, 
     other = enrolled(http, parts, "other")
     assert other.get("/v1/runs/run/manifests").status_code == 403
     assert other.get("/v1/runs/none/manifests").status_code == 403  # it must not learn which runs exist
-    assert http.get("/v1/runs/run/manifests", headers=vera | {"Murmur-Protocol": "1"}).status_code == 401
+    assert (
+        http.get("/v1/runs/run/manifests", headers=vera | {"Murmur-Protocol": str(PROTOCOL_VERSION)}).status_code == 401
+    )

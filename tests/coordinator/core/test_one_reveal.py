@@ -14,6 +14,7 @@ from murmur.clients.agent.masked_round import MaskedPart
 from murmur.clients.agent.peer_journal import PeerJournal
 from murmur.clients.identity import Identity
 from murmur.clients.settings import SitePolicy
+from murmur.coordinator.store.attempts import Key
 from murmur.privacy.verification import verify
 from murmur.protocol.errors import BadUpdate, PrivacyRefusal
 from murmur.protocol.tensors import read_layout
@@ -156,7 +157,7 @@ def test_a_revoked_site_is_not_waited_for(world: World, tmp_path: Path):
     for name in "cd":
         world.store.clients.decide(name, "revoked", by="admin")
     world.tick(20)
-    assert world.store.runs.detail(run).run.state == "failed"
+    assert world.store.rounds.load(Key(run, 1, 1)).state == "failed"
 
 
 def test_a_sum_goes_on_soon_after_enough_clients_have_signed(world: World, tmp_path: Path):

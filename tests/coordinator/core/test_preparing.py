@@ -13,8 +13,7 @@ from murmur.clients.settings import SitePolicy
 from murmur.engine.task.job import Result
 from murmur.protocol.encoding import b64
 from murmur.protocol.errors import BadUpdate, OperatorError, PrivacyRefusal
-from murmur.protocol.features import FEATURES
-from murmur.protocol.messages import CREATE, AgentInfo, Failure
+from murmur.protocol.messages import AgentInfo, Failure
 from murmur.protocol.preparation import PreparationAnswer
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
@@ -29,9 +28,8 @@ RECIPE = parse_recipe({"name": "t", "task": "t", "strategy": {"name": "auto"}})
 class Site:
     def __init__(self, world: World, name: str, folder: Path) -> None:
         self.agent = world.agent(name)
-        self.agent.knows = (*FEATURES.split(","), CREATE)
-        self.agent.info = AgentInfo(version="0.7.0", tasks=("t",), code={"t": "c" * 64 + ":__main__"})
-        self.agent.poll()
+        self.agent.info = AgentInfo(version="test", tasks=("t",), code={"t": "c" * 64 + ":__main__"})
+        self.agent.announce(create_models=True)
         self.weights = 1.0
         self.examples = 5000
         self.metrics = ("loss", "f1")
@@ -173,11 +171,10 @@ def test_a_missing_value_starts_a_run_of_values_that_pauses_with_its_run(world, 
     assert [view.state for view in world.store.runs.all()] == ["paused", "paused"]
 
 
-def test_the_estimate_counts_no_creator_if_the_sites_cannot_compare(world, sites):
+def test_the_estimate_counts_no_creator_if_the_sites_are_too_few_to_compare(world, sites):
     assert service(world).estimate(RECIPE, None).creators == 4
     for site in sites[:2]:
-        site.agent.knows = (CREATE,)
-        site.agent.poll()
+        service(world).suspend(site.agent.name, "ada")
     assert service(world).estimate(RECIPE, None).creators == 0
 
 

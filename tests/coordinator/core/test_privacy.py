@@ -276,7 +276,7 @@ def test_runs_without_privacy_say_nothing_of_it(world: World):
     world.start(secure={"on": False}, dp={"delta": 1e-7})
     world.tick()
     work = agents[0].poll()
-    assert work is not None and "dp" not in work.model_dump(mode="json")  # agents of 0.1.0 would reject it
+    assert work is not None and work.dp.mode == "off"
 
 
 def test_a_run_that_its_budget_does_not_cover_cannot_start(world: World):

@@ -11,7 +11,6 @@ from murmur.coordinator.store import tables
 from murmur.coordinator.store.results import add_metrics, add_version
 from murmur.protocol.data_names import Fingerprint, FoundNames
 from murmur.protocol.errors import NotAllowed
-from murmur.protocol.features import TASK_TERMS
 from murmur.protocol.messages import Failure, Kind, Poll
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.site_code import RanCode
@@ -25,10 +24,10 @@ USUAL, OTHER = "a" * 64 + ":Task", "b" * 64 + ":Task"
 
 
 def report(world: World, **codes: str) -> None:
-    """These agents poll with this code; without any, as agents of an earlier release."""
+    """These agents poll with this code."""
     for name, code in codes.items():
-        info = INFO.model_copy(update={"code": {"t": code} if code else {}})
-        world.conversation.poll(name, Poll(info=info), knows=(TASK_TERMS,) if code else ())
+        info = INFO.model_copy(update={"code": {"t": code}})
+        world.conversation.poll(name, Poll(info=info))
 
 
 def cohort(world: World, run: str) -> str:
@@ -41,15 +40,15 @@ def cohort(world: World, run: str) -> str:
     ("recipe", "asked", "named", "warnings"),
     [
         ({}, "abcde", {"a": OTHER}, ["other code at a."]),
-        ({"task_sha256": "a" * 12}, "bcd", {"a": OTHER, "e": ""}, ["is not aaaaaaaaaaaa: a.", "needs: e."]),
-        ({"task_options": {"size": 2}}, "abcd", {"a": OTHER, "e": ""}, ["other code at a.", "needs: e."]),
+        ({"task_sha256": "a" * 12}, "bcde", {"a": OTHER}, ["is not aaaaaaaaaaaa: a."]),
+        ({"task_options": {"size": 2}}, "abcde", {"a": OTHER}, ["other code at a."]),
     ],
 )
 def test_a_site_with_other_code_is_named_or_left_out(
     world: World, recipe: dict[str, Any], asked: str, named: dict[str, str], warnings: list[str]
 ) -> None:
     agents = [world.agent(name) for name in "abcde"]
-    report(world, a=OTHER, b=USUAL, c=USUAL, d=USUAL, e="")
+    report(world, a=OTHER, b=USUAL, c=USUAL, d=USUAL, e=USUAL)
     run = world.start(**PLAIN, **recipe)
     world.tick()
     detail = world.store.runs.detail(run)
@@ -57,7 +56,7 @@ def test_a_site_with_other_code_is_named_or_left_out(
     assert all(text in warning for text, warning in zip(warnings, site_warnings(detail), strict=True))
     assert agents[1].poll() is not None
     sent = agents[1].assignment.model_dump()
-    assert {key: sent[key] for key in ("task_sha256", "task_options") if key in sent} == recipe
+    assert {key: sent[key] for key in ("task_sha256", "task_options") if sent[key]} == recipe
 
 
 def train_with(world: World, agents: list[Agent], **codes: str) -> None:

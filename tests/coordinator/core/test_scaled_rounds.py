@@ -23,7 +23,6 @@ from murmur.privacy.verification import verify
 from murmur.protocol.changes import apply_change
 from murmur.protocol.controls import controls_file
 from murmur.protocol.errors import NotAllowed, NotFound, PrivacyRefusal
-from murmur.protocol.features import SCALED
 from murmur.protocol.reasons import Why
 from murmur.protocol.tensors import Layout, TensorSpec, map_file, read_layout, write_file
 from murmur.protocol.wire import widened
@@ -31,7 +30,7 @@ from murmur.rounds import fixed_point_mean
 from murmur.rounds.shifts import FIRST_SCALED_ROUND
 
 from .. import s3_server
-from ..harness import SQLITE_IN_CI, Agent, World, count, masked_up_to, new_site, service, start
+from ..harness import SQLITE_IN_CI, Agent, World, count, masked_up_to, service, start
 
 pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 
@@ -57,7 +56,7 @@ def scaled_from_round_two(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def sites(world: World) -> list[Agent]:
-    return [new_site(world, name) for name in "abc"]
+    return [world.agent(name) for name in "abc"]
 
 
 def begin(world: World, **settings: Any) -> str:
@@ -184,7 +183,7 @@ def test_neither_a_warm_up_nor_a_warm_restart_repeats_a_round(
 @pytest.mark.parametrize("strategy", ["fedavg", "auto"])
 def test_the_round_after_a_drop_out_keeps_all_bits(strategy: str, world: World, sites: list[Agent]) -> None:
     """An outgrown round could only be repeated with all of its sites."""
-    unreliable = new_site(world, "d")
+    unreliable = world.agent("d")
     begin(world, cohort={"min": 3, "patience_s": 10}, strategy={"name": strategy})
     if strategy == "auto":
         count(world, [*sites, unreliable])
@@ -199,20 +198,14 @@ def test_the_round_after_a_drop_out_keeps_all_bits(strategy: str, world: World, 
     assert (sites[0].assignment.round, bits(sites[0])) == (2, 32)
 
 
-@pytest.mark.matrix(at_most=1)
-@pytest.mark.parametrize("cause", ["the setting", "an older agent"])
-def test_32_bits_are_kept_for(cause: str, world: World, sites: list[Agent]) -> None:
-    if cause == "an older agent":
-        sites[2].knows = tuple(feature for feature in sites[2].knows if feature != SCALED)
-        sites[2].poll()
-    begin(world, secure={"auto_bits": cause != "the setting"})
+def test_a_setting_keeps_32_bits(world: World, sites: list[Agent]) -> None:
+    begin(world, secure={"auto_bits": False})
     train(world, sites)
     train(world, sites)
     masked_up_to(world, sites)
 
     assert bits(sites[0]) == 32
-    message = sites[2].assignment.model_dump_json()
-    assert "shifts" not in message and "model_change" not in message
+    assert not sites[2].assignment.secure.shifts and sites[2].assignment.model_change is None
 
 
 def test_a_site_refuses_scales_for_other_tensors(world: World, sites: list[Agent]) -> None:
@@ -229,7 +222,7 @@ def test_a_change_gives_the_version_to_those_who_had_the_previous_one(world: Wor
     begin(world)
     train(world, sites)
     train(world, sites)
-    newcomer = new_site(world, "d")
+    newcomer = world.agent("d")
     masked_up_to(world, sites)
     assignment = sites[0].assignment
     change = assignment.model_change
@@ -250,7 +243,7 @@ def test_a_site_that_joins_cannot_derive_the_previous_version(world: World, site
     begin(world)
     train(world, sites)
     masked_up_to(world, sites, "advert", "share")
-    newcomer = new_site(world, "d")
+    newcomer = world.agent("d")
     for site in sites:
         upload(site, 1.0)
     unmask(world, sites)

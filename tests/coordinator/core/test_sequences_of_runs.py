@@ -25,7 +25,6 @@ from murmur.privacy import row_changes, site_weights, sum_history
 from murmur.privacy.site_weights import SiteWeights
 from murmur.privacy.sum_history import SumHistory
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.messages import WAITING
 from murmur.protocol.recipe import apply_changes, parse_recipe
 from murmur.protocol.row_hashes import Rows
 from murmur.protocol.studies import MIN_PEOPLE, MIN_SITES
@@ -100,8 +99,8 @@ class Consortium:
         for name, site in self.sites.items():
             site.rows = self._new_rows(name, SIZES[name])
             site.trained = []
-        self.sites[DEMANDING].agent.knows += (WAITING,)
-        self.sites[DEMANDING].agent.poll()
+            site.memory.require(MIN_SITES, (), is_strict=True)
+        self.sites[DEMANDING].require_waiting()
 
     def close(self) -> None:
         self.world.store.close()

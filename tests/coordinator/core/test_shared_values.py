@@ -12,7 +12,7 @@ from murmur.protocol.errors import NotFound
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.run_kinds import SHARED
 
-from ..harness import World, new_site, service
+from ..harness import World, service
 from ..members import Member, attempt
 
 NAMED = {"name": "t", "task": "t"}
@@ -53,7 +53,7 @@ def test_a_run_with_noise_asks_for_no_sums():
 @pytest.mark.slow
 def test_users_get_no_intermediate_sum_and_cannot_start_from_one(tmp_path: Path):
     world = World(tmp_path)
-    sites = [Member(new_site(world, name), tmp_path / name) for name in "abc"]
+    sites = [Member(world.agent(name), tmp_path / name) for name in "abc"]
     run = world.start(rounds=3, secure={"on": True})
     attempt(world, sites)
     world.tick()

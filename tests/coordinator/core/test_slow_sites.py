@@ -14,7 +14,6 @@ from murmur.privacy import bodies
 from murmur.privacy.verification import verify
 from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.errors import OperatorError, PrivacyRefusal, TooLate
-from murmur.protocol.features import TOTAL_WEIGHT
 from murmur.protocol.messages import Failure, Kind, Poll, Progress, Step, StepKind, UploadOffer
 from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.recipe import parse_recipe
@@ -31,7 +30,6 @@ from ..harness import (
     Agent,
     World,
     masked_up_to,
-    new_site,
     plain_file,
     service,
     start,
@@ -46,7 +44,7 @@ GRACE_S = 5.0
 
 @pytest.fixture
 def sites(world: World) -> list[Agent]:
-    return [new_site(world, name) for name in "abcds"]
+    return [world.agent(name) for name in "abcds"]
 
 
 def begin(world: World, max_late: int = 3, cohort: dict[str, Any] | None = None, **settings: Any) -> str:
@@ -58,7 +56,7 @@ def pass_time(world: World, sites: Sequence[Agent], seconds: float) -> None:
     """Let the clock advance while the sites stay online."""
     world.now += seconds
     for site in sites:
-        seen, _ = heartbeats_of(site.name, Poll(info=INFO), knows=site.knows)
+        seen, _ = heartbeats_of(site.name, Poll(info=INFO))
         world.store.heartbeats.note([seen], [])
     world.tick()
 
@@ -177,17 +175,6 @@ def test_an_upload_in_progress_is_waited_for(world: World, sites: list[Agent]):
     world.conversation.offer_upload("s", work.id, UploadOffer(fence=work.fence, sha256="0" * 64, size=size))
     plain_round(world, sites[:-1], slow="s")
     assert world.state(run) == "collecting" and slow.step() is None
-
-
-def test_with_an_older_agent_the_round_waits_until_it_is_upgraded(world: World, sites: list[Agent]):
-    knows, sites[0].knows = sites[0].knows, (TOTAL_WEIGHT,)
-    run = begin(world, **PLAIN)
-    plain_round(world, sites, slow="s")
-    assert world.store.runs.detail(run).current.why == Why.LATE_NEEDS_UPGRADE(clients="s", outdated="a")
-
-    sites[0].knows = knows
-    pass_time(world, sites, 0.0)
-    assert contributors(world, run) == ["abcd"]
 
 
 def test_a_restarted_agent_and_a_failure_end_the_late_work(world: World, sites: list[Agent]):
@@ -369,9 +356,10 @@ class TestSecrecy:
         with pytest.raises(PrivacyRefusal, match=f"a sum of {needed - 1} updates .* requires {needed}"):
             member.part.answer(Step(kind=StepKind.SURVIVORS, body=survivors))
 
-    def test_no_run_starts_from_the_version_that_a_late_update_was_added_to(self, world: World, members: list[Member]):
+    def test_a_strict_site_refuses_the_version_before_a_late_update(self, world: World, members: list[Member]):
         self.play(world, members)
         world.store.runs.stop(self.run, by="ada")
+        members[0].require_waiting()
         newest, before, *_ = world.store.runs.versions(self.run)
         recipe = parse_recipe({"name": "t", "task": "t", "seed": 5})
         with pytest.raises(OperatorError, match=r"could reveal s, .* from new random weights"):

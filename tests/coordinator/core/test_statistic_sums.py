@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from murmur.aggregation.algorithm.installed import digest
-from murmur.protocol.algorithms import header_entry
 from murmur.protocol.tensors import Layout
 
 from .. import harness
@@ -21,7 +20,7 @@ def test_no_combination_of_a_statistics_sums_isolates_a_site(tmp_path: Path, mon
     world = World(tmp_path)
     sites = {name: Member(world.agent(name), tmp_path / name) for name in "abcdefg"}
     for site in sites.values():
-        site.agent.knows += (header_entry("counted", digest(ALGORITHMS["counted"])),)
+        site.agent.install({"counted": digest(ALGORITHMS["counted"])})
         site.agent.poll()
 
     versions = []

@@ -128,7 +128,7 @@ def test_a_failure_still_uses_an_attempt(world: World, three: list[Agent]):
         (Wait(code="busy"), "busy with another run"),
         (QUEUED, "waiting for its cluster since Mon 14:05 CET"),
         (Wait(code="file", detail="FileNotFoundError"), "a file there is missing or unreadable: FileNotFoundError"),
-        (Wait(code="data", detail=Why.CONTRACT_VIOLATED(problems="age: empty")), "its data doesn't fit: age: empty"),
+        (Wait.unfit_data(Why.CONTRACT_VIOLATED(problems="age: empty")), "its data doesn't fit: age: empty"),
     ],
 )
 def test_a_round_keeps_its_updates_while_it_waits_for_a_site(world: World, three: list[Agent], wait: Wait, text):
@@ -217,7 +217,7 @@ def test_the_coordinator_names_what_a_site_lacks(world: World, three: list[Agent
     other_task, algorithm = world.start(**PLAIN, task="u"), world.start(**PLAIN, strategy={"name": "counted"})
     world.tick()
     assert waits(world, other_task)[0] == "a: it lacks the task u"
-    assert waits(world, algorithm)[0].startswith("a: upgrade needed: it lacks the algorithm counted")
+    assert waits(world, algorithm)[0].startswith("a: it lacks the algorithm counted")
     assert [wait.why.code for wait in service(world).clients()[0].waits] == [Why.TASK_MISSING, Why.UPGRADE_NEEDED]
     world.tick(DAY_S)
     assert waits(world, algorithm)[0] == "a: its agent is offline"

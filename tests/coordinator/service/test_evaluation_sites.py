@@ -12,8 +12,6 @@ from murmur.coordinator.store.run_steps import add_version, end_run
 from murmur.protocol.errors import BadRequest, Conflict, NotFound
 from murmur.protocol.evaluation.question import Request
 from murmur.protocol.evaluation.results import Evaluation
-from murmur.protocol.features import TOTALS_ANSWERS
-from murmur.protocol.messages import TOTALS_AGREED
 from murmur.protocol.tensors import Layout, TensorSpec
 from murmur.protocol.totals_answers import SignedAnswer
 from murmur.web.paper.evaluation import notes_on_sites
@@ -31,13 +29,7 @@ class Consortium:
         self.console = service(world)
         self.console.begin_algorithm = lambda *given: begin(*given[:4], Algorithms(files={}))
         self.agents = {name: world.agent(name) for name in "abcde"}
-        self.announce("abcde", TOTALS_ANSWERS)
         self._count = 0
-
-    def announce(self, names: str, *features: str) -> None:
-        for name in names:
-            self.agents[name].knows = features
-            self.agents[name].poll()
 
     def answer(self, name: str, answer: Any) -> None:
         self._count += 1
@@ -74,10 +66,6 @@ def test_a_late_site_is_asked_to_agree(sites: Consortium):
         sites.pool(of_four)
 
     sites.answer("d", "coordinator")
-    sites.announce("b")
-    with pytest.raises(Conflict, match="upgrade the agents of b,"):
-        sites.pool(of_four)
-    sites.announce("b", TOTALS_ANSWERS)
     assert sites.pool(of_four) == "abcd"
 
 
@@ -102,7 +90,8 @@ def test_a_site_that_left_without_an_answer_can_be_listed(sites: Consortium):
     with pytest.raises(Conflict, match=r"totals of d: if d agrees, add it to policy\.totals_agreed at each site$"):
         sites.pool(of_three)
 
-    sites.announce("abc", TOTALS_AGREED + "d")
+    for name in "abc":
+        sites.agents[name].announce(totals_agreed=("d",))
     assert sites.pool(of_three) == "abc"
 
 

@@ -14,7 +14,6 @@ from murmur.coordinator.store.tables import evaluation
 from murmur.protocol.errors import Conflict, NotFound, OperatorError
 from murmur.protocol.evaluation.question import Request
 from murmur.protocol.evaluation.results import Estimate, Findings, Scores
-from murmur.protocol.features import TASK_TERMS
 from murmur.protocol.messages import Poll
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec
@@ -109,18 +108,13 @@ def test_a_model_that_was_measured_without_a_usual_site_names_a_remedy(world: Wo
 
 def install(world: World, sites: str, code: str) -> None:
     for site in sites:
-        world.conversation.poll(site, Poll(info=INFO.model_copy(update={"code": {"t": code}})), knows=(TASK_TERMS,))
+        world.conversation.poll(site, Poll(info=INFO.model_copy(update={"code": {"t": code}})))
 
 
-def test_other_code_than_trained_a_version_is_refused_or_named(world: World, console: Service):
+def test_other_code_than_trained_a_version_is_named(world: World, console: Service):
     trained, changed = "a" * 64 + ":Task", "b" * 64 + ":Task"
     world.store.run_sites.add_code("run0", "a", 1, trained)
-    install(world, "abd", trained)
-    install(world, "c", changed)
-    with pytest.raises(OperatorError, match=r"trained with the code a{12}, and the task now has other code at c,"):
-        start(console)
-
-    install(world, "c", trained)
+    install(world, "abcd", trained)
     right = start(console)
     world.store.run_sites.add_code(right, "a", 1, trained)
     finish(world, right, pooled=SCORES)
@@ -137,11 +131,9 @@ def test_other_code_than_trained_a_version_is_refused_or_named(world: World, con
     assert [shown.run for shown in select_current_evaluations(newest_first)] == [right]
 
 
-def test_a_second_model_with_other_options_is_refused_or_named(world: World, console: Service):
+def test_a_second_model_with_other_options_is_named(world: World, console: Service):
     other = start_run(world, layout=Layout((TensorSpec("w", "F32", (3,)),)), task_options={"size": 2})
     against = {"against": console.versions(other)[0].sha256, "against_name": f"{other}@0"}
-    with pytest.raises(OperatorError, match=r"other task options \(size\)"):
-        start(console, **against)
     assert console.evaluation(start(console, **against, any_code=True)).other_code == [*"abcd"]
 
 

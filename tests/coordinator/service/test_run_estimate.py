@@ -10,7 +10,6 @@ from fastapi import FastAPI
 
 from murmur.coordinator.service.run_estimate import estimate
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
-from murmur.protocol.features import LONG_BLOCK
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import Layout, TensorSpec, read_layout
 
@@ -30,18 +29,15 @@ def recipe_of(**changes: Any):
 def test_a_masked_update_is_as_large_as_the_estimate_says(tmp_path: Path, ring_bits: int) -> None:
     world = World(tmp_path)
     agents = [world.agent(name) for name in "abc"]
-    for agent in agents:
-        agent.knows += (LONG_BLOCK,)
-        agent.poll()
     secure = {"ring_bits": ring_bits, "clip_value": 1.0}
-    settings: dict[str, Any] = {"secure": secure, "strategy": {"max_weight": 8}, "metrics": ["loss"]}
+    settings: dict[str, Any] = {"secure": secure, "strategy": {"weighting": "uniform"}, "metrics": ["loss"]}
     run = world.start(**settings)
     masked_up_to(world, agents, "advert")
     world.tick()
     for agent in agents:
         agent.share()
     world.tick()
-    agents[0].upload_masked(0.5, 2)
+    agents[0].upload_masked(0.5, 1)
     version = world.store.runs.versions(run)[0]
     layout = read_layout(world.blobs.path(version.sha256))
     told = estimate(recipe_of(**settings), layout, HERE)

@@ -7,7 +7,6 @@ import pytest
 
 from murmur.commands.recipe import template
 from murmur.coordinator.service import run_settings
-from murmur.protocol.features import FEATURES
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipes.built_in import built_in_defaults
 from murmur.protocol.recipes.choices import request_values
@@ -18,18 +17,11 @@ from murmur.protocol.recipes.resolve import resolve
 from murmur.protocol.views import RunView
 from murmur.web.run.settings import RunSettings
 
-from ..harness import SQLITE_IN_CI, Agent, World, service
+from ..harness import SQLITE_IN_CI, World, service
 
 pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 ADAMW = OwnOptimizer(name="AdamW", is_in_recipes=True, lr=3e-4)
 FALLBACK = {"optimizer": "Adam", "lr": 0.001}
-
-
-@pytest.fixture(autouse=True)
-def current_agents(agents: list[Agent]) -> None:
-    for agent in agents:
-        agent.knows = tuple(FEATURES.split(","))
-        agent.poll()
 
 
 def start(world: World, profile: TaskProfile | None = None, **values: Any) -> RunView:
@@ -100,15 +92,6 @@ def test_a_clone_keeps_a_chosen_range_of_masks(world: World):
 def test_one_site_cannot_turn_a_task_into_a_long_script(world: World, kind: InputKind):
     run = reported(world, TaskReport(kind=kind, loop=OwnLoop(length=10**6)))
     assert (run.rounds, run.recipe.train.epochs) == (10, 1)
-
-
-def test_an_older_agent_gets_no_setting_that_it_would_reject(world: World, agents: list[Agent]):
-    assert start(world, train={"lr": 0.01}).recipe.train.overrides == ("lr",)
-    agents[0].knows = ("rounds",)
-    agents[0].poll()
-    run = start(world, train={"lr": 0.01})
-    assert run.recipe.train.overrides == ()
-    assert "sites may differ: upgrade" in run.provenance.warnings[0]
 
 
 def test_a_run_from_a_file_says_what_it_cannot_know(world: World):

@@ -4,7 +4,6 @@ from typing import Any
 import pytest
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.features import FEATURES
 from murmur.protocol.flower_apps import UNKNOWN_STRATEGY, AppRun, Noise, Obstacle, Rule, Sampling
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.choices import request_values
@@ -12,7 +11,8 @@ from murmur.protocol.recipes.sites import resolve_for_sites
 
 
 def site(name: str, state: str = "active", task: str = "t", **defaults: Any) -> Any:
-    return SimpleNamespace(id=name, state=state, info={"defaults": {task: defaults}} if defaults else {})
+    apps = {task: AppRun(train=defaults).model_dump(mode="json")} if defaults else {}
+    return SimpleNamespace(id=name, state=state, info={"apps": apps})
 
 
 def trained(sites: list[Any], **train: Any) -> tuple[float, int, int]:
@@ -21,7 +21,12 @@ def trained(sites: list[Any], **train: Any) -> tuple[float, int, int]:
 
 
 def test_the_apps_values_fill_only_what_the_recipe_leaves_out():
-    sites = [site("old"), site("a", lr=0.1, epochs=3), site("b", "revoked", lr=9), site("c", task="other", lr=9)]
+    sites = [
+        site("without app"),
+        site("a", lr=0.1, epochs=3),
+        site("b", "revoked", lr=9),
+        site("c", task="other", lr=9),
+    ]
     assert trained(sites) == (0.1, 3, 32)
     assert trained(sites, lr=0.01, steps=5) == (0.01, 1, 32)
 
@@ -42,8 +47,8 @@ PRIVATE = AppRun(
 )
 
 
-def sites_with(*apps: AppRun, knows: str = FEATURES) -> list[Any]:
-    infos = [{"tasks": ["t"], "knows": knows.split(","), "apps": {"t": app.model_dump(mode="json")}} for app in apps]
+def sites_with(*apps: AppRun) -> list[Any]:
+    infos = [{"tasks": ["t"], "apps": {"t": app.model_dump(mode="json")}} for app in apps]
     return [SimpleNamespace(id=f"s{number}", state="active", info=info) for number, info in enumerate(infos)]
 
 
@@ -87,7 +92,6 @@ def test_sites_must_agree_on_the_strategy():
 def test_a_server_app_that_starts_at_no_site_is_named():
     recipe, unknown = Recipe(name="t", task="t"), AppRun(differences=(UNKNOWN_STRATEGY,))
     assert resolve_for_sites(recipe, sites_with(unknown)).provenance.warnings == (UNKNOWN_STRATEGY,)
-    assert resolve_for_sites(recipe, [site("old", lr=0.1)]).provenance.warnings == (UNKNOWN_STRATEGY,)
     assert UNKNOWN_STRATEGY not in resolve_for_sites(recipe, sites_with(unknown, PRIVATE, PRIVATE)).provenance.warnings
 
 
@@ -105,12 +109,3 @@ def test_an_obstacle_that_a_site_reports_stops_the_start():
     obstacle = Obstacle(problem="Own has a rule of its own", remedy="Set strategy.name", unless=("strategy",))
     with pytest.raises(OperatorError, match="Own has a rule of its own"):
         started(sites_with(AppRun(strategy="Own", obstacles=(obstacle,))))
-
-
-def test_older_agents_take_part_unless_the_settings_change_between_rounds():
-    older = sites_with(AppRun(), knows="rounds")
-    constant = {"train": {"1": {"lr": 0.1}}}
-    assert started(sites_with(AppRun()), train={"flower": constant}).train.flower == constant
-    assert not started(older, train={"flower": constant}).train.flower
-    with pytest.raises(OperatorError, match="changes lr between rounds, which the agent of s0 can't follow"):
-        started(older, train={"flower": {"train": {"1": {"lr": 0.1}, "5": {"lr": 0.05}}}})

@@ -28,6 +28,7 @@ from murmur.coordinator.sinks.settings import MlflowSettings, WebhookSettings
 from murmur.coordinator.sinks.tensorboard import TensorboardSink
 from murmur.coordinator.sinks.webhook import MAX_EVENT_AGE_S, WebhookSink
 from murmur.protocol.errors import BadRequest, Unavailable
+from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.system.delivery import signature
 from murmur.protocol.views import EventView, MetricPoint, RoundView, RunDetail, RunView, VersionView
@@ -616,8 +617,9 @@ def test_a_webhook_receives_no_event_twice_when_a_later_one_was_refused():
 
 def test_a_webhook_receives_once_that_a_client_refuses_a_run():
     sink, heard = webhook()
-    for n, reason in enumerate(("privacy_refusal:policy_dp: no noise", "no contact for 60 s") * 2, 1):
-        sink.event(event(n, "client", client="va", state="failed", round=n, attempt=1, reason=reason))
+    refusal = Why.SITE_REFUSED(refusal="policy_dp", why="no noise")
+    for n, reason in enumerate((refusal, "no contact for 60 s") * 2, 1):
+        sink.event(event(n, "client", client="va", state="failed", round=n, attempt=1, **reason_fields(reason)))
     assert [r.headers["webhook-id"] for r in heard] == ["event-1", "event-2", "event-4"]
 
 

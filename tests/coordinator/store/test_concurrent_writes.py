@@ -29,7 +29,6 @@ from murmur.coordinator.store.heartbeats import ClientSeen, Heartbeat, Heartbeat
 from murmur.coordinator.store.preparations import Progress as Prepared
 from murmur.coordinator.store.results import add_version
 from murmur.coordinator.store.simulations import StoredVersion
-from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.catch_up import PastAssignment, SiteMemory
 from murmur.protocol.data_names import Fingerprint, FoundNames
@@ -163,6 +162,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "clients.decide approve": lambda s: s.clients.decide("late", "active", by="ada"),
     "clients.decide reject": lambda s: s.clients.decide("late", "revoked", by="bob"),
     "clients.decide revoke": lambda s: s.clients.decide("a", "revoked", by="bob"),
+    "clients.note_other_protocol": lambda s: s.clients.note_other_protocol("a", 1),
     "clients.use_nonce": lambda s: s.clients.use_nonce("a", "nonce", lifetime_s=DAY_S),
     "clients.issue_token": lambda s: s.clients.issue_token("a", "bearer", lifetime_s=DAY_S),
     "deletion.prune": lambda s: s.deletion.prune("ended", every=0, by="ada"),
@@ -234,7 +234,6 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "heartbeats.note": progress,
     "studies.publish": lambda s: s.studies.publish("heart", "5" * 64, {}, by="ada"),
     "studies.publish another": lambda s: s.studies.publish("heart", "6" * 64, {}, by="bob"),
-    "studies.replan": lambda s: s.studies.replan(OPEN, PLAIN, RoundPlan()),
     "studies.release": lambda s: s.studies.release("heart", ["a", "b", "c"], by="ada"),
     "simulations.start": lambda s: s.simulations.start("other", PLAIN, {}, SIMULATED, by="ada"),
     "simulations.resume": lambda s: s.simulations.resume("simulated", by="ada"),

@@ -13,7 +13,7 @@ from murmur.coordinator.store.tables import result
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.views.registry import Retention
 
-from ..harness import World, new_site, service
+from ..harness import World, service
 
 pytestmark = pytest.mark.slow
 
@@ -127,7 +127,7 @@ def test_the_page_sets_a_rule_only_after_it_has_shown_the_loss(http: TestClient,
 
 
 def test_a_site_can_tell_a_deleted_run_from_an_unknown_one(world: World):
-    new_site(world, "a")
+    world.agent("a")
     run = world.start(secure={"on": False})
     service(world).stop_run(run, by="ada")
     assert service(world).open_round("a", run).round == 0

@@ -1,4 +1,4 @@
-"""Reasons in the database: codes and values next to the text, and rows that have only the text."""
+"""Reasons in the database: codes and values next to the text, and the migration of rows that had only the text."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ def test_rows_events_and_json_have_the_code_and_values(world: World):
     world.tick()
     agents[0].poll()
     mine = agents[0].assignment
-    detail = "3 clients in the cohort, this site asks for 5"  # as an older agent words it
+    detail = Why.COHORT_TOO_SMALL(n=3, asked=5)
     world.conversation.fail(
         "a", mine.id, Failure(fence=mine.fence, code="privacy_refusal:policy_min_clients", detail=detail)
     )
@@ -32,7 +32,7 @@ def test_rows_events_and_json_have_the_code_and_values(world: World):
     assert stored.run.reason == "too few sites remained while collecting: 0 of the 1 needed"
     refused, silent = stored.current.assignments
     assert silent.reason_data == {"code": "no_contact", "values": {"s": 10, "state": "collecting"}}
-    why = {"code": "cohort_too_small", "values": {"n": "3", "asked": "5"}}
+    why = {"code": "cohort_too_small", "values": {"n": 3, "asked": 5}}
     assert refused.reason_data == {"code": "site_refused", "values": {"refusal": "policy_min_clients", "why": why}}
     assert stored.run.cause.reason_data == refused.reason_data
     events = [e.data["reason_data"] for e in world.store.events.since(0) if "reason" in e.data]
@@ -67,4 +67,4 @@ def test_after_the_migration_a_late_client_is_still_not_lost(tmp_path: Path):
     store.close()
     assert (tracks[late].lost, tracks[silent].lost) == (0, 1)
     assert parts[late].why.code is Why.LATE
-    assert parts[silent].reason_data is None and parts[silent].why.code is Why.NO_CONTACT
+    assert parts[silent].reason_data == {"code": "no_contact", "values": {"s": "60", "state": "keys"}}

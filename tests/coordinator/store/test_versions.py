@@ -3,8 +3,7 @@
 import pytest
 from sqlalchemy import event
 
-from murmur.protocol.features import ROUNDS
-from murmur.protocol.messages import COMPARE, Failure
+from murmur.protocol.messages import Failure
 from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.views import Missing, VersionView
 from murmur.web.run.fairness import fairness
@@ -150,16 +149,15 @@ def test_a_clock_that_was_set_back_makes_no_older_version_the_newest(world: Worl
 
 
 def test_the_clients_of_a_plain_round_are_compared_while_they_allow_it(world: World, agents: list[Agent]):
-    agents[0].knows = agents[1].knows = (COMPARE, ROUNDS)
-    agents[3].knows = (ROUNDS,)  # c is an old agent: programs still get its metrics, pages do not
+    for agent in agents[:2]:
+        agent.announce(compare_metrics=True)
     run = world.start(**PLAIN)
     plain_round(world, agents, [1.0, 2.0, 3.0, 4.0], [1, 2, 3, 4])
     reports = world.store.runs.detail(run).reports
     assert [(r.client, r.version, r.weight) for r in reports] == [("a", 0, 1), ("b", 0, 2), ("c", 0, 3), ("d", 0, 4)]
-    assert [r.metrics for r in reports] == [{"loss": 2.0}] * 3 + [{}]  # each sent 2 times its weight
+    assert [r.metrics for r in reports] == [{"loss": 2.0}] * 2 + [{}] * 2  # each sent 2 times its weight
     assert (found := fairness(world.store.runs.detail(run))) and found.hidden == 2
-    agents[1].knows = ()
-    agents[1].poll()
+    agents[1].announce(compare_metrics=False)
     assert fairness(world.store.runs.detail(run)) is None
 
 

@@ -17,7 +17,7 @@ from murmur.engine.task_share import create_share
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipes.privacy import Dp
-from murmur.protocol.recipes.training import Mixture, Train
+from murmur.protocol.recipes.training import Mixture
 from murmur.simulation.baselines import _Pooled
 
 from ..batch_making_tasks import Counting, Numbered, Site, streamed, table
@@ -75,11 +75,6 @@ def test_drop_last_is_refused_with_local_dp_and_in_a_custom_loop(tmp_path):
     task.train = lambda context: None
     with pytest.raises(OperatorError, match=r"own training loop supports train\.drop_last"):
         Site(tmp_path, task, drop_last=True).train(1)
-
-
-def test_drop_last_is_written_only_if_it_is_set():
-    assert "drop_last" not in Train().model_dump()
-    assert Train(drop_last=True).model_dump()["drop_last"]
 
 
 def test_rows_are_drawn_in_proportion_to_their_weights(make_job):

@@ -194,9 +194,3 @@ def test_a_weight_for_a_set_that_a_site_lacks_is_not_a_mistake(make_job):
 def test_a_recipe_that_contradicts_itself_is_refused(values, words):
     with pytest.raises(OperatorError, match=words):
         parse_recipe({"name": "a", "task": "b"} | values)
-
-
-def test_what_is_left_at_its_default_is_not_written():
-    assert {"balanced", "mixture"}.isdisjoint(parse_recipe({"name": "a", "task": "b"}).model_dump()["train"])
-    told = parse_recipe({"name": "a", "task": "b", "train": {"mixture": {"weights": {"ct": 3}}}}).model_dump()["train"]
-    assert told["mixture"]["weights"] == {"ct": 3.0}

@@ -13,13 +13,11 @@ from murmur.aggregation.auto_step import auto_step
 from murmur.aggregation.pieces import Piece
 from murmur.engine.local.choose import rule_for
 from murmur.engine.local.correction import SGD_STRENGTH, Correction
-from murmur.engine.local.passes import pace_of
 from murmur.engine.model.files import write_tensors
 from murmur.engine.task.job import Job
 from murmur.protocol.controls import GAINS
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipes.pace import Loader
 from murmur.protocol.recipes.training import Parallel, Train
 
 AUTO = parse_recipe({"name": "t", "task": "t", "strategy": {"name": "auto"}})
@@ -70,8 +68,7 @@ def sums_of(
         update, control = np.mean(uploads, axis=0)
         seen += [update, control]
         mean = iter([Piece(GAINS, 0, np.mean(gains, axis=0)), Piece("control/w", 0, control), Piece("w", 0, update)])
-        files = (controls, folder / "next", folder / "controls")
-        auto_step(AUTO, folder / "model", layout, mean, 250 * len(cohort), *files)
+        auto_step(AUTO, folder / "model", layout, mean, folder / "next", folder / "controls")
         controls = folder / "controls"
     return np.array(seen)
 
@@ -116,12 +113,10 @@ def constant(_round: int, site: int, _step: int) -> torch.Tensor:
     return torch.full((VALUES,), (0.0, 0.0, 0.0, 4.0)[site])
 
 
-def test_a_site_that_has_left_fades_and_the_number_of_examples_stays(tmp_path: Path):
+def test_a_site_that_has_left_fades(tmp_path: Path):
     seen = sums_of([EVERYONE, EVERYONE, range(3), range(3)], constant, tmp_path)
     last_offset = SGD_STRENGTH * (FIRST_OFFSET + (1 - FIRST_OFFSET) / 2)
     assert seen[1::2, 0] == pytest.approx([1, 1, last_offset, SGD_STRENGTH * last_offset])
-    job = job_for(tmp_path, controls=tmp_path / "controls")
-    assert pace_of(job).plan(Loader(examples=96, batches=96, batch_size=1)).size == 960
 
 
 def test_the_offsets_cancel_although_the_masks_limit_a_gradient(tmp_path: Path):

@@ -179,4 +179,3 @@ def test_noise_and_kept_zeros_contradict_each_other():
     private = {"dp": {"mode": "central"}, "strategy": {"weighting": "uniform"}}
     with pytest.raises(OperatorError, match=r"also to zeros: set train.keep_zeros = false"):
         parse_recipe(values | private)
-    assert {"qat", "keep_zeros"}.isdisjoint(parse_recipe({"name": "a", "task": "b"}).model_dump()["train"])

@@ -14,10 +14,9 @@ from murmur.engine.data.batches import EqualSplit
 from murmur.engine.model.files import build_model, layout_of
 from murmur.engine.model.meta_model import build_without_weights
 from murmur.engine.parallel.mesh import Mesh
-from murmur.engine.parallel.placement import Placement, piece
+from murmur.engine.parallel.placement import piece
 from murmur.engine.parallel.splitting import balanced_cuts, blocks, stages, tensor_plan
 from murmur.engine.task.task import load_task
-from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.training import Parallel
 
 TASKS = Path(__file__).parents[1] / "plan_tasks.py"
@@ -162,15 +161,3 @@ def test_a_mesh_counts_each_rank_once_and_its_seats_are_the_data():
     assert {m.replica for m in meshes} == {0, 1, 2, 3} and sum(m.reports_totals for m in meshes) == 4
     assert not Mesh.of(plan, Ranks.alone("cpu")).splits_model
     assert not Mesh.of(Parallel(data=2), Ranks(rank=1, world=2, device=torch.device("cpu"))).splits_model
-
-
-@pytest.mark.parametrize("axis", ["shard", "tensor", "pipeline"])
-@pytest.mark.parametrize("installed", ["2.9.0+cpu", "2.10.0"])
-def test_a_split_model_names_the_version_of_torch_that_it_needs(axis, installed, monkeypatch):
-    monkeypatch.setattr("murmur.protocol.system.torch_version.version", lambda _: installed)
-    plan = Parallel(**{axis: 2})
-    mesh = Mesh.of(plan, Ranks(rank=0, world=2, device=torch.device("cpu")))
-
-    with pytest.raises(OperatorError) as caught:
-        Placement(load_task(f"{TASKS}:Deep", {}), plan, mesh, inputs=lambda: None)
-    assert f"needs PyTorch 2.11 or newer, but {installed} is installed" in caught.value.detail

@@ -13,7 +13,6 @@ from torch.utils.data import TensorDataset
 from murmur import simulate
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.rounds import Strategy
-from murmur.protocol.recipes.training import Train
 
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -66,9 +65,3 @@ def test_settings_that_would_have_no_effect_are_refused() -> None:
         simulate([Task()], rounds=1, train={"lr_factors": {"head.*": 2}})
     with pytest.raises(OperatorError, match=r"remove train\.keep_optimizer"):
         simulate([Task()], rounds=1, strategy=Strategy(name="fednova"), train={"keep_optimizer": True})
-
-
-def test_earlier_agents_get_only_settings_that_they_know() -> None:
-    sent = Train.model_validate({"optimizer_options": {"betas": [0.8, 0.95]}}).model_dump()
-    assert sent["optimizer_options"] == {"beta1": 0.8, "beta2": 0.95}
-    assert not sent.keys() & {"schedule", "warmup", "lr_factors", "weight_decays", "keep_optimizer"}

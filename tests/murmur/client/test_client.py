@@ -118,8 +118,3 @@ def test_incomplete_access_is_refused(
     monkeypatch.delenv("MURMUR_TOKEN", raising=False)
     with pytest.raises(OperatorError, match=message):
         Client(url, token)
-
-
-def test_an_unknown_filter_is_not_ignored_silently(client: Client):
-    with pytest.warns(UserWarning, match="no filter stat"):
-        assert client.runs(stat="failed") == []

@@ -23,7 +23,7 @@ def run(*words: object):
 
 
 def test_a_division_is_shown_drawn_and_kept(file: Path, tmp_path: Path):
-    done = run(file, "--column", "y", "--clients", 3, "--alpha", 1, "--seed", 4, "--save", tmp_path / "p.npz",
+    done = run(file, "--column", "y", "--clients", 3, "--alpha", 1, "--seed", 4, "--out", tmp_path / "p.npz",
                "--plot", tmp_path / "p.svg")  # fmt: skip
     assert done.exit_code == 0, done.output
     made = dirichlet(np.arange(30) % 3, 3, 1.0, seed=4)

@@ -8,7 +8,7 @@ import pytest
 import typer
 
 from murmur.cli import COMMANDS, _app_for, app
-from murmur.commands.layout import OLD_SPELLINGS, OPTION_SECTIONS, SECTIONS
+from murmur.commands.layout import OPTION_SECTIONS, SECTIONS
 
 from ...command import murmur
 
@@ -69,22 +69,5 @@ def test_long_groups_have_sections():
 
 
 def test_no_command_shows_another_name_for_an_output_file():
-    shown = {param.opts[0] for path in paths() for param in command_at(path).params}
+    shown = {name for path in paths() for param in command_at(path).params for name in param.opts}
     assert "--out" in shown and not shown & {"--to", "--output", "--save", "--client"}
-
-
-@pytest.mark.parametrize("path", OLD_SPELLINGS)
-def test_an_old_spelling_sets_the_same_parameter_and_is_hidden(path: str):
-    command = command_at(path)
-    spelling, *old_spellings = OLD_SPELLINGS[path]
-    option = next(param for param in command.params if spelling in param.opts)
-    for name in (spelling, *old_spellings):
-        context = click.Context(command, resilient_parsing=True)  # other arguments may be missing
-        command.parse_args(context, [name, "value"])
-        assert str(context.params[option.name]) == "value"
-    assert not set(old_spellings) & set(murmur(*path.split(), "--help").out.split())
-
-
-def test_an_old_spelling_satisfies_a_required_option():
-    assert "Missing option '--out'." in murmur("run", "export", "x", "--to", "csv").err
-    assert "Missing option '--format'." in murmur("run", "export", "x").err

@@ -18,6 +18,7 @@ from murmur.clients.settings import load_settings
 from murmur.protocol.errors import Unavailable
 from murmur.protocol.messages import Enrolled
 from murmur.protocol.system.connection_failures import describe_failure
+from murmur.protocol.version import PROTOCOL_VERSION
 
 from ...clients.servers import Authority, serve
 
@@ -74,7 +75,9 @@ def test_each_new_cause_is_logged_once_with_its_proxy_and_issuer(proxy, tmp_path
 def test_a_tunnel_notices_a_dead_connection_like_a_direct_one(proxy, tmp_path):
     authority = Authority.new()
     (tmp_path / "ca.pem").write_bytes(authority.pem)
-    answer = httpx.Response(200, json={"token": "t", "expires_s": 1}, headers={"Murmur-Protocol": "1"})
+    answer = httpx.Response(
+        200, json={"token": "t", "expires_s": 1}, headers={"Murmur-Protocol": str(PROTOCOL_VERSION)}
+    )
     with (
         serve(lambda _: answer, certificate=authority.issue(tmp_path / "server.pem", ADDRESS)) as url,
         link_to(url, proxy, tmp_path, ca=tmp_path / "ca.pem") as link,
@@ -92,7 +95,7 @@ def test_enrollment_saves_the_proxy_of_the_environment(proxy, tmp_path, monkeypa
     def handle(request: httpx.Request) -> httpx.Response:
         enrolled = Enrolled(client="a", state="pending", fingerprint="f").model_dump_json()
         content = authority.pem if request.url.path == "/v1/ca" else enrolled
-        return httpx.Response(200, content=content, headers={"Murmur-Protocol": "1"})
+        return httpx.Response(200, content=content, headers={"Murmur-Protocol": str(PROTOCOL_VERSION)})
 
     with serve(handle, certificate=authority.issue(tmp_path / "server.pem", ADDRESS)) as url:
         invitation = f"murmur://{'t' * 20}@{ADDRESS}:{httpx.URL(url).port}?ca={authority.fingerprint}"

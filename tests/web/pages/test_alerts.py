@@ -8,6 +8,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
+from murmur.protocol.reasons import Why
 from murmur.protocol.views import LATE, PrivacyView
 from murmur.web.pages.alerts import MAX_ALERTS, Alert, alerts
 
@@ -51,7 +52,7 @@ def test_silent_clients_are_named_before_they_count_as_offline(quiet: Federation
 
 
 def test_the_alert_of_a_failed_run_begins_with_its_first_cause(quiet: Federation) -> None:
-    quiet.fail_client(RUN, "b", "task_error: no such column")
+    quiet.fail_client(RUN, "b", Why.SITE_FAILED(error="task_error", why="no such column"))
     quiet.fail_attempt(RUN, "0 clients left while collecting, 3 needed", retry=False)
     assert texts(quiet) == ["Run failed at b: no such column"]
 
@@ -150,7 +151,7 @@ def test_a_failed_run_is_shown_once_with_its_lost_clients(quiet: Federation) -> 
 
 def test_clients_lost_in_one_round_for_one_reason_are_one_alert(quiet: Federation) -> None:
     for n, name in enumerate("abcde"):
-        reason = "operator_error: training ended in NaN" if n else SILENT
+        reason = Why.SITE_FAILED(error="operator_error", why="training ended in NaN") if n else SILENT
         quiet.emit("client", RUN, client=name, round=3, attempt=1, state="failed", reason=reason)
     assert [(a.text, a.more) for a in current(quiet)] == [
         ("b, c, d and 1 more failed in round 3: training ended in NaN", (f"a failed in round 3: {SAID_SILENT}",))

@@ -11,6 +11,7 @@ from murmur.coordinator.sinks.notifier import RETRY_S, Notifier
 from murmur.coordinator.store import tables
 from murmur.protocol.availability import Availability, Wait
 from murmur.protocol.errors import Unavailable
+from murmur.protocol.reasons import Why
 from murmur.protocol.system import smtp
 from murmur.protocol.system.delivery import Email, Notice, Webhook, addresses_in
 from murmur.protocol.views.accounts import Profile
@@ -327,7 +328,7 @@ def test_earlier_subscriptions_to_problems_get_long_waits(federation, admin, con
 def test_the_mail_about_a_failed_run_names_the_first_error_of_a_site(federation, box):
     federation.add_run("later")
     federation.choose("later", "cleveland", "hungarian", "va")
-    federation.fail_client("later", "va", "trainer_failed: KeyError in task.py")
-    federation.fail_attempt("later", "2 clients left while collecting, 3 needed", retry=False)
+    federation.fail_client("later", "va", Why.SITE_FAILED(error="trainer_failed", why="KeyError in task.py"))
+    federation.fail_attempt("later", Why.CLIENTS_LEFT(n=2, state="collecting", needed=3), retry=False)
     Notifier(federation.store).deliver(0)
     assert "\nva: KeyError in task.py\n" in box.mails[0].get_content()

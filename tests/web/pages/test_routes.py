@@ -15,6 +15,7 @@ from murmur.coordinator.service.service import Service
 from murmur.coordinator.store import tables
 from murmur.protocol.errors import NotFound
 from murmur.protocol.messages import AnswerKind
+from murmur.protocol.reasons import Why
 from murmur.protocol.views import ClientView, InvitationView, PrivacyView
 
 from ..federation import HOSPITALS, Federation, model_file, sha
@@ -120,7 +121,7 @@ def test_a_run_in_groups_shows_each_with_its_size_or_why_it_was_dropped(
 ) -> None:
     federation.add_run("grouped")
     federation.choose("grouped", *HOSPITALS, groups=(1, 2, 2, 2))
-    why = "its group 1 was dropped: 2 clients left while keys, 3 needed"
+    why = Why.GROUP_LOST(n=1, why=Why.DROPPED(why=Why.CLIENTS_LEFT(n=2, state="keys", needed=3)))
     federation.store.rounds.drop_group(federation.attempt("grouped").key, 1, why)
     said = text_of(admin.get("/runs/grouped/sites").text)
     assert "Group 1: dropped: too few sites remained while exchanging keys: 2 of the 3 needed" in said

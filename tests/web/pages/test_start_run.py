@@ -214,8 +214,8 @@ def test_without_a_model_a_site_creates_one_and_only_typed_rates_are_set(admin: 
     given = {"name": "first", "task": "heart-disease", "model": "", "train.lr": "0.01", "train.epochs": ""}
     said = admin.post("/runs/new", data=given).text
     assert "can create the first model" in said and "Download per client" not in said
-    defaults = {"heart-disease": {"lr": 0.5, "epochs": 3}}
-    federation.poll(*HOSPITALS, tasks=["heart-disease"], defaults=defaults)
+    apps = {"heart-disease": {"train": {"lr": 0.5, "epochs": 3}}}
+    federation.poll(*HOSPITALS, tasks=["heart-disease"], apps=apps)
     admin.post("/runs/new", data=given | {"action": "start"})
     (run,) = started(federation)
     assert not run.has_model and (run.recipe.train.lr, run.recipe.train.epochs) == (0.01, 3)
@@ -225,7 +225,6 @@ def test_the_basic_settings_have_the_epochs_of_the_whole_run(admin: TestClient, 
     basic, *_ = recipe_form.form_sections()
     assert [field.title for field in basic.fields if "epochs" in field.key] == ["Total epochs"]
 
-    federation.poll(*HOSPITALS, tasks=["heart-disease"], knows=["auto_strategy", "one_sum", "count"])
     page = admin.post("/runs/new", data=sent(strategy__name="auto", rounds="2")).text
     assert "auto has only 2 rounds" in page
 

@@ -7,6 +7,7 @@ from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.coordinator.store import tables
+from murmur.protocol.reasons import Why
 from murmur.web.run import attention
 
 from ..federation import HOSPITALS, START, Federation
@@ -60,11 +61,11 @@ def test_the_last_ones_that_others_wait_for_are_named(console: Service, federati
 @pytest.mark.parametrize(
     ("reason", "change"),
     [
-        ("out_of_memory: Training ran out of memory", "train.micro_batch=16"),
-        ("operator_error: training ended in NaN or infinity ('w'), in a part that stays at the site", "train.lr=0.005"),
-        ("no contact for 60 s while collecting", "cohort.patience_s=120"),
-        ("privacy_refusal:policy_plain: secure only", ""),  # the run is masked already
-        ("task_error: KeyError", ""),
+        (Why.SITE_FAILED(error="out_of_memory", why="Training ran out of memory"), "train.micro_batch=16"),
+        (Why.SITE_FAILED(error="operator_error", why=Why.LOCAL_PART_DIVERGED(name="w")), "train.lr=0.005"),
+        (Why.NO_CONTACT(s=60, state="collecting"), "cohort.patience_s=120"),
+        (Why.SITE_REFUSED(refusal="policy_plain", why="secure only"), ""),  # the run is masked already
+        (Why.SITE_FAILED(error="task_error", why="KeyError"), ""),
     ],
 )
 def test_a_failed_run_names_its_first_cause_and_offers_a_change(
@@ -73,7 +74,7 @@ def test_a_failed_run_names_its_first_cause_and_offers_a_change(
     federation.add_run("doomed")
     federation.choose("doomed", *HOSPITALS)
     federation.fail_client("doomed", "va", reason)
-    federation.fail_attempt("doomed", "2 clients left while collecting, 3 needed", retry=False)
+    federation.fail_attempt("doomed", Why.CLIENTS_LEFT(n=2, state="collecting", needed=3), retry=False)
     page = admin.get("/runs/doomed").text
     assert "First failure at va: " in page
     assert ("Retry with" in page) == bool(change)

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from murmur.coordinator.service.service import Service
+from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.run_length import remaining_s
 from murmur.protocol.views import AssignmentView, RoundView
 from murmur.web.run import summary
@@ -111,10 +112,10 @@ def test_the_tooltip_of_a_metric_shows_its_number_of_examples(console: Service) 
 
 
 def test_groups_are_shown_with_their_sizes_and_reasons() -> None:
-    why = "its group 2 was dropped: 2 clients left while keys, 3 needed"
+    why = Why.GROUP_LOST(n=2, why=Why.DROPPED(why=Why.CLIENTS_LEFT(n=2, state="keys", needed=3)))
     rows = [AssignmentView(client=f"a{k}", state="working", group=1) for k in range(3)]
     rows += [AssignmentView(client=f"b{k}", state="dropped", reason="no contact for 60 s", group=2) for k in range(1)]
-    rows += [AssignmentView(client=f"c{k}", state="dropped", reason=why, group=2) for k in range(2)]
+    rows += [AssignmentView(client=f"c{k}", state="dropped", **reason_fields(why), group=2) for k in range(2)]
     rows += [AssignmentView(client=f"d{k}", state="failed" if k else "uploaded", group=3) for k in range(4)]
     round = round_of().model_copy(update={"assignments": tuple(rows)})
     assert summary.groups(round) == [

@@ -9,7 +9,8 @@ from xml.etree import ElementTree
 
 from fastapi.testclient import TestClient
 
-from murmur.protocol.views import LATE, AssignmentView, Phase, RoundView
+from murmur.protocol.reasons import Why, reason_fields
+from murmur.protocol.views import AssignmentView, Phase, RoundView
 from murmur.web.charts import gantt
 from murmur.web.run.timeline import RoundTimeline, timeline
 
@@ -115,8 +116,9 @@ def test_no_client_is_behind_before_half_have_sent() -> None:
 
 
 def test_a_dropout_is_distinguished_from_a_late_client() -> None:
-    gone = part("a", "dropped", ("training", 0), heard=5, lost_at=at(65), reason="no contact for 60 s while collecting")
-    late = part("b", "dropped", ("training", 0), heard=79, reason=LATE)
+    silence = Why.NO_CONTACT(s=60, state="collecting")
+    gone = part("a", "dropped", ("training", 0), heard=5, lost_at=at(65), **reason_fields(silence))
+    late = part("b", "dropped", ("training", 0), heard=79, **reason_fields(Why.LATE()))
     shown = drawn(gone, late, now=90, closed=80)
     assert [row.status for row in shown.rows] == [("Dropped out", "bad"), ("Too late", "warn")]
     assert shown.rows[0].why == "no contact for 60 s while training and sending"

@@ -130,7 +130,7 @@ def test_a_service_quotes_paths_with_spaces_and_percent_signs(client: Path, tmp_
 
 def test_a_receipt_in_a_file_is_reported_as_json(client: Path, tmp_path: Path):
     to = tmp_path / "receipt.json"
-    told = json.loads(murmur("client", "receipt", "--dir", client, "-o", to, "--json").out)
+    told = json.loads(murmur("client", "receipt", "--dir", client, "--out", to, "--json").out)
     assert told == {"file": str(to), "bytes": to.stat().st_size}
 
 
@@ -171,7 +171,7 @@ def test_approve_waits_for_the_request_for_more_rounds(client: Path, monkeypatch
 
 def test_a_receipt_is_written_and_checked(client: Path, tmp_path: Path):
     path = tmp_path / "receipt.json"
-    assert murmur("client", "receipt", "--dir", client, "-o", path).code == 0
+    assert murmur("client", "receipt", "--dir", client, "--out", path).code == 0
     key = load_identity(client / "identity.pem").fingerprint
     facts = json.loads(murmur("client", "receipt", "--verify", path, "--key", key, "--json").out)
     assert facts["client"] == "clinic" and facts["fingerprint"] == key and facts["messages"] == 0

@@ -17,9 +17,9 @@ from rich.console import Console
 from murmur import client as client_module
 from murmur.client import Client
 from murmur.protocol.errors import NotFound, OperatorError, Unavailable
+from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import (
-    LATE,
     AssignmentView,
     EventView,
     MetricPoint,
@@ -91,14 +91,14 @@ class Scripted(Client):
 STORY = (
     event(1, "run", state="running", by="ada", name="r"),
     event(2, "phase", round=1, attempt=1, state="selecting"),
-    event(3, "phase", round=1, attempt=1, state="selecting", reason="2 clients are online, 3 are needed"),
-    event(4, "run", state="paused", by="ada", reason="paused by ada"),
+    event(3, "phase", round=1, attempt=1, state="selecting", **reason_fields(Why.TOO_FEW_ONLINE(n=2, needed=3))),
+    event(4, "run", state="paused", by="ada", **reason_fields(Why.PAUSED_BY(by="ada"))),
     event(5, "run", state="running", by="bob"),
     event(6, "run", state="paused", by="coordinator", reason=FULL),
     event(7, "run", state="running", by="coordinator"),
     event(8, "client", client="va", state="dropped", round=1, attempt=1, reason="no contact for 60 s"),
     event(9, "phase", round=1, attempt=1, state="committed"),
-    event(10, "phase", round=3, attempt=1, state="selecting", reason="2 clients are online, 3 are needed"),
+    event(10, "phase", round=3, attempt=1, state="selecting", **reason_fields(Why.TOO_FEW_ONLINE(n=2, needed=3))),
     event(11, "phase", round=3, attempt=1, state="committed"),
     event(12, "run", state="finished"),
     event(13, "run", state="running", by="nobody"),
@@ -152,19 +152,19 @@ def test_pauses_and_waiting_are_printed():
     ("state", "reason", "said"),
     [
         ("running", "", "running"),
-        ("paused", "paused by ada", "paused by ada"),
+        ("paused", Why.PAUSED_BY(by="ada"), "paused by ada"),
         ("paused", FULL, f"paused: {FULL}"),
-        ("stopped", "stopped by ada", "stopped by ada"),
+        ("stopped", Why.STOPPED_BY(by="ada"), "stopped by ada"),
         ("failed", "2 clients left", "failed: 2 clients left"),
         (
             "failed",
-            "2 clients left while keys, 3 needed",
+            Why.CLIENTS_LEFT(n=2, state="keys", needed=3),
             "failed: too few sites remained while exchanging keys: 2 of the 3 needed",
         ),
     ],
 )
 def test_a_state_is_printed_with_its_reason(state: str, reason: str, said: str):
-    assert watching.describe_run_state(view(state, reason=reason)) == said
+    assert watching.describe_run_state(view(state, **reason_fields(reason))) == said
 
 
 def test_a_version_is_shown_with_who_is_in_it_and_who_is_missing(capsys: pytest.CaptureFixture[str]):
@@ -217,11 +217,11 @@ def test_a_private_run_is_shown_with_the_assumptions_of_its_epsilon(capsys: pyte
 
 
 def test_a_simulated_run_shows_its_simulated_time_and_how_to_resume_it(capsys: pytest.CaptureFixture[str]):
-    why = "interrupted (its process was killed): continue with murmur simulate --resume r"
+    why = Why.INTERRUPTED(what=Why.KILLED(), run="r")
     virtual = SimulationView(clients=3, backend="vectorized", secure="off")
-    run = view("paused", reason=why, paused_by="ada", simulation=virtual)
-    late = AssignmentView(client="bay", state="dropped", reason=LATE)
-    lost = AssignmentView(client="va", state="dropped", reason="it left during its work")
+    run = view("paused", **reason_fields(why), paused_by="ada", simulation=virtual)
+    late = AssignmentView(client="bay", state="dropped", **reason_fields(Why.LATE()))
+    lost = AssignmentView(client="va", state="dropped", **reason_fields(Why.LEFT()))
     lived = WorldRound(begins_s=0, ends_s=90, down_bytes=3000, up_bytes=1000)
     given = {"n": 1, "kind": "train", "attempt": 1, "state": "committed", "opened_at": AT, "closed_at": AT}
     done = RoundView.model_validate(given | {"assignments": (late, lost), "world": lived})

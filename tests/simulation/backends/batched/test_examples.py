@@ -14,7 +14,6 @@ from safetensors.numpy import load_file
 from murmur.aggregation.strategies import fedadam, fedavg, median, trimmed_mean
 from murmur.engine.task.masked_upload import write_masked
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.features import LONG_BLOCK
 from murmur.protocol.messages import StepKind
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import map_file, read_layout
@@ -60,9 +59,6 @@ def test_a_grouped_round_has_the_bits_of_a_coordinators(
     (tmp_path / "real").mkdir()
     world = World(tmp_path / "real")
     agents = [world.agent(name) for name in sorted(given)]
-    for agent in agents:
-        agent.knows += (LONG_BLOCK,)
-        agent.poll()
     with world.blobs.new() as path:
         shutil.copyfile(tmp_path / "simulated" / "version-0.safetensors", path)
         size, sha256 = path.stat().st_size, world.blobs.adopt(path)

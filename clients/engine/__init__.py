@@ -1,1 +1,0 @@
-"""Import paths of earlier releases. The code is in `murmur.engine`."""
