@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -11,6 +10,7 @@ from torch import nn
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.optimizers import REFUSED, suggest_names, why_unusable
+from murmur.protocol.system.callables import signature_of
 from murmur.protocol.system.kernels import settle
 
 settle()
@@ -62,7 +62,7 @@ def build(
         raise OperatorError(why_unusable(name, names()))
 
     optimizer_class = getattr(torch.optim, name)
-    parameters = inspect.signature(optimizer_class).parameters
+    parameters = signature_of(optimizer_class).parameters
     defaults = {key: parameter.default for key, parameter in parameters.items() if key not in _NOT_OPTIONS}
     keywords = keyword_arguments(name, options, defaults)
     if "foreach" in parameters:

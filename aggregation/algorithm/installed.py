@@ -9,10 +9,11 @@ A *reference* is "path/to/file.py", or "path/to/file.py:Class" for a file with s
 from __future__ import annotations
 
 import sys
+from annotationlib import Format, ForwardRef
 from collections.abc import Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_type_hints
 
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.encoding import sha256_hex
@@ -110,9 +111,9 @@ def with_options(cls: type[Algorithm], options: Mapping[str, Any]) -> Algorithm:
 
 
 def _field_type(cls: type[Any], name: str) -> Any:
-    from typing import get_type_hints
-
-    return get_type_hints(cls)[name]
+    """Return the type of an option; `Any` if it is only imported under `TYPE_CHECKING`."""
+    annotation = get_type_hints(cls, format=Format.FORWARDREF)[name]
+    return Any if isinstance(annotation, ForwardRef) else annotation
 
 
 def _included_file(name: str) -> Path:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import gc
-import inspect
 from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any
@@ -12,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
+
+from murmur.protocol.system.callables import signature_of
 
 from .trees import change_tensors, map_leaves, map_members, moves_itself, tensors_of
 
@@ -100,7 +101,7 @@ def _movable_copy(value: Any) -> Any:
 @cache
 def _takes_non_blocking(batch_class: Any) -> bool:
     try:
-        return "non_blocking" in inspect.signature(batch_class.to).parameters
+        return "non_blocking" in signature_of(batch_class.to).parameters
     except TypeError, ValueError:  # it is written in C
         return False
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+
+from murmur.protocol.system.callables import signature_of
 
 from ..task.script_members import collate_of
 from ..task.task import Task
@@ -32,7 +33,7 @@ def collates_by_split(task: Task) -> bool:
     if collate is None:
         return False
     try:
-        parameter = inspect.signature(collate).parameters.get("split")
+        parameter = signature_of(collate).parameters.get("split")
     except ValueError:  # a function without a signature, for example written in C
         return False
 

@@ -24,6 +24,7 @@ from flwr.serverapp.strategy import Strategy
 from flwr.serverapp.strategy.dp_fixed_clipping import DifferentialPrivacyFixedClippingBase
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.callables import signature_of
 from murmur.protocol.system.flower import HUB, quiet, set_task_identity
 
 from .call_sites import may_start_again
@@ -122,7 +123,7 @@ def _without_central_evaluation(start: Callable[..., Any]) -> Callable[..., Any]
     """Return a `Strategy.start` that replaces its `evaluate_fn` with one that does nothing."""
 
     def start_without_evaluation(*args: Any, **kwargs: Any) -> Any:
-        call = inspect.signature(start).bind(*args, **kwargs)
+        call = signature_of(start).bind(*args, **kwargs)
         if call.arguments.get("evaluate_fn"):
             call.arguments["evaluate_fn"] = lambda *_: None
         return start(*call.args, **call.kwargs)

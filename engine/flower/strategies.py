@@ -15,6 +15,7 @@ import flwr.serverapp.strategy as current
 from murmur.aggregation.flower.probe import NEED_ONLY_THE_MEAN
 from murmur.protocol.flower_apps import NAMES_STRATEGY, Noise, Obstacle, Rule, Sampling
 from murmur.protocol.system import toml
+from murmur.protocol.system.callables import signature_of
 
 # The class of the Message API that computes the same as each of these. FedProx changes only what clients get.
 EQUIVALENTS: dict[type, type] = {
@@ -70,7 +71,7 @@ REFUSED: dict[type, str] = {
 }
 KNOWN = (*EQUIVALENTS, *TREES, *PRIVACY_WRAPPERS, *RETIRED_WRAPPERS, *REFUSED)
 
-_NO_OPTIONS = {*inspect.signature(current.FedAvg).parameters, "train_loss_key", "selection_rule"}
+_NO_OPTIONS = {*signature_of(current.FedAvg).parameters, "train_loss_key", "selection_rule"}
 _WITHOUT_NOISE = 'set dp.mode = "off" to train without it'
 
 
@@ -126,7 +127,7 @@ def rule_of(strategy: Any) -> Rule | Obstacle:
         selected = max(strategy.num_clients_to_keep, 1)
         options = {"num_malicious_nodes": strategy.num_malicious_clients, "num_nodes_to_select": selected}
     else:
-        names = [name for name in inspect.signature(equivalent).parameters if name not in _NO_OPTIONS]
+        names = [name for name in signature_of(equivalent).parameters if name not in _NO_OPTIONS]
         options = {name: getattr(strategy, name) for name in names}
     return Rule(flower=equivalent.__name__.lower(), flower_options=options)
 

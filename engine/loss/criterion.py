@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.callables import signature_of
 
 from ..compute.devices import CPU, move, pinned
 from ..compute.snapshot import is_torch_or_python
@@ -81,7 +82,7 @@ class _StandIn:
 
 
 _NAMES = "output", "target"
-_signature = cache(inspect.signature)  # a simulation asks for each of its clients
+_signature = cache(signature_of)  # a simulation asks for each of its clients
 
 
 class KnownLoss:
@@ -218,8 +219,6 @@ def _read_criterion(task: Any) -> Any:
 
     function: Any = criterion.__func__
     required = [
-        parameter
-        for parameter in inspect.signature(function).parameters.values()
-        if parameter.default is parameter.empty
+        parameter for parameter in signature_of(function).parameters.values() if parameter.default is parameter.empty
     ]
     return function if len(required) == 2 else criterion

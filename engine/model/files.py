@@ -23,6 +23,7 @@ from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.methods import METHODS, Method
 from murmur.protocol.reasons import Why
 from murmur.protocol.site_errors import MODEL_DOES_NOT_FIT, OTHER_FROZEN_BASE
+from murmur.protocol.system.callables import signature_of
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.tensors import FLOATS, Layout, TensorSpec, check_file, read_layout, write_chunks
 
@@ -349,7 +350,7 @@ def _unwrap_compiled(module: nn.Module) -> nn.Module:
 def _forward_parameters(module: nn.Module) -> tuple[tuple[str, ...], int]:
     """Return the names of the parameters of forward(), and how many have no default."""
     try:
-        parameters = inspect.signature(module.forward).parameters.values()
+        parameters = signature_of(module.forward).parameters.values()
     except TypeError, ValueError:
         return (), 0
 
@@ -386,7 +387,7 @@ def _unpack_input(
 
 
 def _takes_any_keyword(module: nn.Module) -> bool:
-    parameters = inspect.signature(module.forward).parameters.values()
+    parameters = signature_of(module.forward).parameters.values()
     return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import warnings
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,6 +12,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system.callables import signature_of
 
 from .encoding import encode
 from .estimators import KINDS, Kind, apply_fit, as_table
@@ -217,7 +217,7 @@ def _zeros(outputs: int, rows: Any) -> Any:
 
 def _settings_of(estimator: Any) -> Stored:
     """Return the arguments that are not defaults, and the names of those that can't be stored, such as functions."""
-    parameters = inspect.signature(type(estimator)).parameters
+    parameters = signature_of(type(estimator)).parameters
     arguments = estimator.get_params(deep=False)
     changed = {name: value for name, value in arguments.items() if repr(value) != repr(parameters[name].default)}
     settings: dict[str, Any] = {}

@@ -7,6 +7,8 @@ import inspect
 from collections.abc import Callable, Collection
 from typing import Any
 
+from murmur.protocol.system.callables import signature_of
+
 from .kind import TaskKind, kind_of
 from .task import Task, member, optional
 
@@ -67,7 +69,7 @@ def _function_of(task: Task, name: str, arguments: tuple[str, ...] = ()) -> Call
     if not inspect.ismethod(function):
         return function if callable(function) else None
 
-    parameters = inspect.signature(function.__func__).parameters.values()
+    parameters = signature_of(function.__func__).parameters.values()
     names = [parameter.name for parameter in parameters if parameter.default is parameter.empty]
     is_plain_function = len(names) == 1 and (
         names[0] in arguments if arguments else names[0] not in ("self", "cls", "args")

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import STUDY
+from murmur.protocol.system.callables import signature_of
 from murmur.protocol.task_references import (
     ARGS_OPTION,
     BUILT_IN,
@@ -192,9 +193,9 @@ def _offer_cache_folder(task: Task, folder: Path) -> None:
 def _check_options(target: Callable[..., Any], options: Mapping[str, Any], reference: str) -> None:
     """Raise OperatorError unless the options fit the signature of the class or function that makes the task."""
     try:
-        inspect.signature(target).bind(**options)
+        signature_of(target).bind(**options)
     except TypeError as error:
-        accepted = ", ".join(inspect.signature(target).parameters) or "none"
+        accepted = ", ".join(signature_of(target).parameters) or "none"
         raise OperatorError(
             f"the options of {reference!r} do not fit: {error}. It takes: {accepted}",
             summary="the task's options do not fit its class",
@@ -439,7 +440,7 @@ def optional(task: Task, name: str, parameter: str = "") -> Callable[..., Any] |
     method = member(task, name)
     if not callable(method):
         return None
-    if parameter and parameter not in inspect.signature(method).parameters:
+    if parameter and parameter not in signature_of(method).parameters:
         return None
     if name == "loss" and getattr(method, "__func__", None) is vars(Task)["loss"]:
         return None  # subclasses of Task inherit an empty one

@@ -5,7 +5,6 @@ version ── model on its device ── task.train(context) ── trained min
 
 from __future__ import annotations
 
-import inspect
 import os
 import secrets
 from collections.abc import Callable, Generator, Mapping
@@ -22,6 +21,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import VALIDATION, Totals, on_validation
 from murmur.protocol.recipes.training import Train
+from murmur.protocol.system.callables import signature_of
 
 from ..compute.undo import untraced
 from ..data.sources import example_count
@@ -337,7 +337,7 @@ def custom_evaluate_of(task: Task) -> Callable[..., Any] | None:
     measure = optional(task, "evaluate")
     if measure is None or isinstance(task, nn.Module):
         return None
-    parameters = inspect.signature(measure).parameters.values()
+    parameters = signature_of(measure).parameters.values()
     required = [parameter for parameter in parameters if parameter.default is parameter.empty]
     return measure if len(required) == 1 else None
 

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.optimizers import ELEMENTWISE, REFUSED
+from murmur.protocol.system.callables import signature_of
 
 from ..model.meta_model import build_without_weights
 from ..session import Session
@@ -109,7 +110,7 @@ def _arguments(create: Callable[..., Any], model: nn.Module) -> tuple[Any, ...]:
             f"the task's optimizer gets only the model: give {', '.join(required[1:])} a default"
         ).without_data()
 
-    first_name = next(iter(inspect.signature(create).parameters), "")
+    first_name = next(iter(signature_of(create).parameters), "")
     if first_name in PARAMETER_NAMES:
         return ([*model.parameters()],)
     return (model,) if required or first_name == "model" else ()
@@ -119,7 +120,7 @@ def _required_arguments(function: Callable[..., Any]) -> list[str]:
     variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     return [
         name
-        for name, parameter in inspect.signature(function).parameters.items()
+        for name, parameter in signature_of(function).parameters.items()
         if parameter.default is parameter.empty and parameter.kind not in variadic and name != "self"
     ]
 

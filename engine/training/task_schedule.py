@@ -6,7 +6,6 @@ and a site that was restarted or has missed rounds has the same rate as the othe
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -26,6 +25,7 @@ from torch.optim.lr_scheduler import (
 
 from murmur.protocol.messages import TRAIN_LOSS
 from murmur.protocol.metrics import VALIDATION
+from murmur.protocol.system.callables import signature_of
 
 PLATEAU = "plateau/"  # prefix of the state of ReduceLROnPlateau in a client's local state
 _STEP_WORDS = ("step", "iter", "batch")  # in the name of the argument of a LambdaLR's function
@@ -81,7 +81,7 @@ class Scheduler:
 
     def step_to(self, position: int) -> None:
         """Take the step that leads to this position. The schedulers of timm take it as an argument."""
-        epoch = inspect.signature(self.inner.step).parameters.get("epoch") if self._is_foreign else None
+        epoch = signature_of(self.inner.step).parameters.get("epoch") if self._is_foreign else None
         if epoch is not None and epoch.default is epoch.empty:
             self.inner.step(position)
         else:
@@ -211,7 +211,7 @@ def _counts_steps(scheduler: Any) -> bool:
     if isinstance(scheduler, CyclicLR) or any(map(_counts_steps, _parts_of(scheduler))):
         return True
     functions = getattr(scheduler, "lr_lambdas", ())
-    arguments = [next(iter(inspect.signature(function).parameters), "") for function in functions]
+    arguments = [next(iter(signature_of(function).parameters), "") for function in functions]
     return any(name == "it" or any(word in name for word in _STEP_WORDS) for name in arguments)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 from collections.abc import Mapping, Sequence
 from copy import copy, deepcopy
@@ -19,6 +18,7 @@ from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.choices import Choices
 from murmur.protocol.recipes.resolve import Resolved
 from murmur.protocol.recipes.short_form import short_form
+from murmur.protocol.system.callables import signature_of
 
 from ..algorithm_identity import fingerprint
 from ..backends.base import Backend
@@ -100,7 +100,7 @@ class Experiment:
         create = find_source(str(self.source)) if isinstance(self.source, str | Path) else self.source
         if not callable(create) or is_task(create):
             return False
-        return "seed" in inspect.signature(create).parameters and "seed" not in self.options
+        return "seed" in signature_of(create).parameters and "seed" not in self.options
 
     def federation(self, seed: int) -> Federation:
         """Create the clients for a seed, which also decides what the function draws from the global generators."""

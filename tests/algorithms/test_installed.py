@@ -29,6 +29,11 @@ def test_a_file_gives_its_algorithm_with_options_of_the_right_type(tmp_path: Pat
     assert type(make(f"{tmp_path / 'mine.py'}:Mine", {})).__name__ == "Mine"
 
 
+def test_an_option_may_have_a_type_that_only_type_checkers_import(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(SOURCE + "    layers: Sequence[str] | None = None\n")
+    assert vars(make(str(tmp_path / "mine.py"), {"rate": 1, "layers": ["a"]})) == {"rate": 1.0, "layers": ["a"]}
+
+
 @pytest.mark.parametrize(
     ("text", "reference", "options", "said"),
     [

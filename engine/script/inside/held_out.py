@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -17,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, RandomSamp
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.metrics import Totals
+from murmur.protocol.system.callables import signature_of
 
 from ...compute.devices import CPU, move
 from ...compute.trees import change_tensors, tensors_of
@@ -164,7 +164,7 @@ class HeldOutData:
     def _split(self, batch: Any) -> tuple[Any, Any]:
         if isinstance(batch, Mapping) and (target := next((key for key in TARGETS if key in batch), None)):
             tensors = {key: value for key, value in batch.items() if key != target and isinstance(value, Tensor)}
-            parameters = inspect.signature(self._model.model.forward).parameters
+            parameters = signature_of(self._model.model.forward).parameters
             named = {key: value for key, value in tensors.items() if key in parameters}
             return named or tuple(tensors.values()), batch[target]
         if isinstance(batch, list | tuple) and len(batch) > 1:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import os
 import re
@@ -20,6 +19,7 @@ from torch import Tensor, nn
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.library import FILE_NAME, HUB_NAME, MAX_CHARS, Folder, Library, Meaning, pack
+from murmur.protocol.system.callables import signature_of
 
 from .library_loaders import loader_of, pipeline_task
 from .patches import Patch
@@ -113,7 +113,7 @@ class ModelLibrary:
 
     def _save(self, root: Path, tensors: Mapping[str, Tensor]) -> dict[str, dict[str, str]]:
         """Let the model write its other files, and return `Folder.weights`."""
-        accepted = inspect.signature(self.saver.save_pretrained).parameters
+        accepted = signature_of(self.saver.save_pretrained).parameters
         options: dict[str, Any] = {name: value for name, value in _SAVE_OPTIONS.items() if name in accepted}
         # transformers converts some models to their first release's tensors, but also loads them as they are.
         attempts = [options]
