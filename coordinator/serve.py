@@ -20,6 +20,7 @@ from murmur.protocol.errors import Conflict, OperatorError
 from murmur.protocol.joining import SYSTEM, is_loopback
 from murmur.protocol.system.files import whole_file
 from murmur.protocol.system.folders import require_shared_memory
+from murmur.protocol.system.forks import freeze_objects
 from murmur.protocol.system.host_names import valid_host_names
 from murmur.web.request_limits import LimitedConnection
 
@@ -153,7 +154,7 @@ def _serve(settings: Settings, started: Callable[[Address], None], studies: Stud
     server = _Server(config, parts, announce)
 
     gc.collect()
-    gc.freeze()  # existing objects are permanent; scanning them, and thousands of waiting requests, would cost time
+    freeze_objects()  # they are permanent; scanning them, and thousands of waiting requests, would cost time
     gc.set_threshold(50_000, 20, 100)
     server.run(sockets=[listener])
 

@@ -34,8 +34,14 @@ def importing_for_forks() -> Generator[None]:
     try:
         yield
     finally:
-        gc.freeze()
+        freeze_objects()
         gc.enable()
+
+
+def freeze_objects() -> None:
+    """Keep garbage collection from all present objects, until the process ends."""
+    gc.freeze()
+    atexit.register(gc.unfreeze)  # libraries such as Triton report their uncollected objects as leaks
 
 
 class ForkedChild:

@@ -6,7 +6,7 @@ import json
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from .sweep import SweepResult, Value
 
@@ -60,23 +60,16 @@ def point_file(folder: Path, point: Point, suffix: str) -> Path:
 
 
 def parse_output(point: Point, output: str) -> SweepResult:
-    """Find a simulation's history or its error in its output. Libraries may print more when the process ends."""
-    lines = output.strip().splitlines()
-    for line in reversed(lines):
-        if history := _parse_history(line):
-            return SweepResult(params=point.params, history=history)
-        if line.startswith("error: "):
-            return SweepResult(params=point.params, reason=line.removeprefix("error: "))
-    return SweepResult(params=point.params, reason=lines[-1] if lines else "the process was killed")
-
-
-def _parse_history(line: str) -> dict[str, Any] | None:
-    """Return the history in this line, or None for other text, such as JSON that a task has printed."""
+    """Parse the last line of a simulation's output, which is its history as JSON, or its error."""
+    last_line = output.strip().rpartition("\n")[2]
     try:
-        value = json.loads(line)
+        history = json.loads(last_line)
     except ValueError:
-        return None
-    return value if isinstance(value, dict) and "versions" in value else None
+        history = None
+
+    if isinstance(history, dict):
+        return SweepResult(params=point.params, history=history)
+    return SweepResult(params=point.params, reason=last_line.removeprefix("error: ") or "the process was killed")
 
 
 def write_atomically(path: Path, text: str) -> None:

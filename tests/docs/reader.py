@@ -134,6 +134,7 @@ def _connecting(rows: str) -> str:
 def _output_of(program: list[str]) -> str:
     done = subprocess.run(program, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     assert done.returncode == 0, done.stdout
+    assert not re.search("leaked|Exception ignored|Traceback", done.stdout), done.stdout  # a page's … would hide them
     return done.stdout
 
 

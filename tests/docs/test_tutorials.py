@@ -66,7 +66,7 @@ def test_output_may_differ_only_by_omissions_and_the_tolerance(shown: str, toler
     assert matches(shown, "run a-1f\nround 1 loss 0.52\ndone\n", tolerance) == expected
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_the_script_and_the_study_of_the_readme_work() -> None:
     """The blocks before the script are the demo's, which tests/e2e/test_hospitals.py compares."""
     steps = dropwhile(lambda block: block.language != "python", blocks(ROOT / "README.md"))

@@ -40,10 +40,3 @@ def test_a_second_call_repeats_only_what_failed_or_is_damaged(tmp_path: Path) ->
 @pytest.mark.parametrize(("output", "reason"), [("", "the process was killed"), ("0.5\n", "0.5")])
 def test_output_without_a_history_is_a_failure(output: str, reason: str) -> None:
     assert parse_output(POINTS[0], output) == SweepResult(params={"name": "a"}, reason=reason)
-
-
-def test_what_libraries_print_at_the_exit_hides_neither_history_nor_error() -> None:
-    at_exit = "\nnanobind: leaked 4 instances!\n"
-    assert parse_output(POINTS[0], '{"versions": []}' + at_exit).history == {"versions": []}
-    assert parse_output(POINTS[0], "error: full disk" + at_exit).reason == "full disk"
-    assert parse_output(POINTS[0], '{"loss": 1}\nMemoryError').reason == "MemoryError"
