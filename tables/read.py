@@ -234,7 +234,7 @@ def _text_grids(path: Path, text: str, encoding: str, dialects: list[Dialect], n
 def _most_regular_dialects(samples: dict[Dialect, list[Row]]) -> list[Dialect]:
     """Return the dialects whose top rows have the most equal widths, and of these the widest."""
 
-    def score(dialect: Dialect) -> tuple[bool, float, int]:
+    def score(dialect: Dialect) -> tuple[bool, float, bool, int]:
         width = usual_width(samples[dialect])
         filled_rows = [row for row in samples[dialect] if not is_empty(row)]
         widths = [len(row) for row in filled_rows]
@@ -243,10 +243,18 @@ def _most_regular_dialects(samples: dict[Dialect, list[Row]]) -> list[Dialect]:
         regular_share = widths.count(width) / max(1, len(widths))
         minimum_share = 0.9 if dialect.separator == " " else 0.6  # sentences have spaces, too
         looks_like_table = width > 1 and regular_share > minimum_share
-        return looks_like_table, round(regular_share, 1), width
+        splits_texts = dialect.separator == " " and _words_have_separators(filled_rows)
+        return looks_like_table, round(regular_share, 1), not splits_texts, width
 
     best_score = max(map(score, samples))
     return [dialect for dialect in samples if score(dialect) == best_score]
+
+
+def _words_have_separators(rows: list[Row]) -> bool:
+    """Return whether most rows, split at their spaces, have a word such as `63,` or `A1;63`. `1,5` is a number."""
+    separator = re.compile(r"[;\t|]|(?<!\d),|,(?!\d)")
+    count = sum(any(separator.search(cell) for cell in row if " " not in cell) for row in rows)
+    return count > len(rows) / 2
 
 
 def _choose_grid(

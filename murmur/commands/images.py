@@ -13,6 +13,7 @@ from murmur.commands.connection import Data, connected
 from murmur.commands.images_import import import_
 from murmur.commands.output import FAILED, exit_on_error, out, plain, print_table
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.system import toml
 
 if TYPE_CHECKING:
     from murmur.client import Client
@@ -55,7 +56,7 @@ def describe(
         plan = propose([median for _, median, _ in quartiles])
         typer.echo(tomlkit.dumps({"model": plan}))
         if write:
-            document: Any = tomlkit.parse(file.read_text("utf-8-sig"))  # tomlkit keeps the recipe's comments
+            document: Any = tomlkit.parse(toml.decode(file.read_bytes()))  # tomlkit keeps the recipe's comments
             table_name = "model" if "model" in document else "task_options"  # two names for the same table
             document[table_name].update(plan)
             file.write_text(tomlkit.dumps(document), "utf-8")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 import tomllib
 import unicodedata
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import OperatorError
+from .encodings import UNICODE, detect_encoding
 
 MAX_BYTES = 16 << 20  # a dictionary of 20,000 columns has about 3 MB
 MAX_DEPTH = 32  # of lists and tables in each other; recipes need about 5
@@ -86,9 +86,9 @@ def _check_depth(node: Any, depth: int) -> None:
 
 def decode(data: bytes, errors: str = "strict") -> str:
     """Decode a text file, also as saved by editors on Windows: UTF-8 or UTF-16, with or without a byte-order mark."""
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    encoding = detect_encoding(data, UNICODE) or "utf-8"
     try:
-        return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors).replace("\r\n", "\n")
+        return data.decode(encoding, errors).replace("\r\n", "\n")
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} has another encoding: save the file as UTF-8") from None
@@ -101,6 +101,15 @@ def flat(values: Mapping[str, Any], table: str = "") -> Iterator[tuple[str, Any]
             yield from flat(entry, f"{table}{name}.")
         else:
             yield f"{table}{name}", entry
+
+
+def merge_tables(values: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
+    """Return nested tables in which the keys of `over` replace those of `values`, one by one."""
+    combined = dict(values)
+    for key, new in over.items():
+        old = combined.get(key)
+        combined[key] = merge_tables(old, new) if isinstance(old, Mapping) and isinstance(new, Mapping) else new
+    return combined
 
 
 def document(values: Mapping[str, Any]) -> str:

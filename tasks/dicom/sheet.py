@@ -10,7 +10,6 @@ from pathlib import Path
 from murmur.protocol.errors import OperatorError
 from murmur.tables.grid import Written, clean, find, fold_name
 from murmur.tables.read import Format, Table, read_table
-from murmur.tables.remedies import SettingNeeded
 from murmur.tables.values import is_ambiguous
 
 from .headers import KEYS
@@ -77,13 +76,10 @@ def read_sheet(path: Path, key: str = "", sheet_name: str = "") -> Sheet:
         raise OperatorError(f"there is no file {path}: correct --labels")
     stated_tag, stated_column = _parse_key(key)
     stated_format = Format(sheet=sheet_name)
-    try:
-        if stated_column:
-            table = read_table(path, [stated_column], stated_format, whole=True)
-        else:
-            table = _locate_table(path, stated_format)
-    except SettingNeeded as error:
-        raise OperatorError(error.without_mapping) from None
+    if stated_column:
+        table = read_table(path, [stated_column], stated_format, whole=True)
+    else:
+        table = _locate_table(path, stated_format)
 
     names = list(table.columns)
     columns = _identifier_columns(path, names, stated_tag, stated_column)

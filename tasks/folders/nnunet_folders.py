@@ -178,7 +178,7 @@ def read_dataset_file(
         return DatasetFile(class_by_label=class_by_label, unused_keys=[], other_structures=[], is_assumed=True)
 
     try:
-        dataset = json.loads((folder / "dataset.json").read_text("utf-8-sig"))
+        dataset = json.loads((folder / "dataset.json").read_bytes())
         site_labels = mapped_classes if label_map else dataset["labels"]
         site_classes = mapped_classes if label_map else _class_names_by_label(dataset["labels"])
         channel_names = dataset.get("channel_names") or dataset["modality"]

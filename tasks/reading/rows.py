@@ -15,7 +15,6 @@ from murmur.protocol.errors import OperatorError
 from murmur.tables.files.formats import format_of
 from murmur.tables.grid import Written, find
 from murmur.tables.read import Format, column_positions, read_table
-from murmur.tables.remedies import SettingNeeded
 from murmur.tables.values import DASHES, MISSING
 
 from .json_rows import check_list_lengths, read_json_rows
@@ -72,10 +71,7 @@ def read_rows(
         return Rows(by_number=rows, columns=_columns_of(rows.values()), notes=notes)
 
     stated_format = Format(sheet=sheet, header=None if has_header else False, keep_controls=True)
-    try:
-        table = read_table(path, required, stated_format, whole=True)
-    except SettingNeeded as error:
-        raise OperatorError(error.without_mapping) from None
+    table = read_table(path, required, stated_format, whole=True)
     column_positions(path, table.header_names, required)  # refuses a column that occurs twice
     numbered_rows = zip(table.rows, *table.columns.values(), strict=True)
     rows = {number: dict(zip(table.columns, cells, strict=True)) for number, *cells in numbered_rows}

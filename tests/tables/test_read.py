@@ -67,7 +67,7 @@ def test_cells_with_separators_quotes_and_line_breaks_stay_whole(tmp_path: Path)
         ("age,ward,crp\n", "no rows"),
         (" \n", "is empty"),
         ("age,ward,crp\n61,Köln,1\n47,Zürich,2\n".encode() + "50,Köln,3\n".encode("cp1252"), "line 4"),
-        ("age,ward,crp\n61,хирургия,1\n".encode("cp1251"), "encoding"),
+        (b"age,ward,crp\n\0\0\0\1", "not a text file"),
         (b"age,ward,crp\n61,K\xc3\x83\xc2\x83ln,1\n", "line 2 has control characters"),
     ],
 )
@@ -87,9 +87,47 @@ def test_rows_above_the_names_are_reported(tmp_path: Path):
     assert read(tmp_path, "a,b,c\n1,2,3\n" + PLAIN).notes == ["2 rows above the column names left out"]
 
 
+@pytest.mark.parametrize(
+    ("encoding", "wards"),
+    [
+        ("cp1252", ["Chirurgie Köln", "Gynäkologie", "médecine générale 2ème étage", "Cirugía España"]),
+        ("cp1250", ["Łódź", "Gdańsk", "oddział wewnętrzny"]),
+        ("cp1250", ["Plzeň", "dětské oddělení", "Břeclav"]),
+        ("cp1254", ["İzmir", "kadın doğum", "Muş"]),
+        ("cp1251", ["хирургия", "терапия", "неврология"]),
+        ("gb18030", ["外科", "内科", "妇产科"]),
+    ],
+)
+def test_a_table_in_a_code_page_of_windows_is_read_and_says_which(tmp_path: Path, encoding: str, wards: list[str]):
+    text = "age,ward,crp\r\n" + "".join(f"61,{ward},1\r\n" for ward in wards)
+    table = read(tmp_path, text.encode(encoding))
+    assert table.columns["ward"] == wards
+    assert table.described.startswith(encoding)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+def test_the_first_accent_may_come_late(tmp_path: Path, encoding: str):
+    text = "age,ward,crp\n" + "61,surgery,1\n" * 30_000 + "47,Köln,2\n"
+    assert read(tmp_path, text.encode(encoding)).columns["ward"][-1] == "Köln"
+
+
 def test_a_stated_encoding_is_used(tmp_path: Path):
-    text = "age,ward,crp\n61,хирургия,1\n".encode("cp1251")
-    assert read(tmp_path, text, encoding="cp1251").columns["ward"] == ["хирургия"]
+    text = "age,ward,crp\n61,Gdańsk Śródmieście,1\n".encode("iso8859-2")
+    assert read(tmp_path, text, encoding="iso8859-2").columns["ward"] == ["Gdańsk Śródmieście"]
+
+
+@pytest.mark.parametrize("separator", [", ", "; ", " | ", ",", ";", "\t"])
+@pytest.mark.parametrize("note", ["first visit", "first visit of four"])
+def test_spaces_in_a_text_do_not_separate_cells(tmp_path: Path, separator: str, note: str):
+    rows = [["patient", "age", "note"], *([f"A{number}", "63", note] for number in range(30))]
+    table = read(tmp_path, "\n".join(map(separator.join, rows)), names=[])
+    assert [[cell.strip() for cell in row] for row in ([*table.columns], *cells(table))] == rows
+
+
+@pytest.mark.parametrize("cell", ["1,5", '"Smith, Ada"'])
+def test_spaces_separate_cells_that_have_commas(tmp_path: Path, cell: str):
+    table = read(tmp_path, "id age value\n" + "".join(f"{number} 63 {cell}\n" for number in range(30)), names=[])
+    assert table.columns["value"] == [cell.strip('"')] * 30
 
 
 def test_rows_are_numbered_as_spreadsheets_show_them(tmp_path: Path):

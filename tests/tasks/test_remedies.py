@@ -6,7 +6,6 @@ from typing import Any
 import openpyxl
 import pytest
 
-from murmur.protocol.errors import OperatorError
 from murmur.tasks.dicom.importing import ImportResult, import_export
 from murmur.tasks.images import Images
 
@@ -47,33 +46,26 @@ def test_ambiguous_text_among_the_numbers_of_a_workbook_is_noted(tmp_path: Path)
     assert "label has the text 1,125 among numbers" in note
 
 
-def task_with(folder: Path, label: str, encoding: str = "utf-8") -> Images:
+def task_with(folder: Path, label: str) -> Images:
     files = [picture(folder / f"{n}.png", n).name for n in range(2)]
-    (folder / "a.csv").write_text(f"file;label;ward\n{files[0]};7;хирургия\n{files[1]};{label};a\n", encoding)
+    (folder / "a.csv").write_text(f"file;label;ward\n{files[0]};7;хирургия\n{files[1]};{label};a\n")
     return Images(table=str(folder / "a.csv"), ignore=["ward"], **NUMBER)
 
 
 @pytest.mark.parametrize(
-    ("label", "encoding", "remedy", "corrected", "expected"),
+    ("label", "remedy", "corrected", "expected"),
     [
-        ("1.125", "utf-8", "add a fourth decimal", "1.1250", [7, 1.125]),
-        ("1,125", "utf-8", "add a fourth decimal", "1,1250", [7, 1.125]),
-        ("1,125", "utf-8", "remove the thousands separators", "1125", [7, 1125]),
-        ("55%", "utf-8", "without the percent sign", "55", [7, 55]),
-        ("61Y", "utf-8", "correct it", "61", [7, 61]),
-        ("-", "utf-8", "empty the cell", "", [7]),
-        ("1", "cp1251", "save the file as UTF-8", "1", [7, 1]),
+        ("1.125", "add a fourth decimal", "1.1250", [7, 1.125]),
+        ("1,125", "add a fourth decimal", "1,1250", [7, 1.125]),
+        ("1,125", "remove the thousands separators", "1125", [7, 1125]),
+        ("55%", "without the percent sign", "55", [7, 55]),
+        ("61Y", "correct it", "61", [7, 61]),
+        ("-", "empty the cell", "", [7]),
     ],
 )
 def test_a_refused_table_is_read_after_the_remedy_which_names_no_setting(
-    tmp_path: Path, label: str, encoding: str, remedy: str, corrected: str, expected: list[float]
+    tmp_path: Path, label: str, remedy: str, corrected: str, expected: list[float]
 ):
-    line = next(task_with(tmp_path, label, encoding).findings(False))
+    line = next(task_with(tmp_path, label).findings(False))
     assert line.level == "red" and remedy in line.said and " = " not in line.said
     assert numbers_of(task_with(tmp_path, corrected)) == pytest.approx(expected)
-
-
-def test_an_import_names_no_setting_for_the_encoding(tmp_path: Path):
-    (tmp_path / "labels.csv").write_text("MRN,label\nP1,хирургия", "cp1251")
-    with pytest.raises(OperatorError, match=r"save the file as UTF-8$"):
-        import_export(tmp_path, tmp_path / "labels.csv", tmp_path / "out")

@@ -190,11 +190,10 @@ def test_other_json_is_refused_for_its_layout(tmp_path: Path, whole: Any, messag
         list_cases(tmp_path / "a.json", json.dumps(whole, indent=1).encode())
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "latin-1"])
 @pytest.mark.parametrize(("header", "form"), [("text,label\n", "{},hot\n"), ("", "hot {}\n"), ("", "{}@hot\n")])
-def test_only_the_row_with_a_control_character_is_left_out(tmp_path: Path, header: str, form: str, encoding: str):
+def test_only_the_row_with_a_control_character_is_left_out(tmp_path: Path, header: str, form: str):
     content = header + "".join(map(form.format, ["a", "b\x81c", "é"]))
-    cells, problems = list_cases(tmp_path / "a.txt", content.encode(encoding))
+    cells, problems = list_cases(tmp_path / "a.txt", content.encode())
     assert [row["text"] for row in cells] == ["a", "é"]
 
     problems.tolerate_few_unusable(usable_count=48)

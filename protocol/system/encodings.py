@@ -1,0 +1,26 @@
+"""The encoding of a text file that a user has saved."""
+
+from collections.abc import Sequence
+
+UNICODE = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be")
+# Those in which Windows and Excel save text. With further ones, short tables are misread more often.
+CODE_PAGES = (
+    *("cp1252", "iso8859-1"),  # Western European
+    *("cp1250", "cp1251", "cp1253", "cp1254", "cp1257"),  # Central European, Cyrillic, Greek, Turkish and Baltic
+    *("cp1255", "cp1256"),  # Hebrew and Arabic
+    *("cp932", "cp949", "cp950", "gb18030"),  # Japanese, Korean, and both kinds of Chinese
+)
+
+
+def detect_encoding(content: bytes, candidates: Sequence[str]) -> str | None:
+    """Return the candidate that fits best; None if the bytes are no text in any of them."""
+    import chardet
+
+    name = chardet.detect(
+        content,
+        include_encodings=candidates,
+        max_bytes=len(content) + 1,
+        compat_names=False,
+        no_match_encoding=None,
+    )["encoding"]
+    return "utf-8" if name == "ascii" else name  # the bytes may be only the start of a file
