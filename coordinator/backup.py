@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
+from rich import filesize
 from sqlalchemy.exc import SQLAlchemyError
 
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull
@@ -25,7 +26,7 @@ from murmur.protocol.system.files import file_sha256, sync_tree, whole_file
 from murmur.protocol.system.folders import is_empty
 
 from .blobs import Blobs, FolderBlobs, open_blobs
-from .blobs.disk import FULL, Disk, format_bytes
+from .blobs.disk import FULL, Disk
 from .blobs.folder import blob_file
 from .data_folder import LAST_SETTINGS, LOCK, UNRECORDED_RESTORE, lock_data_folder
 from .pairing import check_pair, has_models, inspect_blobs, inspect_database, knows_most, recorded_files
@@ -293,7 +294,7 @@ def _staging_folder(folder: Path) -> Generator[Path]:
         yield folder
     except Exception as error:
         if _is_disk_full(error):
-            free = format_bytes(shutil.disk_usage(folder).free)
+            free = filesize.decimal(shutil.disk_usage(folder).free)
             raise OperatorError(f"the disk of {folder.parent} is full ({free} free): nothing was copied") from error
         raise
     finally:

@@ -175,7 +175,7 @@ def _sections(model: type[BaseModel], path: str, heading: str) -> Iterator[str]:
     keys: dict[str, FieldInfo] = {}
     inner_tables: dict[str, type[BaseModel]] = {}
     for name, field in model.model_fields.items():
-        if field.exclude:
+        if field.exclude or field.json_schema_extra == {"deprecated": True}:
             continue
         if table := _table(field):
             inner_path = ".".join(filter(None, (path, name, _any_name(field))))

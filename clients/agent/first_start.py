@@ -8,7 +8,7 @@ from pathlib import Path
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.system import environment
 
-from ..settings import DIRECTORY, FILE, JOIN, VARIABLES
+from ..settings import FILE, JOIN, VARIABLES, variables
 from .enrolment import enrol
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ def enrol_once(directory: Path) -> None:
     if not join or (directory / FILE).exists():
         return
 
-    from_environment = environment.settings(VARIABLES, besides=(JOIN, DIRECTORY))
+    from_environment = variables()
     if "name" not in from_environment:
         raise OperatorError(f"{VARIABLES}JOIN is set, but {VARIABLES}NAME is not: set the name in the invitation")
     proxy_ca = from_environment.get("proxy_ca")

@@ -10,6 +10,8 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
+from rich import filesize
+
 from murmur.protocol.errors import StorageDenied, StorageFull
 from murmur.protocol.reasons import Why
 
@@ -88,7 +90,7 @@ class Disk:
         free, _ = self.space(folder)
         needed = size + self.reserve(folder)
         if free < needed:
-            raise _storage_full(Why.SPACE_FREE(free=format_bytes(free)), free, needed)
+            raise _storage_full(Why.SPACE_FREE(free=filesize.decimal(free)), free, needed)
 
     @contextmanager
     def reporting_errors(self, size: int, folder: Path) -> Generator[None]:
@@ -103,7 +105,7 @@ class Disk:
             if error.errno not in FULL:
                 raise
             free, _ = self.space(folder)
-            cause = Why.QUOTA_USED() if error.errno == errno.EDQUOT else Why.SPACE_FREE(free=format_bytes(free))
+            cause = Why.QUOTA_USED() if error.errno == errno.EDQUOT else Why.SPACE_FREE(free=filesize.decimal(free))
             raise _storage_full(cause, free, size) from error
 
 
@@ -120,17 +122,5 @@ def reporting_denial() -> Generator[None]:
 
 def _storage_full(cause: str, free: int, needed: int) -> StorageFull:
     if needed:
-        cause = Why.SPACE_NEEDED(what=cause, needed=format_bytes(needed))
+        cause = Why.SPACE_NEEDED(what=cause, needed=filesize.decimal(needed))
     return StorageFull(Why.DISK_FULL(what=cause), free_bytes=free, needed_bytes=needed)
-
-
-def format_bytes(size: int) -> str:
-    """Format a number of bytes for people, such as "0 bytes" or "12.3 MB"."""
-    value = float(size)
-    unit = "bytes"
-    for larger in ("kB", "MB", "GB", "TB"):
-        if value < 1000:
-            break
-        value = value / 1000
-        unit = larger
-    return f"{value:.0f} {unit}" if unit == "bytes" else f"{value:.1f} {unit}"

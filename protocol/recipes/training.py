@@ -91,6 +91,7 @@ class Train(Section):
         ge=0,
         le=20,
         description="No effect; only stored runs have it",
+        json_schema_extra={"deprecated": True},
     )
     batch_size: int = Field(
         default=32, ge=1, le=1 << 20, description="Examples per optimizer step, over all processes of a site"

@@ -6,11 +6,12 @@ MURMUR_X_FILE names a file with the value of MURMUR_X, as container platforms ha
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, cast
+
+from pydantic import BaseModel
 
 from ..errors import OperatorError
 from . import toml
@@ -37,46 +38,39 @@ def variable(name: str) -> str:
     return _resolve_files(both_forms).get(name, "")
 
 
-def settings(prefix: str, *, besides: Collection[str], environ: Mapping[str, str] | None = None) -> dict[str, Any]:
+def settings(model: type[BaseModel], prefix: str, *, besides: Collection[str]) -> dict[str, Any]:
     """Return the settings that environment variables give, as the nested tables of a settings file.
 
     With the prefix MURMUR_CLIENT_, MURMUR_CLIENT_POLICY__MIN_CLIENTS=3 gives {"policy": {"min_clients": "3"}}. Empty
     variables don't count.
 
     Args:
+        model: The settings' class.
         prefix: The start of the names of this file's variables.
         besides: Names after the prefix that are not settings of the file.
-        environ: The variables; by default those of this process.
 
     Raises:
-        OperatorError: A variable is invalid, or uses a single value as a table.
+        OperatorError: A variable names no setting, or a list or a table is not JSON.
     """
-    values: dict[str, Any] = {}
-    for name, text in sorted(variables(environ).items()):  # a whole table before its single keys
+    given: dict[str, Any] = {}
+    for name, text in variables().items():
         setting = name.removeprefix(prefix)
         if not name.startswith(prefix) or not text or setting in besides:
             continue
+        if setting.lower().partition("__")[0] not in model.model_fields:  # pydantic would ignore it
+            raise OperatorError(f"{name} is not a setting. Two underscores separate a table from its key")
+        given[setting.lower()] = _option_value(text) if "__OPTIONS__" in name else text
+    if not given:
+        return {}
 
-        *table_names, key = setting.lower().split("__")
-        table = values
-        for table_name in table_names:
-            table = table.setdefault(table_name, {})
-            if not isinstance(table, dict):
-                raise OperatorError(f"{name}: {table_name!r} is not a table")
-        table[key] = _parse_value(name, text, is_option="options" in table_names)
-    return values
+    from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
 
-
-def merge_tables(values: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
-    """Return nested tables in which the keys of `over` replace those of `values`, one by one."""
-    combined = dict(values)
-    for key, new in over.items():
-        old = combined.get(key)
-        if isinstance(old, Mapping) and isinstance(new, Mapping):
-            combined[key] = merge_tables(cast(Mapping[str, Any], old), cast(Mapping[str, Any], new))
-        else:
-            combined[key] = new
-    return combined
+    source = EnvSettingsSource(cast(type[BaseSettings], model), env_nested_delimiter="__")
+    source.env_vars = given
+    try:
+        return source()
+    except SettingsError as error:
+        raise OperatorError(f"{prefix}… variables: {error}. Write lists and tables as JSON") from None
 
 
 def _resolve_files(environ: Mapping[str, str]) -> dict[str, str]:
@@ -96,26 +90,9 @@ def _resolve_files(environ: Mapping[str, str]) -> dict[str, str]:
     return resolved
 
 
-def _parse_value(name: str, text: str, *, is_option: bool) -> Any:
-    """Return the value that a variable's text stands for.
-
-    Lists and tables are JSON. Numbers and truth values stay text, which is converted where the setting is validated.
-
-    Args:
-        name: The variable's name, for an error's message.
-        text: Its text.
-        is_option: Whether it is a task's option, which nothing validates. As with `--option`, valid TOML is then a
-            value, and everything else is text.
-    """
-    if is_option:
-        try:
-            return toml.parse(f"v = {text}")["v"]
-        except ValueError:
-            return text
-
-    if not text.startswith(("[", "{")):
-        return text
+def _option_value(text: str) -> Any:
+    """Return a task's option, which nothing validates. As with `--option`, valid TOML is a value, and the rest text."""
     try:
-        return json.loads(text)
-    except ValueError as error:
-        raise OperatorError(f"{name} is not valid JSON: {error}") from None
+        return toml.parse(f"v = {text}")["v"]
+    except ValueError:
+        return text

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 import numpy as np
 
 from murmur.protocol.study_results.summary import ColumnSummary, GroupTest, Summary
-from murmur.studies.report import chi2_p
 
 # G = groups, C = categories
 
@@ -39,6 +38,8 @@ def group_test(groups: Sequence[ColumnSummary]) -> GroupTest | None:
 
 def _chi_square_test(groups: Sequence[ColumnSummary]) -> GroupTest | None:
     """Return Pearson's test, with Yates' correction for two groups and two categories. Empty categories don't count."""
+    from scipy import stats
+
     if any(None in group.counts.values() for group in groups):
         return None
 
@@ -47,16 +48,10 @@ def _chi_square_test(groups: Sequence[ColumnSummary]) -> GroupTest | None:
     if counts_GC.shape[1] < 2 or not counts_GC.any(axis=1).all():
         return None
 
-    expected_GC = np.outer(counts_GC.sum(axis=1), counts_GC.sum(axis=0)) / counts_GC.sum()
-    distances_GC = np.abs(counts_GC - expected_GC)
-    df = (counts_GC.shape[0] - 1) * (counts_GC.shape[1] - 1)
-    if df == 1:
-        distances_GC = np.maximum(distances_GC - 0.5, 0)
-
-    chi2 = float((distances_GC**2 / expected_GC).sum())
+    _, p, df, expected_GC = stats.chi2_contingency(counts_GC)
     return GroupTest(
         test="yates" if df == 1 else "chi_square",
-        p=chi2_p(chi2, df),
+        p=float(p),
         small_expected=bool(expected_GC.min() < SMALL_EXPECTED_COUNT),
     )
 
@@ -66,21 +61,21 @@ def _welch_test(groups: Sequence[ColumnSummary]) -> GroupTest | None:
 
     Source: Welch 1951, "On the Comparison of Several Mean Values: An Alternative Approach".
     """
-    from scipy import special
+    from scipy import stats
 
     if any(group.mean is None or group.deviation is None or (group.known or 0) < 2 for group in groups):
         return None
 
     size_G = np.array([group.known for group in groups], float)
     mean_G = np.array([group.mean for group in groups], float)
-    variance_of_mean_G = np.array([group.deviation for group in groups], float) ** 2 / size_G
+    deviation_G = np.array([group.deviation for group in groups], float)
+    variance_of_mean_G = deviation_G**2 / size_G
     group_count = len(groups)
 
     if group_count == 2 and variance_of_mean_G.any():
-        variance = variance_of_mean_G.sum()
-        t = (mean_G[0] - mean_G[1]) / np.sqrt(variance)
-        df = variance**2 / (variance_of_mean_G**2 / (size_G - 1)).sum()
-        return GroupTest(test="t", p=float(2 * special.stdtr(df, -abs(t))))
+        first, second = zip(mean_G, deviation_G, size_G, strict=True)
+        _, p = stats.ttest_ind_from_stats(*first, *second, equal_var=False)
+        return GroupTest(test="t", p=float(p))
     if not variance_of_mean_G.all():
         return None
 
@@ -89,4 +84,4 @@ def _welch_test(groups: Sequence[ColumnSummary]) -> GroupTest | None:
     mean_square = weight_G @ (mean_G - share_G @ mean_G) ** 2 / (group_count - 1)
     correction = ((1 - share_G) ** 2 / (size_G - 1)).sum() / (group_count**2 - 1)
     f = mean_square / (1 + 2 * (group_count - 2) * correction)
-    return GroupTest(test="anova", p=float(special.fdtrc(group_count - 1, 1 / (3 * correction), f)))
+    return GroupTest(test="anova", p=float(stats.f.sf(f, group_count - 1, 1 / (3 * correction))))

@@ -203,10 +203,7 @@ def _choose_unit(runs: Sequence[Compared], by: Axis) -> tuple[float, str]:
         return 1.0, ""
 
     max_bytes = max((run.bytes for run in runs), default=0)
-    for unit_size, unit in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
-        if max_bytes >= 3 * unit_size:
-            return unit_size, unit
-    return 1.0, "B"
+    return labels.size_unit(max_bytes / 3)
 
 
 def _x_value(point: VersionPoint, by: Axis) -> float:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from markupsafe import Markup
 
 from .. import svg
+from ..text import labels
 from ..text.language import _, many
 from .parts import Figure, Record, Section, Table, with_minus_signs
 from .seed_statistics import AlgorithmSummary, Scoring, SeedMean, SeedRun, summarize
@@ -17,7 +18,6 @@ SIGNIFICANT_DIGITS = 4  # of the smallest mean in a table
 DASHED_INK = "d"  # its green is close to the teal of "a"
 MAX_DECIMALS = 8
 LARGE = 1e6  # larger numbers get an exponent
-BYTE_UNITS = ((1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
 
 
 def seeds_section(runs: Sequence[SeedRun], scoring: Scoring) -> Section:
@@ -151,7 +151,7 @@ def _rounds_text(summary: AlgorithmSummary) -> str:
 def _bytes_text(mean: SeedMean | None) -> str:
     if mean is None:
         return MISSING
-    unit_bytes, unit = next(((size, name) for size, name in BYTE_UNITS if mean.mean >= size), (1.0, "B"))
+    unit_bytes, unit = labels.size_unit(mean.mean)
     return f"{_mean_text(mean, 1, unit=unit_bytes)} {unit}"
 
 

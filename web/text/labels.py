@@ -6,6 +6,8 @@ import json
 import math
 from datetime import UTC, datetime
 
+from rich import filesize
+
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.views import AssignmentView, PrivacyView, RunView, SimulationView
@@ -265,16 +267,13 @@ def date(moment: datetime) -> str:
 
 
 def size(count: int) -> str:
-    """Return a number of bytes in decimal units, as file managers show them: 512 B, 14.2 kB, 3.1 MB."""
-    if count < 1000:
-        return f"{count} B"
+    """Return a number of bytes as file managers show it: 512 B, 14.2 kB, 3.1 MB."""
+    return f"{count} B" if count < 1000 else filesize.decimal(count)  # its word "bytes" is not translated
 
-    value = float(count)
-    for unit in ("kB", "MB", "GB"):
-        value /= 1000
-        if value < 999.95:  # anything larger would be rounded to 1000.0
-            return f"{value:.1f} {unit}"
-    return f"{value / 1000:.1f} TB"
+
+def size_unit(count: float) -> tuple[int, str]:
+    """Return the largest unit of which `count` bytes are at least one, such as (1000, "kB")."""
+    return filesize.pick_unit_and_suffix(int(count), ["B", "kB", "MB", "GB", "TB"], 1000)
 
 
 def number(value: float | None) -> str:

@@ -7,7 +7,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from murmur.clients.checks.site_check import SiteUnderCheck, check, check_world_size, inspect, size_text
+from rich import filesize
+
+from murmur.clients.checks.site_check import SiteUnderCheck, check, check_world_size, inspect
 from murmur.clients.offers.open_task_check import check_open_task
 from murmur.clients.settings import FILE, Settings, TaskEntry, absolute_reference, load_settings
 from murmur.clients.site.prepared_data import cache_option_for_command
@@ -206,7 +208,7 @@ def _plan_rows(plan: dict[str, Any]) -> list[tuple[str, Any]]:
     rows: list[tuple[str, Any]] = []
     for name, value in plan.items():
         if name == "memory":
-            rows += [(f"memory: {part}", size_text(part_bytes)) for part, part_bytes in value.items()]
+            rows += [(f"memory: {part}", filesize.decimal(part_bytes)) for part, part_bytes in value.items()]
         elif isinstance(value, dict):
             rows += [(f"{name}.{key}", _explain_parallel_setting(key, setting)) for key, setting in value.items()]
         else:

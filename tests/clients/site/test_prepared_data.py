@@ -62,7 +62,7 @@ def test_a_backup_has_no_prepared_data(settings, tmp_path):
 def test_clear_cache_deletes_it_and_a_running_task_continues(settings):
     task = load_task("images", settings.tasks["xray"].options | cache_option(settings, "xray"))
     example = task.site.examples[0]
-    for size in ("3 MiB", "0 B"):
+    for size in ("2.7 MB", "0 bytes"):
         result = CliRunner().invoke(app, ["client", "clear-cache", "--dir", str(settings.directory)])
         assert result.output == f"Deleted {size} of prepared data.\n"
     assert not any(settings.workdir.iterdir()) and example.arrays[0].shape == (224, 224, 3)

@@ -220,8 +220,10 @@ def test_a_body_that_is_not_the_message_is_refused(callers: list[Caller], body: 
 
 @pytest.mark.parametrize(("difference", "why"), [(-1, Why.AGENT_TOO_OLD()), (1, Why.COORDINATOR_TOO_OLD())])
 def test_another_protocol_version_is_refused_and_the_run_says_which_side_to_upgrade(
-    parts: Parts, callers: list[Caller], difference: int, why: str
+    parts: Parts, callers: list[Caller], difference: int, why: str, monkeypatch: pytest.MonkeyPatch
 ):
+    monkeypatch.setattr(agents_api, "LONG_POLL_S", 0.0)
+
     def waits() -> dict[str, str]:
         tick(parts)
         return {wait.client: wait.why for wait in parts.service.run("next").waits}

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from murmur.coordinator.blobs import FolderBlobs, digests
-from murmur.coordinator.blobs.disk import RESERVE_BYTES, Disk, format_bytes
+from murmur.coordinator.blobs.disk import RESERVE_BYTES, Disk
 from murmur.protocol.errors import BadUpdate, StorageFull
 from murmur.protocol.system.files import file_sha256
 
@@ -195,14 +195,6 @@ def test_a_reserve_is_left_for_the_database(tmp_path: Path, total: int, reserve:
     with pytest.raises(StorageFull):
         blobs.append("u", 0, b"x" * 1000, limit_bytes=1000)
     assert blobs.part_size("u") == 0
-
-
-@pytest.mark.parametrize(
-    ("size", "words"),
-    [(0, "0 bytes"), (999, "999 bytes"), (1000, "1.0 kB"), (12_345_678, "12.3 MB"), (2e15, "2000.0 TB")],
-)
-def test_sizes_are_shown_in_readable_units(size: int, words: str):
-    assert format_bytes(size) == words
 
 
 def test_an_upload_that_came_in_one_life_is_not_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

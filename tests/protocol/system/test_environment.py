@@ -61,10 +61,23 @@ def test_a_secret_file_that_is_missing_is_named():
         environment.variables({"MURMUR_TOKEN_FILE": "/none"})
 
 
-def test_variables_replace_single_keys_of_a_table():
-    given = {"MURMUR_X_T__A": "1", "MURMUR_X_T": '{"a": 0, "b": 2}', "OTHER": "3"}
-    found = environment.settings("MURMUR_X_", besides=(), environ=given)
-    assert found == {"t": {"a": "1", "b": 2}}
-    assert environment.merge_tables({"t": {"c": 3, "b": 0}, "u": 1}, found) == {"t": {"a": "1", "b": 2, "c": 3}, "u": 1}
-    with pytest.raises(OperatorError, match="MURMUR_X_T is not valid JSON"):
-        environment.settings("MURMUR_X_", besides=(), environ={"MURMUR_X_T": "{a}"})
+def test_variables_replace_single_keys_of_a_table(client: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("MURMUR_CLIENT_POLICY", '{"min_clients": 4, "share_errors": true}')
+    monkeypatch.setenv("MURMUR_CLIENT_POLICY__MIN_CLIENTS", "5")
+    monkeypatch.setenv("MURMUR_CLIENT_TASKS", '{"t": {"reference": "a:B", "options": {"id": "7"}}}')
+    for name, text in {"SEED": "0", "IS_ON": "false", "SIZES": "[1, 2]", "CODE": '"7"'}.items():
+        monkeypatch.setenv(f"MURMUR_CLIENT_TASKS__T__OPTIONS__{name}", text)
+
+    found = load_settings(client)
+    assert (found.policy.ask, found.policy.min_clients, found.policy.share_errors) == (True, 5, True)
+    assert found.tasks["t"].options == {"id": "7", "seed": 0, "is_on": False, "sizes": [1, 2], "code": "7"}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [("POLICY_MIN_CLIENTS", "5", "Two underscores"), ("POLICY__HOURS", "sat", '"policy".*as JSON')],
+)
+def test_a_wrong_variable_is_an_error(client: Path, monkeypatch: pytest.MonkeyPatch, name, text, message):
+    monkeypatch.setenv(f"MURMUR_CLIENT_{name}", text)
+    with pytest.raises(OperatorError, match=message):
+        load_settings(client)

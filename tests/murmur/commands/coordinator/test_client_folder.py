@@ -1,15 +1,17 @@
 """`murmur coordinator invite --compose`: the folder that an organization gets."""
 
+import os
 import shlex
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import yaml
 
+from murmur.clients.settings import variables
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.system import environment
 from murmur.protocol.system.client_folder import ClientFolder
 from murmur.protocol.views import InvitationView
 
@@ -22,7 +24,12 @@ def written(folder: ClientFolder) -> dict[str, Any]:
     folder.check()
     folder.write(INVITATION)
     lines = shlex.split((folder.path / ".env").read_text(), comments=True)
-    return environment.settings("MURMUR_CLIENT_", besides=[], environ=dict(line.split("=", 1) for line in lines))
+    with patch.dict(os.environ, dict(line.split("=", 1) for line in lines)):
+        return variables() | {
+            name: os.environ[key]
+            for name in ("join", "study", "table")
+            if (key := f"MURMUR_CLIENT_{name.upper()}") in os.environ
+        }
 
 
 def test_the_folder_has_the_invitation_the_task_with_its_imports_and_a_confined_agent(tmp_path: Path):
