@@ -51,7 +51,8 @@ def require_flwr() -> None:
     if find_spec("flwr") is None:
         raise OperatorError(
             "strategy.flower needs the package flwr, which is not installed at the coordinator. Use strategy.server "
-            "or strategy.combine instead, or ask the admin to install Murmur again with flwr",
+            "or strategy.combine instead, or ask the admin to install Murmur again with flwr, or to build its image "
+            "with --build-arg FLWR=yes",
             key="strategy.flower",
         )
 

@@ -18,7 +18,7 @@ from murmur.web.request_limits import LimitedBodies, LimitedConnection
 
 from ..waiting import wait_until
 
-GET = b"GET / HTTP/1.1\r\n"
+GET = b"GET / HTTP/1.1\r\nhost: murmur\r\n"
 
 
 class Server:
@@ -65,7 +65,7 @@ def until_closed(connection: socket.socket) -> bytes:
 
 
 def post(stated: int, sent: int) -> bytes:
-    return b"POST / HTTP/1.1\r\ncontent-length: %d\r\n\r\n" % stated + b"x" * sent
+    return b"POST / HTTP/1.1\r\nhost: murmur\r\ncontent-length: %d\r\n\r\n" % stated + b"x" * sent
 
 
 @pytest.mark.parametrize("data", [b"", GET])
@@ -82,7 +82,8 @@ def test_the_start_of_a_second_request_does_not_keep_a_connection(server: Server
 
 
 @pytest.mark.parametrize(
-    "start", [b"GET /", GET + b"name: ", b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n0\r\nname: "]
+    "start",
+    [b"GET /", GET + b"name: ", b"POST / HTTP/1.1\r\nhost: murmur\r\ntransfer-encoding: chunked\r\n\r\n0\r\nname: "],
 )
 def test_endless_headers_end_the_connection(server: Server, start: bytes):
     assert b" 200 " not in until_closed(server.send(start + b"x" * 2_000_000 + b"\r\n\r\n"))

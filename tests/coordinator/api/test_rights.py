@@ -27,6 +27,7 @@ OPEN = {
     "POST /logout",
     "POST /language",
     "GET /live",
+    "GET /openapi.json",
     "GET /healthz",
     "GET /healthz/ready",
 }
