@@ -1,7 +1,5 @@
 """The server's step of `auto` and a script's SCAFFOLD: FedAvg, with the sites' mean gradient as the server's state."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -5,8 +5,6 @@ c, initially zero. They are buffers of its layout, so the server's step adds the
 manifests and checkpoints treat them like any other tensor. Only numpy is needed here.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from pathlib import Path

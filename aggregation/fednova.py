@@ -4,8 +4,6 @@ Source: Wang et al. 2020, "Tackling the Objective Inconsistency Problem in Heter
 section 4, arXiv:2007.07481.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

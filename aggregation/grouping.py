@@ -3,8 +3,6 @@
 A client's group is drawn once and never changes: otherwise, differences between sums could reveal individual updates.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Optimizers of torch.optim by name, with options that a recipe can contain: numbers and booleans."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 

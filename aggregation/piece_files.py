@@ -1,7 +1,5 @@
 """Files of tensors that are read and written in pieces."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any

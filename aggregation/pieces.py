@@ -4,8 +4,6 @@ A *vector* is all elements of an update in the order of its layout, as flat arra
 of it that belongs to one tensor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import groupby

@@ -6,8 +6,6 @@ of each update, and all files are open at once. The result does not depend on th
 and updates are in the order of client ids.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -7,8 +7,6 @@ Source: Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for 
 arXiv:1910.06378.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Selection of a round's clients."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """The server's optimizer from torch.optim, with its state in a file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path

@@ -6,8 +6,6 @@ with masks. Of the robust ones, the median and the trimmed mean work with masks 
 torch.optim has no Yogi; use Flower's for FedYogi (Reddi et al. 2021): `flower("fedyogi")`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 

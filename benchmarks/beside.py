@@ -4,8 +4,6 @@ FOLDER has the other's files, for example from `git archive`. Both use this envi
 benchmarks, because they import internal modules, which move between releases.
 """
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import json

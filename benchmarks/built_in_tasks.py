@@ -5,8 +5,6 @@ python -m benchmarks.built_in_tasks recipe.toml sites/north --cost
 python -m benchmarks.built_in_tasks recipe.toml sites/* --script-rates 0.001 0.01
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from dataclasses import replace

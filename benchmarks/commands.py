@@ -1,7 +1,5 @@
 """The duration of `murmur demo`, and the CPU time of two commands with its coordinator."""
 
-from __future__ import annotations
-
 import resource
 import signal
 import subprocess

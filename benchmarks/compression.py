@@ -4,8 +4,6 @@ Compares rounding after training (PTQ) with training for it (QAT), by Murmur and
 steps, and a student with an eighth of the channels. See docs/contributing/design.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import sys

@@ -7,8 +7,6 @@ A series is the statistics, a regression on each column, and 20 on two to five c
 differences = "pad". Formulas that have no estimate for other reasons, such as too few sites, don't count.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import random

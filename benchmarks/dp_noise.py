@@ -1,7 +1,5 @@
 """DP-SGD's noise for one step of ResNet-50, compared in the same run with drawing it by NumPy and torch on the host."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -4,8 +4,6 @@ The time of a step is computed from the difference between a long and a short jo
 the model and writing the update.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Memory of a process with a model sharded over two: additional anonymous memory, relative to the model's size."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

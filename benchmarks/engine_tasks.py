@@ -1,7 +1,5 @@
 """Tasks for the engine's benchmarks: a small CNN, GPT-2-small and ResNet-50, with random data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@
 weight. Everything else is real: policy, record, journal, masks and uploads.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

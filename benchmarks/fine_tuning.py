@@ -5,8 +5,6 @@ python -m benchmarks.fine_tuning --layers 4 8
 The base is a Llama with random weights, of 16.8 million values in each layer. It has three real agents.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

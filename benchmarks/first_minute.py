@@ -3,8 +3,6 @@
 Each is also compared with the reference `python -c "import torch"`, which runs before and after it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import resource

@@ -4,8 +4,6 @@ Measures the stage in which clients mask, and the two stages in which the server
 messages between them, the strategy's averaging, and training.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import os

@@ -4,8 +4,6 @@ The database has copies of one ended run with five rounds and four clients; ever
 The app runs in this process. A figure is the median of three requests, without cached statistics of clients.
 """
 
-from __future__ import annotations
-
 import hashlib
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Cost of waiting agents: memory and CPU of one process with many open long polls."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Memory of the aggregation worker and disk per round: three real agents, masks, FedAdam, and a large model."""
 
-from __future__ import annotations
-
 import resource
 import sqlite3
 import tempfile

@@ -1,7 +1,5 @@
 """A round with 10,000 agents over real HTTP; each update is on disk before it is acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import tempfile

@@ -4,8 +4,6 @@ The sites have Fashion-MNIST with skewed classes, and train a dense network for 
 which stands for hardware of that speed. All rules get the same seed and the same wall time.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """A site's line to a server on loopback: a relay that limits the speed of each direction."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """What reading a run costs while it grows: memory of the coordinator, and CPU time of a read."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """One masked round without HTTP: CPU seconds of each stage, of the clients and of the server."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field

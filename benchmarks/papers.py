@@ -7,8 +7,6 @@ Every number of a reference is compared, except the intercepts and estimates of 
 Masks for 36 sites are slow, so the references in MERGED, which ignore sites, use four groups of countries.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

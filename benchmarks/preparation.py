@@ -7,8 +7,6 @@ python -m benchmarks.preparation ct
 Times are CPU seconds of all threads, without imports. Each start has a new process, whose peak memory is shown.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

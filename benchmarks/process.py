@@ -1,7 +1,5 @@
 """Runs a coordinator in a separate process, like a user, and measures it with /proc."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -6,8 +6,6 @@ python -m benchmarks.public_sites chat MedQuAD sites
 python -m benchmarks.public_sites texts MedQuAD sites
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

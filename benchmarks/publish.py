@@ -5,8 +5,6 @@ the first block of commands in its section. Sections without such cells stay as 
 other products that the text names.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -7,8 +7,6 @@ FOLDER has sales.npz, 10_cover.npz and 23_mammography.npz, each with the inputs 
 benchmarks/README.md says where they come from. The trees have their default options, and the sums are masked.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Mapping

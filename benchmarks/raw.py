@@ -4,8 +4,6 @@ Runs in a separate process, like the coordinator. Each connection sends one line
 PATH`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Rounds of ten real agents whose trainers answer at once, and the cost of a site's journal."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

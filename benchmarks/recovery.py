@@ -1,7 +1,5 @@
 """Time from starting a new process after SIGKILL to the first answered poll, with 100 clients and a 100 MB model."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import tempfile

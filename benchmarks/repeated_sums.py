@@ -6,8 +6,6 @@ The four largest sites of each table start with half of their rows, and get the 
 In each month, a site also corrects a row with a chance of a half, and withdraws one with a chance of a quarter.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import random

@@ -4,8 +4,6 @@ The round is the plain one of `benchmarks.versus_flower`. Its floor is the CPU t
 hashes and stores the same bytes. The clients' steps of SGD are measured apart, in plain PyTorch.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Runs for benchmarks: a model of a given size, a simple recipe, and a matching update."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Iterator

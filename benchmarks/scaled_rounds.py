@@ -4,8 +4,6 @@ Both workloads have sites that differ much. Fashion-MNIST has five with skewed c
 Omniglot has its 20 writers, a dense network that names the alphabet, and AdamW with a warm-up and a cosine schedule.
 """
 
-from __future__ import annotations
-
 import logging
 import statistics
 from collections.abc import Callable

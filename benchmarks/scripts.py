@@ -5,8 +5,6 @@ Two processes differ by more than that. So one script takes turns: an epoch with
 python -m benchmarks.scripts
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -3,8 +3,6 @@
 Needs only torch, so that other simulators' environments can import it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -4,8 +4,6 @@
 and the mean of the clients' weights. K = clients of a round
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

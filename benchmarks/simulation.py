@@ -5,8 +5,6 @@ See benchmarks/README.md.
 The parts W1 to W3 run each backend in a separate process, so that threads and peak memory do not affect each other.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

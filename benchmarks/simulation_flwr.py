@@ -6,8 +6,6 @@ The client follows flwr's tutorials: nn.Module, torch.optim.SGD, and data that s
 # Runs in a separate environment, from the folder of the modules it imports.
 # pyright: reportMissingImports=false, reportUntypedBaseClass=false
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any, cast

@@ -5,8 +5,6 @@ Murmur's rounds, the plain loop trains the same clients, so both meet the same l
 thread.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Common code for other simulators. Imports only simulated_models, torch and safetensors."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import os

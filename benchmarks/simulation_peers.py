@@ -5,8 +5,6 @@
 Without the variable, the current Python is used. Simulators that are not installed are skipped with a message.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 # Runs in a separate environment, from the folder of the modules it imports.
 # pyright: reportMissingImports=false, reportUntypedBaseClass=false
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Overhead of a round without training: ten agents deliver a tiny update at the same time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

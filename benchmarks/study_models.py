@@ -7,8 +7,6 @@ python -m benchmarks.study_models --crashes nassCDS.rda   car crashes: data/nass
 All models learn from the same three quarters of the rows. It also opens the exported files with xgboost and shap.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

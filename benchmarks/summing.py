@@ -1,7 +1,5 @@
 """Summing 100 updates of 100 MB, compared with copying the same bytes in memory in the same run."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ the product's library takes 0.2 ms per signature, seconds in a round with 10,000
 coordinator accepts these signatures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -4,8 +4,6 @@ Four sites have skewed classes of Fashion-MNIST. FedAvg gets as many local steps
 The time begins when the system's first process starts. FLARE needs MURMUR_PEER_NVFLARE, as in `versus_flower`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Upload and download of a 1 GiB blob, compared with a bare socket, and their memory usage."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import http.client

@@ -6,8 +6,6 @@ MURMUR_PEER_NVFLARE names a Python that has nvflare and torch; it has no masks. 
 processes. With `--mbit`, each site has a line of that speed. `murmur32` is Murmur with `secure.auto_bits = false`.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

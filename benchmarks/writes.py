@@ -1,7 +1,5 @@
 """Acknowledged database writes per second: heartbeats from 64 connections, each answered after its commit."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 The agent imports neither flwr nor torch, so it runs this file as a process.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

@@ -1,7 +1,5 @@
 """A site's weekly schedule: when it trains, by its own wall clock."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

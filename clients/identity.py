@@ -1,7 +1,5 @@
 """The client's identity: an Ed25519 key that is created at the site and never leaves it."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import stat

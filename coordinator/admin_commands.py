@@ -1,7 +1,5 @@
 """Commands for an admin to copy, which use the same data folder, database and model store as the current one."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Announces the coordinator's next address or CA, and notes which sites know of it."""
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A backup and a restored data folder are built under a temporary name, and are re
 checked. A failure leaves neither behind.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import tempfile

@@ -1,7 +1,5 @@
 """The certificate of a running server: renews and reloads it without a restart, and warns before it expires."""
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 import ssl

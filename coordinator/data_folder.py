@@ -1,7 +1,5 @@
 """A data folder's lock, which one coordinator or restore holds at a time, and its keys for stored secrets."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Generator

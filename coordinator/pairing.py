@@ -5,8 +5,6 @@ pair without an id its id, in three writes that can be repeated after a crash: t
 the database's note that a store has it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator
 from contextlib import closing, contextmanager

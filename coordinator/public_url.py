@@ -1,7 +1,5 @@
 """The address at which people and agents reach a coordinator behind a reverse proxy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """Runs a coordinator: TLS, the first account, the address for invitations, and a graceful shutdown."""
 
-from __future__ import annotations
-
 import datetime as dt
 import gc
 import json

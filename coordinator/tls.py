@@ -1,7 +1,5 @@
 """Automatic TLS: the coordinator's own CA, whose fingerprint is in every invitation."""
 
-from __future__ import annotations
-
 import datetime as dt
 import hashlib
 import ipaddress

@@ -1,7 +1,5 @@
 """The backup that a new release makes of an older data folder before it migrates the database."""
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 import time

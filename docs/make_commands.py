@@ -1,7 +1,5 @@
 """Print the page of all commands: python docs/make_commands.py > docs/reference/commands.md"""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ python docs/make_settings.py recipe > docs/reference/recipe.md
 python docs/make_settings.py settings > docs/reference/settings.md
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from typing import Any, Literal, get_args, get_origin

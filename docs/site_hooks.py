@@ -1,7 +1,5 @@
 """MkDocs hooks: the site has the repository's layout, so that the same relative links work in both."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

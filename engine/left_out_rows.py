@@ -1,7 +1,5 @@
 """Takes a few rows out of a task's training data, for a site whose data has changed too little."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A task with its data sets and its objective, loaded once."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """A rank's state between jobs: the task with its data, and the model on its device."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections.abc import Iterator

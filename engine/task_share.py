@@ -1,7 +1,5 @@
 """Gives one site a share of a task's data, so that a single data set can be tried with several sites."""
 
-from __future__ import annotations
-
 import logging
 import operator
 import re

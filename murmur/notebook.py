@@ -1,7 +1,5 @@
 """Display of a coordinator and its runs in notebooks, and metrics as a data frame."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from murmur.protocol.joining import without_credentials

@@ -1,7 +1,5 @@
 """Makes an offer from the files of a task on this machine."""
 
-from __future__ import annotations
-
 import ast
 import sys
 import tokenize

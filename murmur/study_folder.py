@@ -1,7 +1,5 @@
 """A study's dictionary, maps and questions in one folder, to go from tables on this machine to a report."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A study's results with their models: save them, export them, and predict for new rows."""
 
-from __future__ import annotations
-
 import io
 import tempfile
 import warnings

@@ -11,8 +11,6 @@ Source: Steinke, Nasr and Jagielski 2023, "Privacy Auditing with One (1) Trainin
 Scalars have the paper's names: m canaries, r guesses, v correct guesses, and the error probability beta.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

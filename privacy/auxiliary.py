@@ -21,8 +21,6 @@ The parts of a block, in order, with their numbers of words:
     A = elements of the block, I = elements of all integer tensors, T = floating-point tensors, S = statistics
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -17,8 +17,6 @@ A *body* is the text of a message. In a round, the kinds of bodies follow each o
     U1, U2, U3 = clients that sent keys, that distributed shares, whose updates are summed; u = a client's id
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass

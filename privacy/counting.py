@@ -4,8 +4,6 @@ Each pair of sites derives a mask from their identity keys. One of the two adds 
 2^64. Nobody can remove a mask, so the total needs every site's share: if one is missing, the others say nothing.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Iterable, Mapping
 

@@ -11,8 +11,6 @@ the coordinator needs the judge's HMAC with each site that has another value, an
 judge, it can test guesses at a value that all other sites have in common.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Iterable, Mapping, Sequence
 from functools import reduce

@@ -8,8 +8,6 @@ the scale.
     K = clients in the cohort, D = elements of the update, R = bits of the ring, B = bits of one value with its sign
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NotRequired, Protocol, TypedDict, Unpack
 

@@ -7,8 +7,6 @@ known. Source: Bell et al. 2020, doi:10.1145/3372297.3417885; `protocol.threshol
     U1, U2, U3 = clients that sent keys, that distributed shares, whose updates are summed
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache

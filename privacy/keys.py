@@ -5,8 +5,6 @@ key is used for two purposes, two rounds or two directions.
 Sources: RFC 7748 (X25519), RFC 5869 (HKDF), RFC 8439 (AEAD).
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ that the round started from. So once the next round is known, no round can be ch
     D = elements of the ring vector, A = elements of the auxiliary block
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

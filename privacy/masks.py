@@ -5,8 +5,6 @@ number at byte i * itemsize of the keystream. So masking can start at any elemen
 Source of the mode: NIST SP 800-38A.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A site's own part in its earlier sums: how it was weighted, and which rows it had. `sum_history` has the rule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 

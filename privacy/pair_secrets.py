@@ -4,8 +4,6 @@ The Ed25519 keys serve for X25519 too, as in Thormarker 2021, "On using the same
 based KEM".
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

@@ -1,7 +1,5 @@
 """A client's own requirements for masked rounds, independent of the coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ If one patient is added between two trainings, the difference between their sums
 any model. So new rows wait until there are five. A withdrawn row goes at once, and takes four others with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

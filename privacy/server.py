@@ -11,8 +11,6 @@ vectors, and after the reveal only the keys of those masks that remain in the su
 Source: Bonawitz et al. 2017, "Practical Secure Aggregation", doi:10.1145/3133956.3133982.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

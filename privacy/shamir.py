@@ -5,8 +5,6 @@ is acceptable, because the secrets exist for only one round and an attacker has 
 Source: Shamir 1979, "How to share a secret", doi:10.1145/359168.359176.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 

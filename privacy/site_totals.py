@@ -12,8 +12,6 @@ these rules when it stores a result, so that they cover all results before it.
     the metrics of too few people, for the same model            the evaluation fails
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

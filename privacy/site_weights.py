@@ -6,8 +6,6 @@ and 300 rows, a cap of 250 changes only the third site's weight, so the differen
 Settings that scale all sites alike, such as the learning rate and the number of epochs, are not among these.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from murmur.protocol.messages import Assignment

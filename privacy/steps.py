@@ -1,7 +1,5 @@
 """The state table of a client in a masked round, used by `client`."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -6,8 +6,6 @@ rule, each to the sums that it knows. `sum_history` says which earlier sums coun
     S = sums, G = groups of sites that are in the same sums
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache

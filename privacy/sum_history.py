@@ -26,8 +26,6 @@ Evaluations and analyses have fixed weights, and compare their rows in their own
 about its totals makes an exception for evaluations and shared values, whose sums contain no update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, assert_never
 

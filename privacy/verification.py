@@ -6,8 +6,6 @@ hash (the sum itself is not stored), that the coordinator's record of a plain ro
 named clients, unless they are compared with a list.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath

@@ -3,8 +3,6 @@
 A site *opens* some of them. A run may set these, and learns their values. All others are *closed*, such as paths.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence

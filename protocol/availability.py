@@ -3,8 +3,6 @@
 An agent sends its `Availability` when it starts and whenever it changes, and repeats it while it is not empty.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

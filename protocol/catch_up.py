@@ -11,8 +11,6 @@ A restore loses the newest entries. So both lists come in pages, newest first, a
 that ends with an entry that both sides have.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from pydantic import Field

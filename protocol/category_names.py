@@ -3,8 +3,6 @@
 Formulas, filters and options all refuse such a value by the rule in this file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import product
 from typing import Any, NamedTuple

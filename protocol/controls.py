@@ -4,8 +4,6 @@ A task's SCAFFOLD keeps them in the version's file. `auto` and a script's SCAFFO
 versions are ordinary models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path

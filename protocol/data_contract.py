@@ -1,7 +1,5 @@
 """How a site refuses data that isn't what a task or a study declares: the coordinator learns the rule, no value."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from .errors import ContractViolated

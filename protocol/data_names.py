@@ -1,7 +1,5 @@
 """How sites compare the names of their columns and classes. Names can be data, so only short hashes leave a site."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Literal

@@ -1,7 +1,5 @@
 """Canonical encodings: JSON, digests, fingerprints, base64."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

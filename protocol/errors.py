@@ -28,8 +28,6 @@ MurmurError
     └── IllegalTransition       a state machine got an event that its state does not allow
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, ClassVar, Self

@@ -1,7 +1,5 @@
 """CSV that spreadsheets open: text stays text, whatever it begins with."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The families of regression, as commands, pages, reports and sites name them. `studies.families` adds the math."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 SANDWICHES = ("robust", "clustered", "sites")  # the kinds of standard errors that don't rely on the likelihood

@@ -1,7 +1,5 @@
 """What a regression reports besides its estimates: tests, differences between sites, and how well it predicts."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict

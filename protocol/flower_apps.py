@@ -1,7 +1,5 @@
 """The run that a Flower app's ServerApp would start, as plain data. `recipes.flower` turns it into settings."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """What a Flower app's ServerApp sends with the model in each round: the value of a recipe's `train.flower`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any
 

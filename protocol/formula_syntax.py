@@ -4,8 +4,6 @@ Sites, coordinator and pages must agree on what a formula says, so this is its o
 `studies.formulas` gives the tree its meaning.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

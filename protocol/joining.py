@@ -9,8 +9,6 @@ The CA's fingerprint lets the agent verify the coordinator at the first connecti
 organization unchanged. The token is valid once, for one client.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import shlex

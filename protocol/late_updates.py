@@ -7,8 +7,6 @@ the next round, and sends the update that it has instead of training.
     on time = trained for the round that it counts in
 """
 
-from __future__ import annotations
-
 from statistics import fmean
 
 from .messages import Assignment

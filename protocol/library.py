@@ -3,8 +3,6 @@
 A script's first model keeps this in its header, and so does each later version.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Turns a version into the folder that its library loads. It needs neither that library nor torch."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path

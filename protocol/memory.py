@@ -1,7 +1,5 @@
 """The memory that a recipe needs in the coordinator's aggregation worker, and the memory and disk at a site."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from .methods import Method

@@ -17,8 +17,6 @@ SCAFFOLD and `auto` also have *variants*, of which `recipes/variants.py` chooses
     correction_one_sum   the same, if the script has only SGD
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Literal

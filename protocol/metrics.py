@@ -1,7 +1,5 @@
 """What a metric is: a sum and a count, so that adding clients is exact, and the direction in which it improves."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

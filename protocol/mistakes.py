@@ -1,7 +1,5 @@
 """Readable messages for pydantic's validation errors, with dotted names and suggestions for misspelled keys."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A proxy that inspects TLS can change any response. The signature keeps it from s
 the site's nonce keeps it from repeating an announcement that has been withdrawn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Self

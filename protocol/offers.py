@@ -4,8 +4,6 @@ A run offers code by naming an offer's hash as its recipe's `task_sha256`. An ag
 downloads new ones, and answers whenever the coordinator's copy of its answer is out of date.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import re

@@ -1,7 +1,5 @@
 """The examples that a site's task has left out or cut, and how a site rounds their numbers before it sends them."""
 
-from __future__ import annotations
-
 import math
 
 from .messages import Count, Message

@@ -8,8 +8,6 @@ random unless all sites have the same names. Modulo a prime, and with a new rand
     for each digit d of its values    (d + r * h, r)    if all have the same hash h of their names, the r cancel
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The optimizers of torch.optim that a recipe can name, with their options, for programs that don't load torch."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable, Mapping
 

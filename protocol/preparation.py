@@ -9,8 +9,6 @@
 A run of values is named after the run that it prepares: heart-1a2b3c4d.1 is the first of heart-1a2b3c4d.
 """
 
-from __future__ import annotations
-
 import re
 
 from pydantic import Field

@@ -4,8 +4,6 @@
 never by the text. You may reword a template. Never rename a code or a value, because databases store them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from enum import Enum, unique

@@ -3,8 +3,6 @@
 Pages put "refused:" in front of them; "it" is the client that refused, or whose message was refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from .errors import PrivacyRefusal

@@ -9,8 +9,6 @@ the round gets another attempt, in which the sites send all tensors of the same 
 An assignment names resting tensors by a *mask*: a number in hex whose bit n stands for tensor n of the sent layout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Which analysis a name refers to. All regressions of a study share its name, unless their runs were given another."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A site's rows as one keyed hash for each, by which it recognizes them later. These never leave the site."""
 
-from __future__ import annotations
-
 import time
 from array import array
 from collections.abc import Iterable, Sequence

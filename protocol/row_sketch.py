@@ -4,8 +4,6 @@ Each row is hashed into one of 256 buckets. A bucket has the number of its rows 
 order of rows doesn't matter. A sketch never leaves its site.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Annotated, NamedTuple

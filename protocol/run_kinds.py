@@ -1,7 +1,5 @@
 """The kinds of run, and what follows from each. The kind is derived from the algorithm's name, and is not stored."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 

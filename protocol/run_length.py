@@ -1,7 +1,5 @@
 """How many rounds a run is expected to take, and how much time it has left."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from .families import LINEAR

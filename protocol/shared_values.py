@@ -1,7 +1,5 @@
 """The values of `murmur.shared`, as the header of a model's file has them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -5,8 +5,6 @@ path of the public URL (`joining.route`). The signature covers its time (`create
 remember nonces for `MAX_AGE_S`, in which a request could be replayed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime

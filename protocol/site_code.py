@@ -3,8 +3,6 @@
 Code is named as "SHA256:Class". A recipe's `task_sha256` is the start of such a name.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """The text of an error that a site's staff have read and chosen to send."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """`--each`: gives every site of `murmur up` or `murmur simulate` its own file or folder."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

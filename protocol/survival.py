@@ -1,7 +1,5 @@
 """The parts of a result with Kaplan-Meier curves."""
 
-from __future__ import annotations
-
 import math
 
 from pydantic import BaseModel

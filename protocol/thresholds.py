@@ -10,8 +10,6 @@ doi:10.1145/3372297.3417885; docs/reference/secure-aggregation.md explains the b
     k neighbours of each, h = k/2 on either side; t shares that unmask
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from functools import lru_cache

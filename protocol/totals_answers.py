@@ -10,8 +10,6 @@ protection of a person or of a site's update.
 An agent sends its answer when it starts and when the answer changes. It fetches the others' before an evaluation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Literal, Self
 

@@ -4,8 +4,6 @@ bfloat16 has the exponent of float32 and 8 of its 24 bits of significance, round
 of a training, the relative error is 0.2 %, without bias.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 All inputs and outputs are files, so a call can be repeated after a crash, in another process.
 """
 
-from __future__ import annotations
-
 import inspect
 import random
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Early stopping: the same rule for runs and simulations."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from murmur.protocol.metrics import Direction, is_guessed, lower_is_better, parse_metric

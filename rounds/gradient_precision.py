@@ -5,8 +5,6 @@ each site's correction. Adam gives every parameter steps of the same size, so it
 an embedding in which a padding token has a gradient a thousand times as large as the words'.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Chooses the number format of a masked round, for the coordinator and for simulations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Completes a mean update that lacks resting tensors, and finds those of the next round. See `protocol.resting`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Schedules over rounds are applied here and nowhere else. Clients only see anothe
 of a simulation follow them. The result is a `Train`, so it can't be stored as a run's `Recipe`.
 """
 
-from __future__ import annotations
-
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.training import Train, changed_train

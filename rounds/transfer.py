@@ -1,7 +1,5 @@
 """The sizes of the files that the clients of a round download and upload."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from murmur.privacy.terms import context_of

@@ -4,8 +4,6 @@ The hash covers the syntax trees of the class's functions, of functions and clas
 constants of that module, closures, and the options. Comments don't count.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import textwrap

@@ -1,7 +1,5 @@
 """The algorithm of a simulation: an object from the caller, or an installed file that the recipe names."""
 
-from __future__ import annotations
-
 import sys
 
 from murmur.aggregation.algorithm.base import Algorithm, has_site_code

@@ -1,7 +1,5 @@
 """Trains the models that a federated one is compared with. Each is a simulation with a single client."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Notes on errors that say where in a simulation they happened."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager
 

@@ -7,8 +7,6 @@ direction, as in Andrew et al. 2023, "One-shot Empirical Privacy Estimation for 
     M = canaries, D = trained parameters
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path

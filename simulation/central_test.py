@@ -1,7 +1,5 @@
 """Tests versions on data that no client of a round has, and ends a run that no longer improves or reaches a target."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass

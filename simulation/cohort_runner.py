@@ -1,7 +1,5 @@
 """Runs the job of a simulated cohort, and turns its clients' results into a mean, with or without masks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import groupby

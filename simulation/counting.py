@@ -1,7 +1,5 @@
 """Counts the examples of simulated clients for `auto`, as real sites do before round 1."""
 
-from __future__ import annotations
-
 from murmur.engine.task.kind import is_script
 from murmur.protocol.preparation import ExampleCount
 from murmur.protocol.recipe import Recipe

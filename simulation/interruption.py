@@ -1,7 +1,5 @@
 """What is left of a simulation that was interrupted: its finished rounds and their last model."""
 
-from __future__ import annotations
-
 import shutil
 import weakref
 from pathlib import Path

@@ -3,8 +3,6 @@
 N = examples, K = clients, C = classes, F = features
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -1,7 +1,5 @@
 """What a simulation trains: its clients, its recipe and its algorithm, from the arguments of `simulate`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

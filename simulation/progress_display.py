@@ -1,7 +1,5 @@
 """Shows a simulation's progress in notebooks and terminals; other outputs, such as pipes, get nothing."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence

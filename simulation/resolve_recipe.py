@@ -1,7 +1,5 @@
 """Collects the choices for a simulation, and fits its cohort to the federation. `resolve` decides the rest."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterable, Iterator, Mapping

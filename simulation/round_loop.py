@@ -1,7 +1,5 @@
 """Runs a simulation's rounds until it ends, and turns them into its history."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Carries out a simulation's plan: sets it up, runs its rounds, and compares it with its baselines."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

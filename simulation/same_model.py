@@ -1,7 +1,5 @@
 """Checks that all clients have the same architecture, like real agents do."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from fnmatch import fnmatchcase

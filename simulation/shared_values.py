@@ -1,7 +1,5 @@
 """Computes the values of `murmur.shared` for simulated clients, with the sums and the rules of real sites."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Handles SIGTERM during a simulation."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Generator

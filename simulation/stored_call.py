@@ -1,7 +1,5 @@
 """The call of `murmur simulate` that a run stores, to continue with its arguments and to recognize its command."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The folder of a simulation without a store."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

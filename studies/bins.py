@@ -7,8 +7,6 @@ A model has B *slots* for each column: its bins, any unused ones, and last the b
 the shape of the model's `edges`, so each stored model has its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

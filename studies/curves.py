@@ -3,8 +3,6 @@
 Each sum gives every curve a damped Newton step on the logistic loss, with a penalty on differences between its bins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any

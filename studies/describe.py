@@ -1,7 +1,5 @@
 """The statistics of a study in the dictionary's own units and codes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import count
 from typing import Any

@@ -4,8 +4,6 @@ Only the study's dictionary is used, never a site's values: numbers are scaled b
 the reference.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Which terms of a regression can be estimated, judged from the first sum, in which all coefficients are 0."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

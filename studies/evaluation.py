@@ -12,8 +12,6 @@ A site is *pooled* if its test data is part of the pooled figures, and *named* i
 pooled site that is not named is *silent*: its results must not follow from the others.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The mathematics of each family of regression. `protocol.families` has everything else about them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 

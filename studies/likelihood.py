@@ -5,8 +5,6 @@ the site first fits its own intercept for these coefficients, and the result is 
 The site's intercept never leaves the function. As in the literature, `eta` is the linear predictor.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -1,7 +1,5 @@
 """A small neural network for a study: each site trains it with Murmur's engine, and the changes are averaged."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

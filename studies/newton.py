@@ -1,7 +1,5 @@
 """Newton's method at the server: the next coefficients from the summed likelihood of the current ones."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 import torch

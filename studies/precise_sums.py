@@ -3,8 +3,6 @@
 One masked number has 51 bits. That is too few for a column whose values fill a small part of its range.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Predictions of a study's model for new rows. A version has everything that they need, including its dictionary."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -31,8 +31,6 @@ under the fit's name. Between rounds, the server's state has:
     (each fit)    Newton's state, the terms' `spread`, the dispersion as `scale`, and after convergence `information`
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Mapping
 from enum import StrEnum, auto
 from functools import lru_cache

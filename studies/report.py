@@ -1,7 +1,5 @@
 """A fitted regression in the study's own units: coefficients, standard errors, intervals, p-values, ratios, tests."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

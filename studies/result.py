@@ -1,7 +1,5 @@
 """What a study's run stores in its last version: the result and the dictionary, as JSON in tensors of bytes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from functools import lru_cache

@@ -14,8 +14,6 @@ Besides a subclass's own tensors, the model has:
     edges    (K, B - 2) where each bin after the first starts
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, replace

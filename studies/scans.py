@@ -3,8 +3,6 @@
 Sites have the task `volumes` with `describe`. Each person counts once, and no version has the histograms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -9,8 +9,6 @@ Each sum takes two rounds: in the first, the sites agree on what they will add. 
     values   the result, which only the last version has
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

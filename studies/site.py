@@ -1,7 +1,5 @@
 """A site's table as the data of a run: the task `study:map.toml`, without a line of Python at the site."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Sequence

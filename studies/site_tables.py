@@ -5,8 +5,6 @@ until the total minus the published sites shows no small group. A column's *line
 number has only that of its missing values.
 """
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

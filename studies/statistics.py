@@ -12,8 +12,6 @@ disclosure control. From these counts, `begin` writes into the model what sites 
     window    (K, 2) the part of the range, from 0 to 1, whose bars contain the quartiles; zeros if there are none
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from enum import StrEnum, auto
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 After disclosure control, the analysis takes a single sum.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Hashable, Iterator

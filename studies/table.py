@@ -4,8 +4,6 @@ A *part* is all these rows, or one group. `Statistics` runs once for each part, 
 sets, sums, tensors and state have the part's prefix in their names: "all/", or "0/", "1/" and so on for the groups.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Hashable, Iterator, Mapping, Sequence

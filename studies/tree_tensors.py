@@ -10,8 +10,6 @@ children of node i are 2i + 1 and 2i + 2.
     cover    the rounded number of people in the node
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Several trees grow at a time, each on some of the columns and rows, and are aver
 Source: Chen and Guestrin 2016, "XGBoost: A Scalable Tree Boosting System", arXiv:1603.02754.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Mapping

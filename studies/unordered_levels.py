@@ -4,8 +4,6 @@ The levels stay merged in the model, which protects the rare one and still adjus
 level's estimate means nothing, and neither does a comparison with it if it is the reference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from murmur.protocol.errors import OperatorError

@@ -4,8 +4,6 @@ Inputs are numbers in the study's units, categories by their position from 0, an
 no gains, and rounded row counts instead of summed Hessians: exact statistics of splits help to reconstruct data.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 What the first part cannot tell is refused where it turns up, with its row.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Generator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The range of a REDCap calculated field, from the ranges of the fields in its formula."""
 
-from __future__ import annotations
-
 import ast
 import math
 import operator

@@ -1,7 +1,5 @@
 """Whether a site's table fits a study: green, yellow or red for each column, with what to do about it."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A study's table as a CSV file for task code. A site's real rows and invented rows are written alike."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Mapping, Sequence

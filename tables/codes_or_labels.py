@@ -3,8 +3,6 @@
 If the codes 1 to 7 have the labels 0 to 6, only a 0 or a 7 shows which of the two a table has.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from murmur.protocol.category_names import two_readings

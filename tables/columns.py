@@ -1,7 +1,5 @@
 """What a column means: its type, unit and codes, and where a site's own table has it."""
 
-from __future__ import annotations
-
 import re
 from datetime import date
 from typing import Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """Dates as people and programs write them, as ISO text; an order of day and month is never guessed."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Dictionaries of other programs as a study's columns: REDCap's CSV, Table Schema, or a proposal from a table."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

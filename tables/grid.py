@@ -1,7 +1,5 @@
 """Rows of text before the row with the column names is known."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter

@@ -1,7 +1,5 @@
 """A proposal for a study's column from one table's values and labels."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """One proposal for a study's columns from the tables of all its sites, for someone who has them all."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

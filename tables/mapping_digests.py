@@ -1,7 +1,5 @@
 """Digests that show whether a site's mapping of a column has changed, and nothing else about it."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """How the columns, units and codes of a table match a study's, in a form that a person can confirm at a glance."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Invented rows from a study's dictionary alone, with which an author tests a task without seeing any data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ If the names are known, no options are needed: the right separator, sheet and he
 the names. Ambiguous files are refused, with the row and what to do about it.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What a REDCap export means beyond its cells: several rows per record, and checkboxes of empty forms."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """An error whose remedy depends on whether the table has a mapping."""
 
-from __future__ import annotations
-
 from murmur.protocol.errors import OperatorError
 
 

@@ -1,7 +1,5 @@
 """Finds the column that may identify people with several rows, by its values. A person has to confirm it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

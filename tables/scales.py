@@ -1,7 +1,5 @@
 """Rating scales whose ends a file labels, such as 1 = very poor and 10 = very good."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

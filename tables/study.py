@@ -1,7 +1,5 @@
 """`study.toml`, the dictionary that all sites share, and `map.toml`, where one site's table has the columns."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Generator, Sequence

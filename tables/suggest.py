@@ -1,7 +1,5 @@
 """A first `map.toml` for a table. Exact names and codes win; anything else is marked as a guess, and ties stay open."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections import Counter

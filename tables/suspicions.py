@@ -1,7 +1,5 @@
 """Signs in one table's values that something was recorded in another way than the dictionary says."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Units of measurements: the conversion from one to another, also between mass and amount of a known substance."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterator, Mapping

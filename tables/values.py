@@ -1,7 +1,5 @@
 """A column's text as numbers, categories and dates. Ambiguous values are refused, with the row and a remedy."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter

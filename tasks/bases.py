@@ -1,7 +1,5 @@
 """Bases: folders with a pretrained model, its licence, and the hashes of its files in base.json."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Instruction tuning with LoRA and the loss on answers only. A site names conversations, or questions and answers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property

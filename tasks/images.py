@@ -3,8 +3,6 @@
 P = pictures, H, W = pixels
 """
 
-from __future__ import annotations
-
 import json
 import math
 import shutil

@@ -1,7 +1,5 @@
 """The options of a built-in task: those of the site, and those of the recipe's [model] table."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import re

@@ -1,7 +1,5 @@
 """Predicts a class, findings or a number for texts, with a pretrained encoder such as BERT. See docs/language.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial

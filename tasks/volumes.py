@@ -3,8 +3,6 @@
 B = examples, C = channels, K = classes with the background, X, Y, Z = voxels, N = voxels of a mask
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from dataclasses import replace

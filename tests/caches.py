@@ -3,8 +3,6 @@
 A real process has one database and one app. A worker has a thousand, and each would derive the same again.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Hashable
 from functools import lru_cache

@@ -11,8 +11,6 @@ file's distance from it is the number of steps on the shortest way to a changed 
 The nearest tests are chosen first, until their stored durations fill the budget.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Runs commands in this process, because starting Python and importing torch takes seconds."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

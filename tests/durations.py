@@ -3,8 +3,6 @@
 A stored duration is the sum of its tests' wall times, while other workers share the two cores.
 """
 
-from __future__ import annotations
-
 import csv
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping

@@ -3,8 +3,6 @@
 The processes are forked from `warm_process.py`. Their command line in `ps` is that of the warm process.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

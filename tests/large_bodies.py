@@ -1,7 +1,5 @@
 """Sends a large body to each route of an app, and counts how much of it the app reads."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """An SMTP server and a webhook on free ports of this machine, which keep what they receive."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

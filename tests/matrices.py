@@ -1,7 +1,5 @@
 """The marker `matrix`: CI runs a fixed selection of a test's cases, and the others are in the set `release`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator, Sequence
 from itertools import combinations

@@ -5,8 +5,6 @@
 If neither is possible, the command does not run, so that GPU tests never pass without a GPU.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

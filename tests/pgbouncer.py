@@ -1,7 +1,5 @@
 """A real PgBouncer (`apt-get install pgbouncer`)."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """PostgreSQL for tests: from MURMUR_TEST_POSTGRES_URL, or a server started with the system's binaries."""
 
-from __future__ import annotations
-
 import glob
 import os
 import pwd

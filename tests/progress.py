@@ -1,7 +1,5 @@
 """A trainer's reports. Besides those of steps, it says at any moment that its ranks work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from murmur.engine.task.job import JobProgress

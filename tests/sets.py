@@ -1,7 +1,5 @@
 """Which tests run: the options `--sets`, `--gpu` and `--only`. See docs/contributing/testing.md."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A Slurm cluster of one node on this machine, with its own settings, ports and key. It needs root."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """A real file system that is easily full, for tests that run as root."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -7,8 +7,6 @@ and kills it if the test closes that socket first. `forked.py` is the other side
 Like a coordinator and an agent, this process imports no torch.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

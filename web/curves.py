@@ -1,7 +1,5 @@
 """Several line charts in one standalone SVG file, for sweeps and the examples."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from html import escape
 

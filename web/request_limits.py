@@ -4,8 +4,6 @@
 needs a larger body first authenticates the sender, and then calls `allow_body`.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from starlette.datastructures import Headers

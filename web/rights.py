@@ -1,7 +1,5 @@
 """Authorization for the pages and the JSON API."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

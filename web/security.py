@@ -1,7 +1,5 @@
 """Protection against other sites: response headers, the session cookie, and the origin of forms."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import Literal

@@ -5,8 +5,6 @@ presentation attributes that `pictures.css` overrides by class, so there are no 
 escaped with `Markup.format`, because names of clients and runs come from other organizations.
 """
 
-from __future__ import annotations
-
 import math
 import unicodedata
 from collections.abc import Iterable, Sequence

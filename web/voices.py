@@ -3,8 +3,6 @@
 They follow the rules of `svg`: no scripts or inline styles, and all text is escaped.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

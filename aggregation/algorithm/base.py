@@ -1,7 +1,5 @@
 """`Algorithm`: a federated algorithm as a class with five small functions. The base class is FedAvg."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The conversion between an algorithm's declared tensors and the values of an update."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Files of versions and server states, read and written as tensors for an algorithm's functions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ read only once, so that the code that runs is the code that was hashed. Included
 A *reference* is "path/to/file.py", or "path/to/file.py:Class" for a file with several algorithms.
 """
 
-from __future__ import annotations
-
 import sys
 from annotationlib import Format, ForwardRef
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ There is one exception, because an unfinished evaluation can't start again: a co
 unchanged sums keeps the revision. List it in the errata, and record that evaluation's results again.
 """
 
-from __future__ import annotations
-
 from murmur.protocol.encoding import sha256_hex
 
 REVISIONS = {

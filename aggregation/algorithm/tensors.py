@@ -1,7 +1,5 @@
 """Named tensors as one value, for arithmetic on a whole model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from typing import Any

@@ -1,7 +1,5 @@
 """Errors in an algorithm's own functions, with the line where they occurred."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Generator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ Only strategies installed on the coordinator's machine can be named: flwr's own 
 with telemetry turned off.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from copy import deepcopy

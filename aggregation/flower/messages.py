@@ -1,7 +1,5 @@
 """The conversion of a round to Flower's records and back. This module imports flwr."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from io import BytesIO
 from typing import Any

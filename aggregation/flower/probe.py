@@ -5,8 +5,6 @@ strategy's state can be stored between rounds. It uses random weights and update
 the run's model, because a strategy may treat layers differently or load the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial

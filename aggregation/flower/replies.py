@@ -1,7 +1,5 @@
 """Updates in the form that Flower strategies receive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path

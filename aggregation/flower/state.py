@@ -8,8 +8,6 @@ the constructor with such attributes. Functions are not stored, because a new st
 attribute, an error names it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from enum import Enum

@@ -3,8 +3,6 @@
 version, updates ── lazy arrays ── aggregate_train ── new arrays minus the version's ── server_step
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A gap is the pooled model's score minus another's, in points. Trials that the file of results has are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

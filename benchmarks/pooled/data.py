@@ -1,7 +1,5 @@
 """Reads the benchmark's public data sets, and divides their rows among sites. benchmarks/README.md has the sources."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

@@ -1,7 +1,5 @@
 """Should a late update be discounted? The same workloads as tasks, in a world where one site is four times slower."""
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from itertools import product

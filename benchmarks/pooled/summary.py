@@ -1,7 +1,5 @@
 """The benchmark's tables and its figure. Each value of a setting is the mean of its seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from statistics import fmean, median
 from typing import Any, NamedTuple

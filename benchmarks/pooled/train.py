@@ -1,7 +1,5 @@
 """The ordinary script that trains each workload: train.py WORKLOAD FILE SEED PASSES. It also runs without Murmur."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Trains one workload with one division and seed: pooled, at each site alone, and in masked simulations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory

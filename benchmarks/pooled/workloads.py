@@ -1,7 +1,5 @@
 """The benchmark's models, with settings that were chosen for the pooled data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ compared with the floor of `floor.py`. A site's memory is the sum of the peaks o
 counts shared libraries three times. Sizes are multiples of the model's file.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import statistics

@@ -1,7 +1,5 @@
 """What Linux has counted for the processes of a federation."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The least that a masked round needs: one pass of each step, with 16 bits each way, in pieces that fit the cache."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -7,8 +7,6 @@ seconds; it reports current work as failed, so that the round does not wait for 
 trainings of rounds that are still open (see `trainings`).
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -1,7 +1,5 @@
 """Shared state of an agent's conversations: its folders, its record, and which job may train."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Finds out why this site is not working, tells the coordinator, and fetches the requests that need an approval."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

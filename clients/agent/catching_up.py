@@ -5,8 +5,6 @@ policy, so it then stops until its staff resume it. If the coordinator is behind
 and returns to the local state from before those rounds.
 """
 
-from __future__ import annotations
-
 import logging
 from itertools import count
 

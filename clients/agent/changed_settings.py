@@ -1,7 +1,5 @@
 """Notices that somebody has edited client.toml while the agent runs."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from pathlib import Path

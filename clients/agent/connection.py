@@ -1,7 +1,5 @@
 """Network connections of a site: TLS with a pinned CA, detection of dead connections, and immediate shutdown."""
 
-from __future__ import annotations
-
 import logging
 import re
 import socket

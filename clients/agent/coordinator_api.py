@@ -1,7 +1,5 @@
 """The agent's requests to its coordinator."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Callable, Mapping

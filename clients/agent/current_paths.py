@@ -1,7 +1,5 @@
 """A model is evaluated with the options that have trained it, but on the files that the site names today."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

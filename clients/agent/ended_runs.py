@@ -8,8 +8,6 @@ The site's record, journal and privacy ledger stay. A run that the coordinator d
 coordinator may have started with an older database by mistake.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Collection

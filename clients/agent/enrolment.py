@@ -1,7 +1,5 @@
 """Enrollment: uses an invitation to create a client's identity and the directory for its agent."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import subprocess

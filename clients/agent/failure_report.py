@@ -1,7 +1,5 @@
 """What a coordinator learns of an error at a site: its code and little of its text, which may quote data."""
 
-from __future__ import annotations
-
 import re
 from typing import Literal
 

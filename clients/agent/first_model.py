@@ -1,7 +1,5 @@
 """A site's part of round 0, once its trainer has counted or built the model. `protocol.preparation` has the steps."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from pathlib import Path

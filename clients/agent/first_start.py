@@ -1,7 +1,5 @@
 """The first start of an agent in a container: it enrolls with an invitation from a variable, later starts only join."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The heartbeats of one assignment."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """What a site tells the coordinator about a job besides its update: code, names, omissions and lost state."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

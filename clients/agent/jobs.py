@@ -1,7 +1,5 @@
 """Turns an assignment into a trainer's job."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from murmur.aggregation.algorithm.installed import installed

@@ -1,7 +1,5 @@
 """The agent's side of `murmur client stop --after-round`: it finishes its current rounds, and then stops the site."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from ..site.stop_switch import AFTER_ROUND, Switch

@@ -1,7 +1,5 @@
 """A client's part of one masked round: binds the terms to the local model file, and answers each step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds the code and the options with which this site evaluates a model: those that have trained it."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Follows the coordinator to its next address or CA, as soon as they work. See `protocol.moves`."""
 
-from __future__ import annotations
-
 import logging
 import math
 import secrets

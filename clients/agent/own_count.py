@@ -1,7 +1,5 @@
 """A site's share of the count with which a run of `auto` begins."""
 
-from __future__ import annotations
-
 from murmur.engine.task.updates import weight_for
 from murmur.privacy.counting import share_of
 from murmur.protocol.encoding import canonical_json, sha256_hex

@@ -11,8 +11,6 @@ With the default threshold, three pinned sites admit up to three others.
 The files are read at each use, so that a command can confirm a key while the agent runs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import threading

@@ -1,7 +1,5 @@
 """Whether this site may work on an assignment, by its stop switch, its policy and its staff's decisions."""
 
-from __future__ import annotations
-
 from murmur.engine.task.task_code import code_digest
 from murmur.privacy.sum_history import SUMMED_BEFORE
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal

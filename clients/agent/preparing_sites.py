@@ -1,7 +1,5 @@
 """Checks the other sites with which a site counts, or compares its first model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from murmur.protocol.encoding import unb64

@@ -1,7 +1,5 @@
 """Find the process of a client's agent, from another process on its machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

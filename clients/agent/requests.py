@@ -4,8 +4,6 @@ They are repeated through an outage (`retries.py`). Each repetition gets a new s
 once.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

@@ -1,7 +1,5 @@
 """Reads the coordinator's responses: each becomes a message or an error."""
 
-from __future__ import annotations
-
 import email.utils
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Takes the resting tensors out of a trainer's update. See `protocol.resting`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ Repeating a request is safe, because the coordinator answers the second like the
 with full jitter, and callers do not see lost connections.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

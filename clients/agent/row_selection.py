@@ -4,8 +4,6 @@ If the trainer finds others, it returns their hashes instead. The agent then dec
 rest, and gives it the job again.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

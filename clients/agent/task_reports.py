@@ -1,7 +1,5 @@
 """What an agent's polls say about its tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from murmur.engine.task.task_code import task_code

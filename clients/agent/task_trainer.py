@@ -1,7 +1,5 @@
 """Gives each job of a task a trainer with the right code: the installed one, or that which has trained a model."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Callable, Generator

@@ -3,8 +3,6 @@
 totals.json    the newest answer of each other site that was signed with the key that this site trusts
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Runs a round's job: in its turn, within the site's hours, and charged to the site's privacy ledger."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

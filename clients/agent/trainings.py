@@ -8,8 +8,6 @@ A late update is such a training whose round has closed. One later round may tak
 the run has finished, because a restored coordinator can only repeat the round's sum with it.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

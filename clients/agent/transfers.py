@@ -1,7 +1,5 @@
 """Uploads and downloads that resume where they were interrupted."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

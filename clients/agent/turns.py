@@ -5,8 +5,6 @@ can't deadlock, in whatever order they serve masked rounds. Each study has a que
 and must not wait for a training of hours.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict

@@ -11,8 +11,6 @@ kept/<first assignment>.<fence>.d/   only the agent's user can read it; under up
     sent                             exists once the update may have left the site
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """A site's working folder, with its local states and its journal: it belongs to one site, and may go missing."""
 
-from __future__ import annotations
-
 import logging
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks a site's connection to its coordinator: availability, authentication, clock, certificate, bandwidth."""
 
-from __future__ import annotations
-
 import email.utils
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Finds out whether other programs use the GPUs. It asks nvidia-smi, because asking CUDA would take memory on them."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A short training in a real trainer on all GPUs, compared with the CPU's result and with a bare loop's speed."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Generator, Mapping, Sequence

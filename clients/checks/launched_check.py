@@ -1,7 +1,5 @@
 """The part of a site's check that runs behind its launcher, where the trainer's packages, data and GPUs are."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Whether a client takes part now, and what keeps it from doing so."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

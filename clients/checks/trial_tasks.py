@@ -3,8 +3,6 @@
 The loops use nothing of the engine. Every step takes all examples, so their order does not matter.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starts `murmur client ranks --stdio` through a site's command, and waits until it answers. Imports no torch."""
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

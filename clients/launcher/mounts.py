@@ -4,8 +4,6 @@ Each file is mounted only under its real path, and the links that lead to it are
 way into a hidden folder.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence

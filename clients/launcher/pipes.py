@@ -5,8 +5,6 @@ and the settings of its `Launcher`, and then one request: {"train": …} or {"ch
 {"hello": …}, or is {"failed": …}.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

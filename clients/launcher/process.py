@@ -1,7 +1,5 @@
 """A launcher's process, as the agent sees it. It never outlives the agent, not even while it waits in a queue."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """The ranks behind a site's launcher, as the agent's trainer sees them. Their own side is `serving`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Confines a trainer with bubblewrap: no network, and only the files, devices and variables that it needs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -4,8 +4,6 @@ A launcher that starts several processes, such as `srun --ntasks=4`, makes each 
 agent. A single process forks the ranks itself, one for each GPU that it sees, and passes their messages on.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

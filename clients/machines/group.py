@@ -1,7 +1,5 @@
 """One group of ranks on all machines of a site, as its trainer sees it."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 import time

@@ -1,7 +1,5 @@
 """The ranks of a group that run on this machine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """A further machine of a site: it stays connected to the agent, and starts and ends ranks as the agent says."""
 
-from __future__ import annotations
-
 import logging
 import os
 import queue

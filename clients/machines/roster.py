@@ -3,8 +3,6 @@
 If the agent has a secret, they must also prove that they have it.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The secret with which an agent and its further machines prove to each other that they belong to the site."""
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from pathlib import Path

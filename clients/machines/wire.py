@@ -1,7 +1,5 @@
 """The messages between an agent and a further machine of its site: one line of JSON each."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Offered files as a reviewer reads them: line by line, beside the last accepted code, with nothing invisible."""
 
-from __future__ import annotations
-
 import difflib
 import unicodedata
 from collections.abc import Iterator

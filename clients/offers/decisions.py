@@ -1,7 +1,5 @@
 """The offers that a site has received and its decisions about them, as a part of its record."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Sequence

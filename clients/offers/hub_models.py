@@ -3,8 +3,6 @@
 The site's staff have read these names. The rest of the cache may hold private models and data sets.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

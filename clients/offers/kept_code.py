@@ -4,8 +4,6 @@ Offered code is in the site's record anyway. Installed files are copied there in
 as they deny an offer.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import tokenize

@@ -1,7 +1,5 @@
 """`murmur client check` for an open task: its sandbox, and the code that was accepted last."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from murmur.engine.task.check_result import Report, green, red, yellow

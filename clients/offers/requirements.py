@@ -1,7 +1,5 @@
 """Compares an offer's requirements with the installed packages. It imports and installs none of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 

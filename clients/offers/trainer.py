@@ -1,7 +1,5 @@
 """The trainer of an open task. It runs each job with the accepted code that the job's run names."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The check of accepted code: what `murmur client check` does for an installed task, but in the sandbox."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing

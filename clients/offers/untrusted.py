@@ -3,8 +3,6 @@
 Numbers must be plausible. Texts stay at the site: the agent writes the one that the coordinator reads.
 """
 
-from __future__ import annotations
-
 import builtins
 import json
 import re

@@ -1,7 +1,5 @@
 """Keeps a site's offers and the coordinator's copy of its answers up to date, and checks accepted code."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

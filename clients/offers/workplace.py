@@ -6,8 +6,6 @@ run/    the current folder, with links into code/    untrusted
 out/    what the trainer writes                      untrusted
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

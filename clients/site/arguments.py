@@ -1,7 +1,5 @@
 """Which of a script's arguments a run may set at this site, and what the coordinator learns of their values."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Backups of a client's folder, whose agent may be running."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections.abc import Collection, Generator

@@ -1,7 +1,5 @@
 """What the site's page and `murmur client code show` say about an offer."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from murmur.protocol.offers import Offer

@@ -4,8 +4,6 @@ The process has a low priority and no GPU, so that the agent's rounds keep their
 reports in a file, because a task may print anything. Only the model's download reaches the coordinator.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """The newest result of `murmur client compare` for each task, kept for the site's page."""
 
-from __future__ import annotations
-
 from pydantic import ValidationError
 
 from murmur.protocol.errors import OperatorError

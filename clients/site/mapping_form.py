@@ -1,7 +1,5 @@
 """The form on the site's own page that edits a study's map.toml. It can't change which table is read."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The part of the site's record that it compares with the coordinator's: see `protocol.catch_up`."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ Messages with relevant content get a separate row, with their readable content. 
 counted by the hour.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -5,8 +5,6 @@ after a lost connection only increases the number of attempts. Messages that are
 not wait for the disk.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Content of the site's own page, from the client's folder."""
 
-from __future__ import annotations
-
 import math
 import threading
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The site's page on which its staff read the text of one error, edit it, and send it to the coordinator."""
 
-from __future__ import annotations
-
 from murmur.protocol.errors import BadRequest, Conflict, NotFound, Unavailable
 from murmur.protocol.site_errors import MAX_CHARACTERS, ErrorText
 from murmur.web.text.language import _

@@ -1,7 +1,5 @@
 """Signed links that open the site's own page once."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """The routes of the site's own page as an ASGI application, served by `page_server`."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

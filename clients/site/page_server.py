@@ -4,8 +4,6 @@
 web server is imported when the first browser connects.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import secrets

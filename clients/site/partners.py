@@ -1,7 +1,5 @@
 """The sites that this one masks with, in words, for its page, its status and its receipts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The site's local policy: checks an assignment before downloading anything. The coordinator can't change it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from fnmatch import fnmatchcase
 

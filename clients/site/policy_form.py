@@ -1,7 +1,5 @@
 """The site's policy as a form. Saving it changes client.toml and the running agent."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple

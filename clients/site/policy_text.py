@@ -1,7 +1,5 @@
 """Describes the site's policy in plain text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from murmur.protocol.thresholds import MAX_COMPLETE_GRAPH

@@ -1,7 +1,5 @@
 """The folder in which a site's installed tasks keep their prepared data. Offered code gets none, and can't see it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from typing import Any

@@ -10,8 +10,6 @@ The coordinator can only add to the ledger: after a restore, it names the traini
 cost depends on the task's number of examples, so they are charged as soon as a training has counted those.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import threading

@@ -5,8 +5,6 @@ client signed it and that it is unchanged. It contains what the agent recorded; 
 recorded everything.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import asdict
 from datetime import UTC, datetime

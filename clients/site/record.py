@@ -3,8 +3,6 @@
 The record has no models or data, only hashes, sizes and readable content.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Collection, Sequence

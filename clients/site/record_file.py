@@ -1,7 +1,5 @@
 """The SQLite file of the site's record: its tables, transactions and times."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Generator

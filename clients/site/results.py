@@ -1,7 +1,5 @@
 """The site's own results next to the federation's, for its page and `murmur client results`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

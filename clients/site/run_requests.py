@@ -1,7 +1,5 @@
 """Requests of runs in plain words, for the site's page, `murmur client status` and messages to its data steward."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Asks the coordinator who is behind each new run, and notifies the site's data steward of requests."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """What a site's studies disclose under its own settings, in words for a data protection impact assessment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The site's studies on its own page: where its table has each column, and whether that fits."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A site's table for a study, cleaned and without identifiers, as a file that task code can read."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from murmur.protocol.errors import OperatorError

@@ -1,7 +1,5 @@
 """The systemd unit that runs a site's agent."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Sites have these digests stored, so none may change: their runs would ask for approval again, or lose a denial.
 """
 
-from __future__ import annotations
-
 from enum import Flag, auto
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The question who may learn a site's totals and results, as enrollment, the command line and the page ask it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

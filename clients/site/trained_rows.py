@@ -1,7 +1,5 @@
 """The rows on which this site has trained, and the columns that it has summed, as a part of its record."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides from the reports of a job's ranks whether it works or hangs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from murmur.engine.task.job import JobProgress, RankState

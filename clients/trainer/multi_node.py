@@ -5,8 +5,6 @@
 Imports no torch. The ranks' side is `engine.processes.multi_node`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """A trainer's processes: forked from a server that has imported torch, with one socket pair each."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A rank's entry point, to which the agent can refer without importing torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from multiprocessing.connection import Connection
 from pathlib import Path

@@ -12,8 +12,6 @@ Ranks may also span the site's machines (`clients.machines`), come from torchrun
 command that the trainer starts when it has a job (`clients.launcher`).
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Users, sessions and API tokens, the audit log and privacy budgets, under `/v1/admin`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query

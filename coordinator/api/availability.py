@@ -1,7 +1,5 @@
 """The routes with which agents report why they are not working."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Query, Request

@@ -1,7 +1,5 @@
 """The routes with which a site and the coordinator compare their memories."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Query, Request

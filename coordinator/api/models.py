@@ -1,7 +1,5 @@
 """The model registry's API under `/v1/admin`: aliases, their history, lineage, model cards, and retention."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

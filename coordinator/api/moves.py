@@ -1,7 +1,5 @@
 """The route from which agents learn the coordinator's next address or CA."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter
 from fastapi.responses import JSONResponse
 

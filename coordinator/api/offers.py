@@ -1,7 +1,5 @@
 """The routes with which agents fetch offered code and answer."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter
 from fastapi.responses import JSONResponse
 

@@ -1,7 +1,5 @@
 """Metrics for Prometheus, read from the database on request."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 

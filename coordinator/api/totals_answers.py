@@ -1,7 +1,5 @@
 """The routes with which agents say who may learn their totals, and read what the other sites have said."""
 
-from __future__ import annotations
-
 from fastapi import APIRouter
 from fastapi.responses import JSONResponse
 

@@ -1,7 +1,5 @@
 """Uploads of models in pieces: proxies may refuse large requests, and a lost connection costs only one piece."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Header, Query, Request, Response

@@ -3,8 +3,6 @@
 `contract` defines the interface; `folder` stores blobs in a folder, `s3` in a bucket.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from murmur.protocol.errors import OperatorError

@@ -1,7 +1,5 @@
 """Tests whether blob storage lets the coordinator do everything that a round needs."""
 
-from __future__ import annotations
-
 import hashlib
 import uuid
 

@@ -1,7 +1,5 @@
 """Local copies of remote blobs; the least recently used ones are deleted first."""
 
-from __future__ import annotations
-
 import os
 import time
 import uuid

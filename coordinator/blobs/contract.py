@@ -1,7 +1,5 @@
 """The interface of blob storage."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Computes SHA-256 of uploads as they arrive, so that large ones need not be read again at the end."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """System calls for durable files; tests replace them to simulate failures."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -8,8 +8,6 @@ collected-at          the time of the last garbage collection
 lock                  shared while a blob is named or renewed, exclusive while one is garbage-collected
 """
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Callable, Collection, Generator, Iterable

@@ -11,8 +11,6 @@ After a crash, incomplete multipart uploads remain hidden in the bucket: add a l
 some days.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

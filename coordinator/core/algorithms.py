@@ -3,8 +3,6 @@
 Everything here runs in a separate process, because algorithms are third-party code and import torch.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Gives the clients of an attempt their work: the cohort with the terms of its masks, or the first model."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from dataclasses import replace

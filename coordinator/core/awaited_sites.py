@@ -5,8 +5,6 @@ sum with d minus the first one without it is an estimate of d's update. The same
 continues from the model. So for such a site, the rule against subtraction applies to all rounds together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from murmur.privacy.subtraction import revealed

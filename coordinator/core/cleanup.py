@@ -1,7 +1,5 @@
 """Periodic maintenance: retention rules, sums over ended runs, unreferenced files, full disks, killed simulations."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A clock that is not affected by changes of the system time, for deadlines and leases."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

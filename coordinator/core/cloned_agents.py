@@ -1,7 +1,5 @@
 """Detects cloned machines: two agents with one identity would take each other's work forever."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Mapping

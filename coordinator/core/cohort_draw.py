@@ -1,7 +1,5 @@
 """Draws an attempt's cohort from given sites, such that no earlier sum forbids its sum."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Chooses the clients of an attempt, or says why there are too few."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from murmur.protocol.reasons import OFFER_WAITS, Reason, Why

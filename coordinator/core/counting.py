@@ -1,7 +1,5 @@
 """The attempts at round 0 in which the sites of `auto` add up their examples. `privacy.counting` has the masks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from murmur.privacy.counting import total_of

@@ -1,7 +1,5 @@
 """Waiting for the clients of an attempt: who has delivered, who is dropped, and when a state is complete."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -26,8 +26,6 @@ A run that would be refused in round 1 gets another seed instead (`new_seed`). T
 then all sums from the same model count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from functools import cached_property, lru_cache
 from typing import Any, NamedTuple

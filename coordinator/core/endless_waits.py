@@ -1,7 +1,5 @@
 """Waits that can't end by themselves: a run with one is refused at its start, and ends if one arises later."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from murmur.protocol.algorithms import RoundPlan

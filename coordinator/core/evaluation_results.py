@@ -1,7 +1,5 @@
 """Applies the rules of `privacy.site_totals` to an evaluation's result, just before it is stored."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from murmur.privacy.site_totals import Published, protect

@@ -4,8 +4,6 @@ Round 0 (`preparing.py`) has the states, deadlines and uploads of a plain round.
 and frozen weights with their own task when they load the model, as in every round.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

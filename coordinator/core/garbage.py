@@ -11,8 +11,6 @@ notices that: it then has the time of a collection that the database lacks. For 
 retention rules and earlier deletions don't count, because the right database may still need those files.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Collection

@@ -4,8 +4,6 @@ Ten thousand clients report progress every few seconds. Separate transactions wo
 batches, the disk determines the rate, and each client still gets its response only after its heartbeat is on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import queue

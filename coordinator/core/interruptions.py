@@ -1,7 +1,5 @@
 """What a round does about outages and restarts. Sites keep their training, so a new attempt only costs the uploads."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

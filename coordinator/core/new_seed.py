@@ -4,8 +4,6 @@ With the same model and seed, each site sends the same update again. If the sum 
 its difference to the earlier one is exactly a site's update. With another seed, the sites shuffle their rows anew.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from murmur.privacy.site_weights import SiteWeights

@@ -1,7 +1,5 @@
 """The result of a server's step, whether it is built in or comes from an installed algorithm."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from murmur.protocol.algorithms import RoundPlan

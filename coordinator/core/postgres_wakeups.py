@@ -4,8 +4,6 @@ As in the hub, a notification is only a hint: if one is lost, waiting requests r
 After a lost connection, all are woken. Coordinators also share who has polled, so that they all detect cloned agents.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import queue

@@ -3,8 +3,6 @@
 Like the conductor, it only does what the rows require. Only the files that the worker is writing are in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool

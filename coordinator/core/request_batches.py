@@ -4,8 +4,6 @@ With a thread for each request, a large cohort spends more time switching thread
 result only after the batch is on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

@@ -10,8 +10,6 @@ The states in brackets belong to secure aggregation and run while clients are al
     any of them but the last → failed
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -4,8 +4,6 @@ Two such runs could be subtracted, and would show the rows that have changed in 
 If its sites or a few rows have changed, edited code only gets sums of new columns: see `engine.shared.earlier_columns`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Locks for the folders of simulated runs, released when the simulating process ends."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import time

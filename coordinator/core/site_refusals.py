@@ -1,7 +1,5 @@
 """Explains the refusals that only a site can decide, from its rows or its script. No further attempt helps."""
 
-from __future__ import annotations
-
 from murmur.protocol.reasons import Reason, Why, as_reason
 
 from ..store import Store

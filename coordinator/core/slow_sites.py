@@ -1,7 +1,5 @@
 """Decides when a round closes without its slow sites, and whose late updates a later round asks for."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Decides when to drop a client that is silent or makes no progress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from murmur.protocol.reasons import EXCUSES, Reason, Why

@@ -1,7 +1,5 @@
 """Why a site does not work on a run. The conductor decides by these reasons, and pages and commands show the same."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from murmur.protocol.encoding import fingerprint

@@ -1,7 +1,5 @@
 """The part of the service with which a site and the coordinator compare their memories: see `protocol.catch_up`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """What organizations can read about runs: requests to them, and the finished models that they contributed to."""
 
-from __future__ import annotations
-
 from murmur.protocol.encoding import b64
 from murmur.protocol.errors import BadRequest, NotFound, OperatorError
 from murmur.protocol.reasons import Why

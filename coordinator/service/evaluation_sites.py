@@ -1,7 +1,5 @@
 """Chooses the sites of an evaluation, such that it reveals no site's results or totals without its agreement."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from typing import NamedTuple

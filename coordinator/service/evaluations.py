@@ -1,7 +1,5 @@
 """Plans the run of an evaluation: its task, its code and its models. `evaluation_sites` chooses its sites."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Calls that may take longer than an HTTP request: the caller repeats the request until the result is ready."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The aliases and the lineage of versions, and which of them users may have."""
 
-from __future__ import annotations
-
 from murmur.protocol.encoding import canonical_json, sha256_hex
 from murmur.protocol.errors import NotFound
 from murmur.protocol.reasons import reason_fields

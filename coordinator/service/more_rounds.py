@@ -1,7 +1,5 @@
 """The settings of a run that gets more rounds. A script gets more epochs through its argument for them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """The part of the service for task code that runs offer to sites. The coordinator only stores and passes on text."""
 
-from __future__ import annotations
-
 from murmur.protocol.errors import NotFound
 from murmur.protocol.evaluation.question import compared_offers
 from murmur.protocol.offers import ListedOffer, Offer, OfferAnswer, OfferList

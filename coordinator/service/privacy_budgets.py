@@ -1,7 +1,5 @@
 """The privacy budgets of all runs. Spent amounts come from the database, only forecasts are computed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import lru_cache
 

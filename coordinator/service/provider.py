@@ -4,8 +4,6 @@ State, nonce and code verifier derive from a secret in the browser's cookie. So 
 and starting one stores nothing. The provider's tokens are not kept.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """What an OpenID provider's claims say about a person: name, role and second factor."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass, field
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Estimates a run before it starts: bytes, clients, epsilon."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ The profile comes from whoever starts the run, or else from the run that it clon
 that creates its first model, or would have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from murmur.protocol.errors import OperatorError

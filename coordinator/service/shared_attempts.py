@@ -4,8 +4,6 @@ Only facts that can't change are kept: the attempt's terms, and the messages of 
 coordinator has the same, and a restart loses nothing.
 """
 
-from __future__ import annotations
-
 import threading
 from functools import cached_property
 

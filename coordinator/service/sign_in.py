@@ -1,7 +1,5 @@
 """Authentication of users: passwords, sessions, one-time links, API tokens. The database has only hashes."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """Limits password attempts per account, and records failed sign-ins in the audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

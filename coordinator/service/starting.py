@@ -1,7 +1,5 @@
 """The part of the service that starts runs. An estimate takes the same steps, and only stores nothing."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The part of the service for studies: their data dictionaries and the lists of their sites."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Codes of authenticator apps (RFC 6238: SHA-1, six digits, 30 seconds), and recovery codes."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import secrets

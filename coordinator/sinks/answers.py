@@ -1,7 +1,5 @@
 """Interprets the HTTP status of a tracking server."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime

@@ -1,7 +1,5 @@
 """CSV and JSON Lines: complete lines are appended to files, which other programs may rename or delete at any time."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """Exports events to sinks: derives metrics from events, and stores each sink's position."""
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

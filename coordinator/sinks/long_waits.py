@@ -1,7 +1,5 @@
 """Finds the runs that have waited for 15 minutes, and queues messages for admins and for the sites' contacts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 

@@ -1,7 +1,5 @@
 """Sends the e-mails and webhook messages that admins set up on the Settings page."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Opens the sink that settings describe, and imports its library only then."""
 
-from __future__ import annotations
-
 from .following import Sink
 from .settings import CsvSettings, JsonlSettings, MlflowSettings, SinkSettings, TensorboardSettings, WebhookSettings
 

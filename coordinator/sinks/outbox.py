@@ -1,7 +1,5 @@
 """Sends a subscription's messages, and sets aside those that are deferred or rejected, so that none blocks others."""
 
-from __future__ import annotations
-
 import logging
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The settings of sinks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Exports to TensorBoard with tensorboardX: a folder per run, the recipe as text, metrics by version."""
 
-from __future__ import annotations
-
 import json
 import socket
 import struct

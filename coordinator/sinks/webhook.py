@@ -1,7 +1,5 @@
 """Sends alerts to a webhook, with the same texts as the pages."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """All SQL of the coordinator: each method is one transaction, named after its purpose."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ Only a process that has the data of all sites can make one: a simulation, `murmu
 database itself. No route accepts a comparison, because those of real sites stay there.
 """
 
-from __future__ import annotations
-
 from sqlalchemy import select, update
 
 from murmur.protocol.evaluation.baseline_values import BaselineValues

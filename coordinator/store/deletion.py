@@ -3,8 +3,6 @@
 Versions are only marked as deleted here. The next garbage collection removes their files, if nothing else needs them.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_, update

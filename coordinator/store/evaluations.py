@@ -1,7 +1,5 @@
 """Evaluations of models: what was asked and found, by the SHA-256 of the model's file."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from typing import Any, NamedTuple

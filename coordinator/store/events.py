@@ -1,7 +1,5 @@
 """The event log, the source of all live updates; transactions append to it directly."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import Select, func, select

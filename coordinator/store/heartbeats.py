@@ -4,8 +4,6 @@ Receiving a heartbeat shows that the client is alive (`heard_at`). More bytes or
 show that it makes progress (`progress_at`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -7,8 +7,6 @@ became of it:
     each of them → lost
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ because the clocks of several machines differ.
 Only a change of leader takes the write lock. In a large round, the queue for that lock can be longer than a lease.
 """
 
-from __future__ import annotations
-
 from sqlalchemy import func, select, update
 from sqlalchemy.dialects.postgresql import insert
 

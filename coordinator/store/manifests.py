@@ -1,7 +1,5 @@
 """The manifests of committed rounds, written in the same transactions as their versions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from sqlalchemy import select

@@ -1,7 +1,5 @@
 """Subscriptions to e-mails and webhooks, with their positions in the event log."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

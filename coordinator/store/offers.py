@@ -1,7 +1,5 @@
 """The task code that runs offer to sites, and the sites' answers. Offers are kept, so that models stay measurable."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from sqlalchemy import Connection, delete, insert, select

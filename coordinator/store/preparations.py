@@ -1,7 +1,5 @@
 """How far each run before round 1 has come with its shared values, its count and its first model."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from pydantic import BaseModel

@@ -1,7 +1,5 @@
 """The privacy ledger: the cost of each sum, recorded in the transaction that makes it irrevocable."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Statistics of clients: delivered and failed assignments, and upload speed."""
 
-from __future__ import annotations
-
 import time
 from statistics import median
 

@@ -1,7 +1,5 @@
 """The model registry: targets and history of aliases, and the origin of versions."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ This is the one place that changes past events. Programs read a run's events unt
 state, so an end that no longer holds must not look like one. The audit log is only appended to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple, cast
 

@@ -4,8 +4,6 @@ The number of a lost attempt is never used again, because sites join an attempt 
 privacy ledger, and its masked sums are only repeated with the same members.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass

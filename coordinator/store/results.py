@@ -1,7 +1,5 @@
 """New versions and metrics, with what lists of them need: their order, and each run's newest and best values."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The arguments and the data with which a run's sites have trained, as a part of the run's facts."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

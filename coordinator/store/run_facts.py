@@ -1,7 +1,5 @@
 """What a run learns after its start, mostly from its sites. The column is named `task_code` after its first facts."""
 
-from __future__ import annotations
-
 from typing import Any, TypedDict, Unpack
 
 from sqlalchemy import select, update

@@ -1,7 +1,5 @@
 """What a run records about its sites: their code, their data's names and columns, or a lack of training data."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Each is a part of its caller's transaction, so that runs, rounds, simulations and restores share them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -4,8 +4,6 @@ The conductor ignores them. Each process that starts or resumes a run gets its n
 the fence is still the newest. So if two processes simulate one run, only the later one can write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

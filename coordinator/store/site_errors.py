@@ -1,7 +1,5 @@
 """The texts of errors that sites have sent. They may quote data, so they are in no event and no audit entry."""
 
-from __future__ import annotations
-
 from sqlalchemy import delete, insert, select
 
 from murmur.protocol.site_errors import SiteError

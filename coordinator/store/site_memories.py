@@ -1,7 +1,5 @@
 """What the coordinator remembers for each site, so that a restored or reinstalled site can catch up."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Whether clients can work: what they report themselves, and suspensions by admins."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """What a database knows about its model store: their common id, and the files that its rows name."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The kinds of stored runs, which follow from their recipes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

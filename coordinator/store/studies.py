@@ -1,7 +1,5 @@
 """Dictionaries and releases of studies; all versions are kept."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Ended runs don't change, so each is added to the table `tally` once, and subtrac
 only the other runs to that.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The sites' signed answers about their totals. They stay when a site leaves: see `protocol.totals_answers`."""
 
-from __future__ import annotations
-
 from sqlalchemy import select, update
 
 from murmur.protocol.errors import BadRequest

@@ -1,7 +1,5 @@
 """The sums that clients were asked to unmask, and which they therefore remember."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace

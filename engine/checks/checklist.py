@@ -4,8 +4,6 @@ To add one, write a function that takes a `TaskTrial` and yields a `CheckResult`
 `CHECKS`. To stop the job, the function raises OperatorError or yields a red result. It need not undo its passes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from contextlib import closing, contextmanager, nullcontext
 from typing import Any, NamedTuple

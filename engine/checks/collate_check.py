@@ -1,7 +1,5 @@
 """Finds a `collate` whose batches depend on which examples it gets together, although it gets only micro-batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

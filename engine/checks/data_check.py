@@ -1,7 +1,5 @@
 """Checks a site's data, and whether its batches are those that the user has asked for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from ..data.sampling_weights import sampling_weights_of

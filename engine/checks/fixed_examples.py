@@ -1,7 +1,5 @@
 """A few examples that are the same each time they are read, for checks that compare two passes."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds examples that are dicts with several inputs, of which the model takes only one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from ..data.examples import TARGETS, dict_collate_to_paste

@@ -4,8 +4,6 @@ The probes call the loss with repeated, mismatched and altered rows, always on t
 memory than a training step, and a value out of range would leave the device unusable instead of raising an exception.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds members that a script would use as its optimizer, scheduler or collate function, and that Murmur doesn't."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from typing import Any

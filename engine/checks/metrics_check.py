@@ -1,7 +1,5 @@
 """Checks that a task's metrics are sums and counts, which can be added over batches and sites."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

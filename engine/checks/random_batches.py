@@ -1,7 +1,5 @@
 """Finds out whether held-out batches are random, as after an augmentation that was meant only for training."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from itertools import cycle, islice

@@ -1,7 +1,5 @@
 """Compares the outputs of a split model with those of a whole copy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

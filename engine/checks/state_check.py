@@ -1,7 +1,5 @@
 """Observes what a step changes, to find state that evaluations would not restore."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Compares loss, gradients and state after a few examples with those of a plain script, before the first training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """What a check gets: a session with its task and model, and what the job is about to do with them."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import suppress
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Keeps the trial passes before a training within the GPU memory that a training step needs."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 

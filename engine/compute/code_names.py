@@ -1,7 +1,5 @@
 """Finds the variables and attributes that a function uses."""
 
-from __future__ import annotations
-
 import dis
 from collections.abc import Sequence
 from functools import cache

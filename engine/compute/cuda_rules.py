@@ -3,8 +3,6 @@
 Sites with and without GPUs run the same task, so a task that trains on a CPU must train alike on a GPU.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Generator

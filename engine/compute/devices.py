@@ -1,7 +1,5 @@
 """Moves batches and outputs between the CPU and the device on which a model computes."""
 
-from __future__ import annotations
-
 import copy
 import gc
 from collections.abc import Callable, Sequence

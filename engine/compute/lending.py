@@ -4,8 +4,6 @@ torch moves modules in place. A task's `model()` may return one that the user st
 pretrained backbone. A criterion may be a module too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar

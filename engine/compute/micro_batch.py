@@ -1,7 +1,5 @@
 """A micro-batch: the part of a batch that one forward and backward pass computes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

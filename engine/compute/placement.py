@@ -1,7 +1,5 @@
 """Lets a user's module compute on a simulation's GPU outside of a job."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 

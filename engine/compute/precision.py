@@ -1,7 +1,5 @@
 """The precision of forward passes: fp32, or mixed precision with bf16 or fp16."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

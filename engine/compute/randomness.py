@@ -1,7 +1,5 @@
 """Random numbers: reproducible ones with a seed for each purpose, and unpredictable ones."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """The group of processes that train together: rank, device, and collectives."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Sequence

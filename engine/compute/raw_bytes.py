@@ -1,7 +1,5 @@
 """The bytes of a tensor's values."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Keeps the troubles of a trial pass from the user, because they say nothing about the training itself."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

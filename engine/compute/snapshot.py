@@ -1,7 +1,5 @@
 """Saves the state of Python objects, such as a model or a criterion, and restores it in place."""
 
-from __future__ import annotations
-
 import inspect
 import operator
 import random

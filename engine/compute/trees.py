@@ -5,8 +5,6 @@ with torch's `_pytree`. Everything else is a leaf. `_pytree` alone would treat d
 tokenizer's output, as leaves.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import UserList
 from collections.abc import Callable, Iterable, Mapping, MutableMapping

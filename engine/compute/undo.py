@@ -7,8 +7,6 @@
 `LoadedTask.state` lists what can change at a site.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from contextlib import ExitStack, contextmanager
 from typing import Any, Protocol

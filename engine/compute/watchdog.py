@@ -3,8 +3,6 @@
 `clients/trainer/liveness.py` combines the reports of all ranks.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Generator

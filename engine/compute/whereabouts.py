@@ -1,7 +1,5 @@
 """Where a thread is, and whether it waits for other processes."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from contextlib import suppress

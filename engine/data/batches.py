@@ -1,7 +1,5 @@
 """Divides batches among ranks, for epochs and for Poisson sampling, and loads them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, count, islice

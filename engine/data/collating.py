@@ -1,7 +1,5 @@
 """Finds a task's `collate` for a split."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

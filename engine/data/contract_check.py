@@ -1,7 +1,5 @@
 """Enforces a task's data contract before training."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.utils.data import Dataset

@@ -1,7 +1,5 @@
 """Hashes of a few examples, which show whether two data sets have the same examples in the same order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the input and the target in an example or a batch, or shows the `collate` that would say which is which."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Converts a loader's state to JSON and tensors and back, without pickle."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

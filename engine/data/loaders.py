@@ -1,7 +1,5 @@
 """Takes a task's DataLoader apart: into its examples, and what it says about their batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence, Sized
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the names of a data set's columns and classes, which say what its numbers mean."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads how many examples a task has left out or cut."""
 
-from __future__ import annotations
-
 import logging
 
 from pydantic import ValidationError

@@ -1,7 +1,5 @@
 """Finds test examples that are also training examples, as when `data` draws a new random split in each call."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Reviews a site's training and test data together, for agents, simulations and `murmur client check`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

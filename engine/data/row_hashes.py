@@ -1,7 +1,5 @@
 """Hashes the rows of a data set, by which its site notices which of them have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any

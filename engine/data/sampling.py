@@ -4,8 +4,6 @@ Everything is derived from the job and the epoch's number, so it is the same on 
 knowing only its step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Reads and checks a task's sampling_weights(split), which says how often each training example is drawn."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

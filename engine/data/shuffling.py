@@ -1,7 +1,5 @@
 """Random permutations, of which a short beginning costs the same for any length."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Reads a task's data(split) by row number: one data set, several, or a stream."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate

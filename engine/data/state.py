@@ -1,7 +1,5 @@
 """Finds what reading examples for an evaluation or a trial pass can change in a site's data sets."""
 
-from __future__ import annotations
-
 from numbers import Number
 from typing import Any
 

@@ -4,8 +4,6 @@ A *reading* is one `iter()` of the task's stream, up to its end. Training takes 
 *position* counts the examples over all of them.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Generator, Iterator, Mapping, Sequence

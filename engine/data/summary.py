@@ -1,7 +1,5 @@
 """Summarizes a site's data: shapes, dtypes, labels and invalid numbers, without revealing values."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Generator, Mapping, Sequence

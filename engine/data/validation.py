@@ -1,7 +1,5 @@
 """Reads a task's validation data, and refuses it if it is the test or training data under another name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A loader process starts with a copy of the data set, whose generators have not a
 seeds only the global generators there, so augmentations such as MONAI's would draw the same numbers again.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from typing import Any

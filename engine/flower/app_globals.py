@@ -4,8 +4,6 @@ Flower runs a ServerApp in a process of its own. Apps rely on that: they keep a 
 first call fills. Importing the modules twice would not do, because they may patch libraries as they are imported.
 """
 
-from __future__ import annotations
-
 import copy
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """Describes the run that a ServerApp has started, for `protocol.recipes.flower`. Imports flwr."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache

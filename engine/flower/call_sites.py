@@ -1,7 +1,5 @@
 """Tells from a ServerApp's source whether it may start a strategy more than once."""
 
-from __future__ import annotations
-
 import ast
 import linecache
 from collections.abc import Iterator, Sequence

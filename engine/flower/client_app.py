@@ -1,7 +1,5 @@
 """A Murmur task as a Flower `ClientApp`: trained by Murmur's engine, in Flower's runtimes and with its strategies."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 Their clients get and return a list of arrays: "0", "1", … in an ArrayRecord.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Asks a strategy of either of Flower's two APIs what it would send and compute, without any client. Imports flwr."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager

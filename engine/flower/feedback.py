@@ -3,8 +3,6 @@
 A run follows the messages that the strategy writes without any results, so such a strategy would train differently.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Any

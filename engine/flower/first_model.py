@@ -1,7 +1,5 @@
 """Converts the source of a Flower app's initial model to tensors. Imports flwr."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Load Flower apps, including those that import names from their places in older flwr releases."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys

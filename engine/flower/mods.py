@@ -1,7 +1,5 @@
 """The mods of a Flower app: functions around its own, which may clip its reply or add noise to it."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ Most such code only saves or logs what Flower's class has computed. A coordinato
 code plays a few rounds with invented updates here, next to each rule that it might be.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Generator, Sequence

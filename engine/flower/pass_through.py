@@ -4,8 +4,6 @@ This is for code that invented replies can't satisfy, such as one that unpacks a
 doubt, the answer is no.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

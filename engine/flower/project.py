@@ -1,7 +1,5 @@
 """The parts of a Flower app other than its ClientApp: pyproject.toml and the ServerApp."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Converts a Flower app's reply to an update, its weight and its metrics."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Asks a ServerApp's strategy what it would send in each round. Imports flwr."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

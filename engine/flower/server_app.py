@@ -1,7 +1,5 @@
 """Runs a ServerApp up to its first message, and hands over its strategy. Imports flwr."""
 
-from __future__ import annotations
-
 import inspect
 import io
 import os

@@ -3,8 +3,6 @@
 An app gets its own settings. A value of the run replaces one only if it differs from the app's, which is its default.
 """
 
-from __future__ import annotations
-
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Any
 

@@ -4,8 +4,6 @@ A number that the coordinator sends is like a learning rate. Text may select fil
 setting of a query. For these, the site's own copy of the ServerApp decides.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable, Collection, Mapping

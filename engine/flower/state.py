@@ -4,8 +4,6 @@
 "1", "2", …   the bytes of their arrays, in Flower's format
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Reports progress of training in foreign code, by counting the steps of torch's optimizers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from time import monotonic

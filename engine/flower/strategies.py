@@ -3,8 +3,6 @@
 A class that is in none of these tables counts as the app's own code, even if a later release of flwr has it.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from typing import Any

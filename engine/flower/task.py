@@ -6,8 +6,6 @@ flwr is imported when an app is first loaded, with its telemetry off. Only this 
 use its private names. The app runs in every rank of the trainer with the same message; rank 0's answer counts.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import logging

@@ -1,7 +1,5 @@
 """Sends the trees of an XGBoost app in the form that `algorithms/fedxgb.py` declares."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

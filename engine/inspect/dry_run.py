@@ -1,7 +1,5 @@
 """Limits a task to a few examples, for a short training that measures speed and memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Undoes calls of a task's code that no agent would make, because even `data` may change the task."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from contextlib import nullcontext

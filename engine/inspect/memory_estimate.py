@@ -1,7 +1,5 @@
 """Estimates the memory for a training: computes what is known, and measures the rest with one step."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """The default metrics of a simulation: those that the task measures."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds out which settings a task, a script or a Flower app brings to a run."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@
 would reveal a count. So a number or a name only counts if it is written in the task's code.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Picks the rule of a job's method, and refuses settings of the site under which the method would be wrong."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import nn

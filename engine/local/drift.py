@@ -1,7 +1,5 @@
 """Tells whether a site's own training fits its data much better than the shared model does."""
 
-from __future__ import annotations
-
 from murmur.protocol.messages import DRIFTS
 from murmur.protocol.metrics import Totals
 

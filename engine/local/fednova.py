@@ -7,8 +7,6 @@ Source: Wang et al. 2020, "Tackling the Objective Inconsistency Problem in Heter
 section 4 and appendix C, arXiv:2007.07481.
 """
 
-from __future__ import annotations
-
 from murmur.protocol.recipes.training import Train
 
 from .rule import LocalOutcome, LocalRule

@@ -1,7 +1,5 @@
 """Tells SGD from optimizers that normalize their steps, by a group's settings, which wrappers have too."""
 
-from __future__ import annotations
-
 from .rule import Group
 
 _PROPORTIONAL = {"dampening", "lambd", "rho"}  # SGD, ASGD, and Adadelta, which is SGD for small gradients

@@ -1,7 +1,5 @@
 """Writes a training's update and the site's new local state, for tasks and scripts."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, cast

@@ -1,7 +1,5 @@
 """How much a site of `auto` trains in a round. `protocol/recipes/pace.py` has the rule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from torch import Tensor

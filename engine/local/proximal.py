@@ -5,8 +5,6 @@ The server's step is that of FedAvg (`aggregation/server.py`).
 Source: Li et al. 2020, "Federated Optimization in Heterogeneous Networks", arXiv:1812.06127.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The interface of a method at a site. By itself, it is FedAvg, which changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ Source: Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for 
 arXiv:1910.06378.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

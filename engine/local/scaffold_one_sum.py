@@ -12,8 +12,6 @@ With equal steps, x' is the paper's too. Every round weighs the sites alike, so 
 two sums.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

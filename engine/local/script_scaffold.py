@@ -8,8 +8,6 @@ A script's SCAFFOLD is usually `Correction`. This rule serves the runs without m
     next offset  offset + the version's control variate - what the site has sent
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

@@ -5,8 +5,6 @@ full rate, and the sites' offsets no longer cancel in the mean of their weights.
 then points the other way. An offset that keeps its sign is left alone: it teaches a site the classes that it lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -6,8 +6,6 @@ must learn to do without that help.
 Source: Zhong et al. 2023, "Making Batch Normalization Great in Federated Deep Learning", arXiv:2303.06530.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import Tensor, nn

@@ -5,8 +5,6 @@ with each step until the run diverges. So a gradient is limited to twice the sit
 A limit from the usual gradients would also cut those of rare outcomes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

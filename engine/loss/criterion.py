@@ -4,8 +4,6 @@ The criterion is called once with placeholders for output and target. If it only
 losses, torch's own sum and denominator are used, and batches can be divided. Any other criterion needs the whole batch.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import cache, partial

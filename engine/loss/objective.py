@@ -1,7 +1,5 @@
 """The objective of a training: the sum of a loss over a batch, divided by its denominator."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

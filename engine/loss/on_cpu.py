@@ -1,7 +1,5 @@
 """Runs a loss on the CPU although it holds or creates tensors on a GPU, such as class weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

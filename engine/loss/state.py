@@ -1,7 +1,5 @@
 """Finds what a task's loss and `collate` can remember from one batch to the next."""
 
-from __future__ import annotations
-
 import inspect
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Observes which of a task's attributes a call changes, whatever the task's code looks like."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Weights for the losses of several tasks with a common trunk, fixed or learned."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import torch

@@ -3,8 +3,6 @@
 Such a loss is only right for the very module that its task built: not for a copy, its shards, or another task's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 

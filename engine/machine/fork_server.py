@@ -9,8 +9,6 @@ standard error, the socket to the server, and a status socket. The server writes
 later the exit code. If the requester ends first, the server kills a process that leads its own process group.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

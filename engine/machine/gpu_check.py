@@ -1,7 +1,5 @@
 """Checks whether torch can use the machine's GPUs, and whether Triton can compile kernels for them."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

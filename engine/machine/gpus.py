@@ -1,7 +1,5 @@
 """The machine's NVIDIA GPUs, as the system and torch see them. Only `find_cuda` imports torch."""
 
-from __future__ import annotations
-
 import os
 import re
 import warnings

@@ -1,7 +1,5 @@
 """Reads this process's rank from the environment variables of torchrun or Slurm. Imports no torch."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Compiled versions of a model, with the normal one as a fallback."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from time import monotonic

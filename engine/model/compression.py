@@ -8,8 +8,6 @@ unchanged. For a weight `name` with shape (C, …), an int8 file has `name` as I
 C = channels: the first dimension of a weight, its outputs
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds out whether a model takes an example that is a dict with further keys as it is, or only one of its values."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from dataclasses import dataclass

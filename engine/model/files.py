@@ -1,7 +1,5 @@
 """Reads and writes models and updates (trained minus incoming) as files."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math

@@ -1,7 +1,5 @@
 """Converts the weights that a run or a simulation starts from to a model's file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ A script that calls `load_state_dict` on the same model in each round keeps them
 running statistic among them is missing from the saved model, so Murmur must tell it apart from a cache.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -4,8 +4,6 @@ The engine calls `train()` on the model, as a script does. Then it puts the laye
 mode, because their changes could not be sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import nn

@@ -1,7 +1,5 @@
 """Runs what a model does in `load_state_dict`, such as clearing a cache. The engine itself only copies tensors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

@@ -3,8 +3,6 @@
 Prefixes of names show the kind of tensor: `local/` for the parts of the model that stay at the site.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from pathlib import Path

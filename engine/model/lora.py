@@ -3,8 +3,6 @@
 base.safetensors  ->  load_base(model, path)  ->  lora(model, rank=8)  ->  a run  ->  merge_lora(model)
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase

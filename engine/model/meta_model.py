@@ -1,7 +1,5 @@
 """Creates a task's model without allocating its weights, which are loaded from the round's file anyway."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 

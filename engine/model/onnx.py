@@ -1,7 +1,5 @@
 """The export of a module to ONNX, checked against the original."""
 
-from __future__ import annotations
-
 import importlib.util
 import logging
 import tempfile

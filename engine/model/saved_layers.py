@@ -7,8 +7,6 @@ an empty cache that the layer takes for a full one.
 # pyright: reportPrivateUsage=false
 # torch has no public access to a module's empty buffers.
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """Finds what a model changes or holds besides the tensors that are sent, and saves it."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """A file of tensors that takes no memory while it is open."""
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Divides a model's tensors: those that are sent, the frozen base, and those that stay at the site."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace

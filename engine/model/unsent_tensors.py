@@ -1,7 +1,5 @@
 """Notices changes to those tensors of a model that are neither sent nor kept at the site."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import torch

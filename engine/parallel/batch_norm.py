@@ -1,7 +1,5 @@
 """Keeps BatchNorm from counting what only a parallel plan computes: a repeated pass, or a pipeline's padding."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 

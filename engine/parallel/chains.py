@@ -1,7 +1,5 @@
 """Finds where a Sequential can be cut into pipeline stages, and what its parts cost."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Gathers values from all ranks without pickle."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Three of the methods use DistributedDataParallel (DDP), which sums gradients in 
 precision (`ddp_hook`). The others are classes here. All methods take the same steps with the same examples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple

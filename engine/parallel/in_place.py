@@ -4,8 +4,6 @@ torch's wrappers for sharding, tensor parallelism and checkpointing pass on view
 in place is an error, or silently loses gradients, so the model's own code gets copies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The engine's interface of a model, which each rank has completely (`whole_model`) or in part (`split_model`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Protocol

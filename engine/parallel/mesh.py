@@ -3,8 +3,6 @@
 Ranks are numbered with `tensor` changing fastest, because it communicates most, then `shard`, `data` and `pipeline`.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass

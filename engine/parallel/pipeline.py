@@ -4,8 +4,6 @@ torch's schedules expect whole batches of tensors and divide them evenly. Here t
 the first stage looks up the input and the last one the target, which may then have any shape and type.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager

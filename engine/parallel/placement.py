@@ -5,8 +5,6 @@ The order is that of torchtitan: model without memory -> pipeline stages -> tens
 checkpoints and all elementwise operations work without changes.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Initially, a chain of layers is divided by weights and operations (`splitting`),
 loops or limited by memory speed. After a round, the actual times are known.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import defaultdict
 from collections.abc import Generator, Mapping, Sequence

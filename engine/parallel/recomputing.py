@@ -1,7 +1,5 @@
 """Activation checkpointing: a block's activations are computed again in the backward pass instead of being stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The engine's stand-in for a script's model, which takes no memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A model divided among ranks: its placement, and the pipeline if there are stages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Divides a model into blocks, pipeline stages and parts of layers, if its task does not."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """Tensor parallelism for the `Conv1D` of transformers, a linear layer with a transposed weight, as in GPT-2."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """A model with a complete copy on each rank: created once, and loaded for every job."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext

@@ -3,8 +3,6 @@
 Such a reference does not lead to the parts that train. Computing with weights without values would silently give 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """How rank 0 of several launched ranks reaches its agent: through a socket, or through its launcher's pipes."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

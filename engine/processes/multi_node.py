@@ -5,8 +5,6 @@ the agent's folder. If one rank fails, all end, because the others would wait fo
 them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import gc

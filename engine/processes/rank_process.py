@@ -1,7 +1,5 @@
 """The main loop of a rank: a process that runs jobs with its peers, and ends with the agent."""
 
-from __future__ import annotations
-
 import faulthandler
 import json
 import logging

@@ -1,7 +1,5 @@
 """How launched ranks find each other: their store, the keys of this start, and their network interface."""
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

@@ -1,7 +1,5 @@
 """What must be equal on all machines of a site: the task's code, and the files that its options name."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

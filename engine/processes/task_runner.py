@@ -1,7 +1,5 @@
 """A task in a trainer's process, which runs its jobs and knows the code that it was loaded from."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace

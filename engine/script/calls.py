@@ -1,7 +1,5 @@
 """The functions that a training script calls. If Murmur has not started the script, they change nothing."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import Any, cast

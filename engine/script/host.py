@@ -1,7 +1,5 @@
 """A script's description of its loop, and the interface of the code that runs the script."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass

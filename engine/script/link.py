@@ -1,7 +1,5 @@
 """The messages between the engine and a script's process: plain values, tensors and errors, without pickle."""
 
-from __future__ import annotations
-
 import builtins
 import json
 from dataclasses import astuple, dataclass, field

@@ -1,7 +1,5 @@
 """Turns what a script has measured into the sums and counts that sites add."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

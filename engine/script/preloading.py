@@ -1,7 +1,5 @@
 """A fork server that has imported a script's large libraries, so that its starts share their time and memory."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import socket

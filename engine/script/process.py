@@ -1,7 +1,5 @@
 """One start of a script, as the engine sees it: a process that answers requests while the script is paused."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -5,8 +5,6 @@ checkpoints have that model. The script then trains, and pauses when that has en
 itself, so neither weights nor its optimizer's state pass through this process.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a script's source shows without running it."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Iterator
 from pathlib import Path

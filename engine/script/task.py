@@ -1,7 +1,5 @@
 """A training script as a task."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Finds the usual ways in which a script unfreezes parameters. A miss is an error later, and never a wrong model."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

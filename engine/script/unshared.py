@@ -1,7 +1,5 @@
 """Finds the usual ways in which a script derives codes or a scale from its own data without scikit-learn."""
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from collections.abc import Iterator

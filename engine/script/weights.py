@@ -1,7 +1,5 @@
 """The module that stands for a script's model in the engine's process."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import Any, NamedTuple, NoReturn, Self

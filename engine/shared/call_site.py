@@ -1,7 +1,5 @@
 """What the source says about a call of `murmur.shared`."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import linecache

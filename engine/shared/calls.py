@@ -1,7 +1,5 @@
 """The functions with which a user's code shares values, and reads them from a model's file."""
 
-from __future__ import annotations
-
 import sys
 from contextvars import ContextVar
 from importlib import import_module

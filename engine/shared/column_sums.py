@@ -1,7 +1,5 @@
 """The sums of a real site, which remembers their columns, and sums only new ones if the sites have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from fractions import Fraction
 from typing import Any

@@ -1,7 +1,5 @@
 """The columns of a table of numbers, which stay as small as the table if that is sparse."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ If a, b and c have shared the mean age, the mean with d would give d's. So that 
 moved, has another name, or is now in months. Only the other columns are summed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Numbers, names, arrays and their containers as JSON, with their types."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from importlib import import_module

@@ -4,8 +4,6 @@ A fit is stored as a few invented rows that give the same result: for a Standard
 these again needs nothing private of scikit-learn, so sites may have different versions of it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Notes to which data the user's code fits scikit-learn's estimators, because a fitted one no longer has it."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Generator, Iterator

@@ -4,8 +4,6 @@ Each name is added to four cells. A cell with only one name shows that name, whi
 cells, and so on. Source: Goodrich and Mitzenmacher 2011, "Invertible Bloom Lookup Tables", arXiv:1101.2245.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 It needs no further sum: a site has its own fit of a scaler, and the shared one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Pools and restores an estimator of scikit-learn, which may be a Pipeline or a ColumnTransformer of others."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from contextlib import suppress

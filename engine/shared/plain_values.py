@@ -1,7 +1,5 @@
 """Pools names, counts, means and totals. Each result has the type of the site's own value."""
 
-from __future__ import annotations
-
 from collections import Counter
 from importlib import import_module
 from numbers import Integral

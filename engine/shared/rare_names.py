@@ -3,8 +3,6 @@
 Such names stay at their sites. So the encoder gets a further name instead, which `transform` puts in their place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

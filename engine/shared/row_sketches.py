@@ -1,7 +1,5 @@
 """Sketches the rows from which a shared value is computed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Pools an argument such as `x.std(0)` or `np.median(ages)`, from the data that it was computed of."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """What a site adds to the next sum, and the check that all sites mean the same by it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from typing import NamedTuple, Protocol

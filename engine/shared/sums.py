@@ -3,8 +3,6 @@
 All sites call the same methods in the same order, and get the same results.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

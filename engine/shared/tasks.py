@@ -1,7 +1,5 @@
 """Lets a task call `murmur.shared` in its `data`."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

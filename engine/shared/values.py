@@ -1,7 +1,5 @@
 """Answers the calls of `murmur.shared` in one start of a script, or in one call of a task's `data`."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The file through which the process that inspects a task shows that it makes progress."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What checks find out about a task or a site: one line each, with advice if something is wrong."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field

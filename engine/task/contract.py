@@ -1,7 +1,5 @@
 """A task's data contract, which every site's data is checked against."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

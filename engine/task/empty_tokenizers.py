@@ -3,8 +3,6 @@
 It would turn every word into the unknown token. Imports neither torch nor transformers.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from functools import wraps

@@ -4,8 +4,6 @@ An exception's message may contain a table's cell. So by default, one of Murmur'
 if it can have no data. Of any other error, only its kind and the line of the task's code do.
 """
 
-from __future__ import annotations
-
 import linecache
 import sys
 import traceback

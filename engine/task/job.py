@@ -1,7 +1,5 @@
 """Jobs of a trainer and their results, as plain data without torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path

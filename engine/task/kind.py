@@ -1,7 +1,5 @@
 """The kinds of tasks, which differ in how much of a job the engine does for them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Turns the result of an earlier round's training into what a site sends late. Simulated clients do the same."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

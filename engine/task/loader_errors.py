@@ -1,7 +1,5 @@
 """Reads the traceback of an error in a loader process, which torch passes on as text."""
 
-from __future__ import annotations
-
 import re
 import traceback
 from typing import NamedTuple

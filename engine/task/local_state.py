@@ -10,8 +10,6 @@ own/<run>.<round>.<attempt>.aside is the state after a round that the coordinato
 again, because it was started with an older database by mistake, or because a newer backup is restored.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import re

@@ -3,8 +3,6 @@
 D = elements of all floating-point tensors, T = floating-point tensors, A = elements of the auxiliary block
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Finds the largest micro-batch that fits memory, for `train.micro_batch = "auto"`. Imports no torch."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Keeps Hugging Face's libraries off the network in the processes that run a site's task. Imports no torch."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Detects parallel plans that can't train a job, before starting processes. Imports no torch."""
 
-from __future__ import annotations
-
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import Assignment
 from murmur.protocol.optimizers import ELEMENTWISE

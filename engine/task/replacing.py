@@ -1,7 +1,5 @@
 """Replaces a function of a library within a block."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

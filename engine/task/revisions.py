@@ -5,8 +5,6 @@ report other code, and earlier models are only evaluated with `--any-code`. Othe
 tests/tasks/test_revisions.py compares the outputs.
 """
 
-from __future__ import annotations
-
 from murmur.protocol.encoding import sha256_hex
 
 REVISIONS = {"chat": 1, "images": 1, "texts": 1, "volumes": 1}

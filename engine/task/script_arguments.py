@@ -1,7 +1,5 @@
 """A script's command line, from the options of its task and the arguments of its run."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds a task's optimizer and `collate` under the names that scripts use, and members that were meant as these."""
 
-from __future__ import annotations
-
 import difflib
 import inspect
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """A task: an organization's model, data and loss; and how it is found by name."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import importlib.util

@@ -1,7 +1,5 @@
 """The hash of a task's code, computed without importing it."""
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import importlib.util

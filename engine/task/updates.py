@@ -3,8 +3,6 @@
 D = elements of all floating-point tensors, I = elements of all integer tensors
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator

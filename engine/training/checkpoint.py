@@ -16,8 +16,6 @@ with other random choices. Random numbers from the global generators of torch, n
 bit-identical.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

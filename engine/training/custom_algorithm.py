@@ -1,7 +1,5 @@
 """Runs a custom algorithm at a site: `use` before evaluation, `work` instead of plain training."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, nullcontext

@@ -3,8 +3,6 @@
 version ── model on its device ── task.train(context) ── trained minus incoming
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Callable, Generator, Mapping

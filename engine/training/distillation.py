@@ -1,7 +1,5 @@
 """Distillation from the round's model: the training also imitates the outputs of the incoming model."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

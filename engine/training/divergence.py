@@ -1,7 +1,5 @@
 """Tells NaN that comes from the data from a training that has diverged."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from itertools import islice, tee

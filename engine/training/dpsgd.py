@@ -8,8 +8,6 @@ Source: Abadi et al. 2016, "Deep Learning with Differential Privacy", arXiv:1607
 B = examples of a micro-batch, D = elements of all trained parameters
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager

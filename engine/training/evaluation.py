@@ -1,7 +1,5 @@
 """Evaluates the model on all test data of a site, with all ranks."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence

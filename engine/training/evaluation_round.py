@@ -1,7 +1,5 @@
 """A round of an evaluation at a site. The models run in the first one, and their predictions stay in its state."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from pathlib import Path

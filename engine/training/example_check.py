@@ -4,8 +4,6 @@ Clipping bounds what an example adds only if that holds. The check runs no more 
 and compares gradients on the CPU.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -3,8 +3,6 @@
 B = examples of a micro-batch
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Generator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The test data of a task that measures on less during a run than at its end, as `volumes` does with patches."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

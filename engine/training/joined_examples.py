@@ -1,7 +1,5 @@
 """Joins the outputs and targets of test batches, for a criterion or scores that need all examples together."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

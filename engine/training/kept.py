@@ -1,7 +1,5 @@
 """Stores the state of a custom loop's objects, such as its optimizer, in the site's local state."""
 
-from __future__ import annotations
-
 from copy import copy
 from functools import cached_property
 from pathlib import Path

@@ -3,8 +3,6 @@
 Used by the ranks of a trainer and by simulations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, field, replace

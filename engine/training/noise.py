@@ -6,8 +6,6 @@ and adds these, both in float64. So the host makes a step's bits while a GPU sti
 D = elements of the gradient, C = elements of a chunk of it, P = pairs of numbers for a chunk
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections import deque

@@ -1,7 +1,5 @@
 """Lets a custom loop call Opacus' `make_private` in every round, although the site keeps its model between rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Settings of [train] that shape the optimizer: parameter groups, the schedule, and state kept between rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any

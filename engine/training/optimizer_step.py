@@ -1,7 +1,5 @@
 """One optimizer step: the optimizer, its precision, and the rule of the run's method."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ this noise can subtract it. So at a real site, the generators depend on the job'
 and stays reproducible.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Generator
 from contextlib import contextmanager

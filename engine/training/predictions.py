@@ -1,7 +1,5 @@
 """A model's predictions for each test example of a site, for metrics with intervals."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Reports a job's progress to the agent, and stops it between two batches on request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import monotonic
 

@@ -1,7 +1,5 @@
 """Combines what a task's own `evaluate` has measured on each rank, whether the ranks divide the data or repeat it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import isclose
 

@@ -1,7 +1,5 @@
 """A job's training on one rank: batches, exchange between ranks, checkpoints, and the time limit."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """The optimizer of one training, the task's or the recipe's, with its schedule and the state that a site keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

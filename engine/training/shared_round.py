@@ -1,7 +1,5 @@
 """A round at a site in which it adds to a sum for `murmur.shared`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import monotonic
 

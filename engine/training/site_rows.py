@@ -1,7 +1,5 @@
 """Compares the rows that a site has now with those in its record: before a training, and for an evaluation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

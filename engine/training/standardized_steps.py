@@ -7,8 +7,6 @@ they are, so sites need no common statistics, and its versions load and average 
 N = examples, C = outputs, D = features
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 import torch

@@ -1,7 +1,5 @@
 """Creates the optimizer and the schedulers that a task defines, from any of the forms that scripts return."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

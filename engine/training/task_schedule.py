@@ -4,8 +4,6 @@ Each round gets new schedulers, and advances them to the share of the run that i
 and a site that was restarted or has missed rounds has the same rate as the others. Only ReduceLROnPlateau has a state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

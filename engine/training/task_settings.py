@@ -4,8 +4,6 @@ A site gets [train] with all defaults filled in. For it, a setting is set if it 
 `train.overrides`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ It only depends on a model, a loss and tensors. `rank_training` adds other ranks
 simulations call it for one client after the other.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Limits an evaluation to the people whom none of its models has been trained on."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

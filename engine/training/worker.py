@@ -1,7 +1,5 @@
 """The interface of a task that does whole jobs by itself."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Protocol
 

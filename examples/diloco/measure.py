@@ -1,7 +1,5 @@
 """Prints the table of README.md: DiLoCo with and without masks, FedAvg, and training in one place."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """A small language model that predicts the next character of Shakespeare's plays. Each site has other plays."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from functools import lru_cache

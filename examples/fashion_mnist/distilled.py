@@ -1,7 +1,5 @@
 """Distillation on Fashion-MNIST: a small network learns from a trained version of the large one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 python examples/fashion_mnist/drift.py picture.svg        draws the accuracy after each round, and prints it
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

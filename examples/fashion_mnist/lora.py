@@ -4,8 +4,6 @@ python examples/fashion_mnist/lora.py base.safetensors        # trains the base,
 murmur simulate examples/fashion_mnist/lora.py:federation --option base=base.safetensors --option tune=lora
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from functools import partial

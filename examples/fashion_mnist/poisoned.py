@@ -1,7 +1,5 @@
 """Poisoned clients on Fashion-MNIST: what robust aggregation rules gain, and what they cost."""
 
-from __future__ import annotations
-
 from typing import Any, overload
 
 from task import CLASSES, FashionMNIST, Federation

@@ -1,7 +1,5 @@
 """Fashion-MNIST divided among clients, and a small convolutional network."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from functools import lru_cache

@@ -7,8 +7,6 @@ The table has each method's loss on all training samples and its accuracy on all
 The picture shows the losses, with one row of charts per share of stragglers.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

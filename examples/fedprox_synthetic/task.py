@@ -1,7 +1,5 @@
 """Synthetic(α, β) of Li et al. 2020: α sets how much the devices' models differ, β how much their inputs differ."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Reproduces FLamby's results for Fed-Heart-Disease. Needs scikit-learn, for FLamby's split."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

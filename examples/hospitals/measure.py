@@ -3,8 +3,6 @@
 python examples/hospitals/measure.py --seeds 20
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Turns a hospital's rows into numbers for a model: parsing, split, imputation, scaling. Needs only numpy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal

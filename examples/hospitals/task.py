@@ -1,7 +1,5 @@
 """Predicts heart disease from routine measurements: the task of one hospital, and all four for a simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -3,8 +3,6 @@
 python examples/inversion/invert.py --data fashion_mnist.npz --to pictures
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import struct

@@ -4,8 +4,6 @@ python examples/mcmahan/rounds_to.py [--data fashion_mnist.npz] [--network 2nn] 
     [--epochs 1] [--batch 10 600] [--split iid shards] [--lr 0.1] [--rounds 300] [--every 1] [--threads 1]
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """McMahan et al. 2017 on images of 28 × 28: both networks, and images divided evenly or with two classes per client."""
 
-from __future__ import annotations
-
 import os
 from functools import lru_cache
 from pathlib import Path

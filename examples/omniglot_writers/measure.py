@@ -4,8 +4,6 @@ python examples/omniglot_writers/measure.py curves.svg [--data omniglot_small.np
     [--rounds 20] [--unseen 5]
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Handwritten characters by writer: each of 20 people drew every character of eight alphabets once."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from functools import lru_cache

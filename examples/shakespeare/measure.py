@@ -5,8 +5,6 @@ python examples/shakespeare/measure.py curves.svg [--data shakespeare.jsonl.gz] 
     [--pooled]
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

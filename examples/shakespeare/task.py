@@ -1,7 +1,5 @@
 """Shakespeare's plays by speaking role: a character-level LSTM that predicts each next character."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

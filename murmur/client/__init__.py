@@ -3,8 +3,6 @@
 `access.py` finds the coordinator and its token, and `transport.py` sends the requests.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """How the Python client and the commands find a coordinator's address and API token."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Upload a model to a coordinator in pieces, so that requests are small and short."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable

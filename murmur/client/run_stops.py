@@ -1,7 +1,5 @@
 """Stops a run for a caller that only needs it to be over."""
 
-from __future__ import annotations
-
 from murmur.client import Client
 from murmur.protocol.errors import Conflict
 

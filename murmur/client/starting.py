@@ -1,7 +1,5 @@
 """The requests that start runs. They can be repeated without starting a second run."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The HTTP layer of the Python client: TLS, the token, a retry after a restart, streams, and errors from responses."""
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 import time

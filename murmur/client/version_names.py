@@ -1,7 +1,5 @@
 """Finds the model version that a name such as `heart@production` or `RUN@7` means."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Protocol

@@ -1,7 +1,5 @@
 """`murmur base …`: install pretrained models for the built-in tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

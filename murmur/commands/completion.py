@@ -1,7 +1,5 @@
 """Shell completion of run ids and model names, from the coordinator that the command would use."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import typer

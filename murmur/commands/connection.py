@@ -1,7 +1,5 @@
 """The connection to a coordinator, for all commands that act as its admin."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`murmur data`: divide a data set among the clients of a simulation."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any

@@ -1,7 +1,5 @@
 """`murmur coordinator health` and `murmur client health`: one line and an exit code, for containers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """`murmur images`: cases from a PACS export, and a plan for the task `volumes` from masked sums."""
 
-from __future__ import annotations
-
 import math
 import tempfile
 from pathlib import Path

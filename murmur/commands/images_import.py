@@ -1,7 +1,5 @@
 """`murmur images import`: cases for the task `images`, from a PACS export and a spreadsheet."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """How `--help` groups commands and options."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -3,8 +3,6 @@
 0 success · 1 failure · 2 wrong usage · 3 timeout · 4 the coordinator can't be reached or denies access · 130 Ctrl-C
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import io

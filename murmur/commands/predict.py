@@ -1,7 +1,5 @@
 """`murmur predict`: a study's model on the rows of a table, or a task's model on a table or folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

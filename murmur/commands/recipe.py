@@ -1,7 +1,5 @@
 """`murmur recipe …`: create a recipe with all settings, check one, or print its JSON schema."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

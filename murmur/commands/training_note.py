@@ -1,7 +1,5 @@
 """What `up` and `simulate` say about the optimizer and the precision, which often explain a poor model."""
 
-from __future__ import annotations
-
 from murmur.commands.output import out, plain
 from murmur.commands.run.report import print_settings
 from murmur.engine.compute.devices import default_device

@@ -1,7 +1,5 @@
 """The first models of the trials that `murmur tune` runs on a coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """`murmur tune`: runs a search, with a line for each trial, and finally a table and the best recipe."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path

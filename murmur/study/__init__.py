@@ -1,7 +1,5 @@
 """Run a study's analyses from Python: on a coordinator, or over tables on this machine."""
 
-from __future__ import annotations
-
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The work of `murmur study` for the coordinator's pages, done by the same functions."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The analyses of `murmur study try`. One that is refused leaves its reason, and the others are still computed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

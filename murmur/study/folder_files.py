@@ -1,7 +1,5 @@
 """Creates the files of a study's folder from tables on this machine: a map for each, and the dictionary."""
 
-from __future__ import annotations
-
 import filecmp
 import itertools
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Lets the formulas of `murmur study try` decide their columns, over the guesses in the dictionary."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Start the runs of a study on a coordinator. The Python API, the commands and the coordinator's pages share this."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

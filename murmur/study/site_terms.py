@@ -1,7 +1,5 @@
 """Rewrites a formula for pooled data. For example, with a table for each site, `centre` stands for site effects."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What a person has told `murmur study try` and the dictionary has no key for, so that it is asked only once."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

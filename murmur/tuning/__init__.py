@@ -1,7 +1,5 @@
 """`murmur.tune`: search a recipe's hyper-parameters, in simulation or by runs on a coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial

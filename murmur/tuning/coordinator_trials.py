@@ -1,7 +1,5 @@
 """Runs the trials of `murmur.tune` on a coordinator, also if its sites change meanwhile."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext

@@ -5,8 +5,6 @@ Two accountants: "rdp" (Rényi, Mironov et al. 2019, arXiv:1908.10530) takes mil
 after the run. Both come from dp-accounting, which is imported for the first epsilon.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Generator, Iterable, Mapping

@@ -1,7 +1,5 @@
 """The privacy cost of a training with DP-SGD, which sites and simulations count alike."""
 
-from __future__ import annotations
-
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.training import Train
 

@@ -7,8 +7,6 @@ doi:10.1145/2382196.2382264).
     D = elements of the update
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Privacy budgets of recipes, before and during a run; shared by both sides."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from murmur.protocol.errors import OperatorError

@@ -1,7 +1,5 @@
 """From the sum of clipped updates to the published mean: noise, a fixed denominator, and the next round's bound."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -14,8 +14,6 @@ clipping are unnecessary with a sufficiently wide ring.
     D = elements of the update, n = clients of the cohort, t = minimum in a sum, c = colluders, z = noise multiplier
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A comparison with training alone, reduced to one number for each model: what the terminal and a run's page draw."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel
 
 

@@ -1,7 +1,5 @@
 """A federated model compared with others on the same test data: trained alone, on pooled data, or fine-tuned."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

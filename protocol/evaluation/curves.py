@@ -1,7 +1,5 @@
 """ROC curves, their area and calibration, from histograms of the predictions for each outcome."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """95 % intervals of a model's metrics, and of the difference between two models."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -4,8 +4,6 @@ Every point comes from the rounded cumulative counts of the ROC curve. With exac
 differ by one person, and show that person's outcome.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

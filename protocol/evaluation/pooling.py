@@ -10,8 +10,6 @@ An example's part in the variance of the area is its placement among the other o
 summed by person: Obuchowski 1997, "Nonparametric analysis of clustered ROC curve data", Biometrics 53.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass

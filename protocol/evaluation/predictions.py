@@ -1,7 +1,5 @@
 """A model's predictions for each test example, reduced to what its metrics need."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """What an evaluation asks of the sites, and which of its answers would reveal a site that stays silent."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Annotated, Any, Protocol

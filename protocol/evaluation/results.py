@@ -1,7 +1,5 @@
 """What an evaluation finds. Commands, pages and model cards share these types."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import Any, Literal

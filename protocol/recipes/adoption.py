@@ -1,7 +1,5 @@
 """What a run takes from its code, with the words that tell the user."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

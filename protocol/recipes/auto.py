@@ -6,8 +6,6 @@ is from the round before, so a short training needs several rounds in an epoch. 
 BatchNorm has the shared statistics (`engine.local.shared_statistics`).
 """
 
-from __future__ import annotations
-
 import math
 
 from ..evaluation.baseline_values import BaselineValues

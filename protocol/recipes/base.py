@@ -1,7 +1,5 @@
 """The base class of a recipe's tables, and the types that several of them use."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any
 

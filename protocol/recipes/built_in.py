@@ -3,8 +3,6 @@
 They are here, and not in the tasks, because a coordinator starts runs without loading a task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

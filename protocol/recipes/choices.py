@@ -3,8 +3,6 @@
 Settings have dotted keys here, such as "train.lr".
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field, replace

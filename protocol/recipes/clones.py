@@ -1,7 +1,5 @@
 """A run that repeats another: it has the settings that the user chose, and derives all others again."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any

@@ -3,8 +3,6 @@
 Sites have stored digests of both, so no row may change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Flag, auto
 from typing import Any

@@ -1,7 +1,5 @@
 """Takes the settings that a recipe leaves out from a Flower app's run, and says what it took."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

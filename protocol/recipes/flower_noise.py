@@ -4,8 +4,6 @@ A run takes the app's noise at its start. But a site may connect later, or have 
 compares the recipe with each site's app. A stored recipe has all defaults, so `dp.replaces_app` records the choice.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..flower_apps import AppRun

@@ -1,7 +1,5 @@
 """The kinds of input that Murmur trains, and what each of them supports."""
 
-from __future__ import annotations
-
 from enum import Enum, StrEnum
 from typing import NamedTuple
 

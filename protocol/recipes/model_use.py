@@ -1,7 +1,5 @@
 """How a script calls its model, for the model's card. `engine.script.inside.model_use` finds it out."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import Field

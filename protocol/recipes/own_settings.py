@@ -4,8 +4,6 @@ What [train] sets wins. `resolve` applies these rules at the start of a run. A s
 be the only one that knows its task's values.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

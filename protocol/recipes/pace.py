@@ -9,8 +9,6 @@ last pass may be partial. If an epoch has several rounds, they share its batches
 Every round has all of a site's rows, or at least `LEAST_ROWS` different ones, so that no sum is about a few people.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from dataclasses import dataclass, replace

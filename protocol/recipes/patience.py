@@ -1,7 +1,5 @@
 """A trainer's patience for early stopping, which counts its own evaluations, as rounds."""
 
-from __future__ import annotations
-
 import math
 
 from pydantic import Field

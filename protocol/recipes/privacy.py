@@ -1,7 +1,5 @@
 """The tables of a recipe that protect the clients' updates: [secure] and [dp]."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """What a task, a script or an app brings to a run, as plain data. `engine.inspect.profile` finds it out."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal
 

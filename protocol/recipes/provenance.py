@@ -1,7 +1,5 @@
 """Where each setting of a run came from. A run stores this beside its recipe."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A recipe: the settings of a run. Users write it as TOML, the API accepts it as JSON, and the database stores it."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 from typing import Any, Literal

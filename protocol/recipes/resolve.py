@@ -1,7 +1,5 @@
 """The one function that decides a run's settings, for simulations and real runs alike."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple

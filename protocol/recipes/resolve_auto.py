@@ -1,7 +1,5 @@
 """The part of `resolve` that applies the rules of `auto` to the user's choices and the run's code."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from .auto import WANTED_ROUNDS, why_not_auto, with_divided_epochs

@@ -1,7 +1,5 @@
 """The tables of a recipe that steer its rounds: [cohort], [strategy] and [stop]."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal

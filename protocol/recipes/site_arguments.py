@@ -1,7 +1,5 @@
 """What a coordinator knows about the arguments that its sites have opened, from their polls."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a coordinator knows about a run's task from its sites' polls."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ..errors import OperatorError

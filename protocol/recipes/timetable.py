@@ -1,7 +1,5 @@
 """How the rounds of a run map to its epochs."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from pydantic import Field

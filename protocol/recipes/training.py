@@ -1,7 +1,5 @@
 """The tables of a recipe that say how a client trains: [train] and [parallel]."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from typing import Annotated, Any, Literal, get_args

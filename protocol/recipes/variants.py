@@ -1,7 +1,5 @@
 """Chooses the variant of SCAFFOLD or `auto` that a new run's sites compute. `protocol.methods` describes them."""
 
-from __future__ import annotations
-
 from ..errors import OperatorError
 from ..methods import Variant
 from .inputs import InputKind

@@ -1,7 +1,5 @@
 """The results of a study's analyses as typed objects, and how to read one from a run's last version."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """What all results have: their rows, sites and labels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Self
 

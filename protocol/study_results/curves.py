@@ -1,7 +1,5 @@
 """Kaplan-Meier curves."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A stored result in its study's history: the sites' checks when it was computed, and what has changed since."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

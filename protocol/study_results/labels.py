@@ -1,7 +1,5 @@
 """Labels of merged categories, and labels that already name their unit, as those of REDCap and SPSS often do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

@@ -1,7 +1,5 @@
 """Fitted regressions and risk models."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from statistics import NormalDist

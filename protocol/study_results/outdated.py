@@ -1,7 +1,5 @@
 """The later changes that outdate a result."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel, ConfigDict
 
 

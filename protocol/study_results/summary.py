@@ -1,7 +1,5 @@
 """Statistics of columns, for all rows and by group."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Literal, Self

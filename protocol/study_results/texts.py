@@ -1,7 +1,5 @@
 """The sentences and number formats that terminal, plots and pages share."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tells whether processes are working, from the processor time that they use and the bytes that they move."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The JSON that chat tools expect at their webhooks. Text from sites stays text in it, and mentions no one."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """An invitation as a folder for an organization that runs its agent in a container."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The commands that messages name as the next step."""
 
-from __future__ import annotations
-
 import shlex
 
 

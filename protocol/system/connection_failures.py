@@ -1,7 +1,5 @@
 """One description of a failed connection to the coordinator: by which way, at which step, and what to ask for."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

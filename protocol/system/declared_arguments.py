@@ -1,7 +1,5 @@
 """The arguments that a script declares as numbers or choices. Its source is only parsed, so it may be anybody's."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Delivery of messages to people, by e-mail or to a webhook. Coordinators and sites both use it."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

@@ -4,8 +4,6 @@ Two underscores separate a table from its keys: MURMUR_CLIENT_POLICY__MIN_CLIENT
 MURMUR_X_FILE names a file with the value of MURMUR_X, as container platforms hand out secrets.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping
 from pathlib import Path

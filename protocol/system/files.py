@@ -1,7 +1,5 @@
 """Write files atomically: after a crash, a file is complete or absent."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Preparations before using flwr. Importing this file does not import flwr."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """Checks of the folder where a coordinator or an agent keeps its data, with remedies if it can't be used."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Copies of this process, which share its imports. Fork only before this process starts a thread or uses a GPU."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import json

@@ -1,7 +1,5 @@
 """Names by which a machine is reached, as they go into invitations and certificates."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A workaround that makes MKL choose its CPU kernels before several threads need them."""
 
-from __future__ import annotations
-
 
 def settle() -> None:
     """Let MKL detect the processor in a single thread; imports torch.

@@ -1,7 +1,5 @@
 """Locks with which a process keeps others out of a folder."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Logging: a constant message per line, followed by its fields as key=value."""
 
-from __future__ import annotations
-
 import io
 import logging
 import sys

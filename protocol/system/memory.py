@@ -1,7 +1,5 @@
 """The size of this machine's main memory, and what a process takes of it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds the calls of Murmur's functions in a user's source."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """What needs Linux, and what to tell users of Windows and macOS instead of a traceback."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

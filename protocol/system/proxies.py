@@ -1,7 +1,5 @@
 """The choice of an HTTP proxy for an address."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from contextlib import suppress

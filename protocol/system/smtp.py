@@ -4,8 +4,6 @@
 beyond ASCII. Its `sendmail` loses the recipients' replies if the server then refuses the message.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import smtplib

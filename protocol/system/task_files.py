@@ -1,7 +1,5 @@
 """The files that another machine needs for a task: its own, and the modules next to it that it imports."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 from collections.abc import Iterable, Iterator, Mapping

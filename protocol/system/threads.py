@@ -1,7 +1,5 @@
 """Computation of pieces in several threads. That is faster because numpy, AES and file reads release the GIL."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable, Generator, Iterable

@@ -1,7 +1,5 @@
 """Read TOML with tomllib, and write it with tomlkit, which is imported on first use so that commands start fast."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 import unicodedata

@@ -1,7 +1,5 @@
 """Names of accounts: one rule for the dashboard, the API and the command line."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 

@@ -1,7 +1,5 @@
 """Views of accounts, sessions and API tokens, without secrets."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Literal, NamedTuple
 

@@ -4,8 +4,6 @@ The chain detects changes in the middle. A log that was truncated or rewritten c
 comparing it with an export or with the number and hash of a known entry.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime

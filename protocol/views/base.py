@@ -1,7 +1,5 @@
 """The base classes of the views."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict

@@ -1,7 +1,5 @@
 """The privacy spent as far as the coordinator knows it: by run, and by data owner over all runs."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

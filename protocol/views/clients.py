@@ -3,8 +3,6 @@
 # Pydantic copies mutable defaults, but ruff sees base classes only within a file.
 # ruff: noqa: RUF012
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Who is notified of which events."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Literal
 

@@ -4,8 +4,6 @@ A model has the name of its runs' recipe: all runs with one name create versions
 `production` points to one version.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Who may do what: one table, used by the pages, the API and the buttons."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum

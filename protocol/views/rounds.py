@@ -1,7 +1,5 @@
 """Views of a round and of each client's part in it."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Literal, cast
 

@@ -1,7 +1,5 @@
 """Lists of runs: what to search, sort and filter by, and one page of the result."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

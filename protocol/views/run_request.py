@@ -1,7 +1,5 @@
 """What a coordinator tells a site about a run, for the people who decide there."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """The comparison of the task files that clients have installed."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 

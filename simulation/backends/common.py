@@ -1,7 +1,5 @@
 """What the backends of one simulation have in common, so that changing from one to another repeats nothing."""
 
-from __future__ import annotations
-
 import torch
 
 from murmur.engine.compute.snapshot import Snapshot, Variables

@@ -1,7 +1,5 @@
 """Translates between a round's work and the jobs of its clients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from murmur.aggregation.algorithm.base import Algorithm

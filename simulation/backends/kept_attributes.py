@@ -3,8 +3,6 @@
 The state that Murmur keeps for a client is a file, and can be copied. Attributes of the user's objects can't.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Optimizer steps for one client after the other, bit-identical to the engine's `Stepper` but with less overhead."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

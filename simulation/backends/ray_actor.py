@@ -1,7 +1,5 @@
 """A worker on a machine of a Ray cluster. It shares no files with the simulation, and keeps none between requests."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import weakref

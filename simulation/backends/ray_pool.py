@@ -4,8 +4,6 @@ The clients are divided into a fixed number of *shards*. At first, each shard ha
 the whole shard moves to another one, so that the round's sum is still added in the same order.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping, Sequence

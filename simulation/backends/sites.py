@@ -3,8 +3,6 @@
 Without `take_turns`, this is the reference with which every faster way is compared: see `trial`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field

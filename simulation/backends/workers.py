@@ -1,7 +1,5 @@
 """Common parts of all workers: training a part of a cohort, and reporting errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

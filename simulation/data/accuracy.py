@@ -1,7 +1,5 @@
 """The default metric of clients that are created from arrays or files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor, nn

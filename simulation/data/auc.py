@@ -1,7 +1,5 @@
 """The area under the ROC curve, for clients that are created from arrays."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

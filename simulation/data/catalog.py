@@ -1,7 +1,5 @@
 """The data sets that are known by a short name: where they are, and what their columns mean."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

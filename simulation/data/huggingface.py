@@ -3,8 +3,6 @@
 Neither package is imported here, so neither has to be installed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial

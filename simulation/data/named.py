@@ -1,7 +1,5 @@
 """Loads a data set by its name, and divides it among clients. Its test set can be a simulation's central test."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

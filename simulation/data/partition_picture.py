@@ -1,7 +1,5 @@
 """Draws a partition: one bar per client with its number of examples, divided by class."""
 
-from __future__ import annotations
-
 from html import escape
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Turns the inputs of a named data set into tensors. Images get the shape (N, C, H, W), and values from 0 to 1."""
 
-from __future__ import annotations
-
 import numpy as np
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Opens the splits of a data set: on the Hugging Face Hub, in a folder, or in an .npz file."""
 
-from __future__ import annotations
-
 import importlib
 import zlib
 from collections.abc import Mapping

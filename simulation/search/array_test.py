@@ -1,7 +1,5 @@
 """A central test on arrays, which are measured with the model, loss and metrics of a client's task."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The algorithms of a comparison, from names, files and objects."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

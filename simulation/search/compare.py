@@ -1,7 +1,5 @@
 """The function `compare`: a sweep over algorithms and seeds, with statistics over the seeds."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Generator, Mapping, Sequence

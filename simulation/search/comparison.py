@@ -1,7 +1,5 @@
 """The result of `compare`, and its exports."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Keeps a search from ranking values that never reach the training."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the runs of a comparison share, and how one of them is simulated."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from copy import copy, deepcopy

@@ -1,7 +1,5 @@
 """The record of a comparison's settings, with which its folder refuses results of other settings."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import secrets

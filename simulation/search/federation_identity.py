@@ -1,7 +1,5 @@
 """Recognizes a federation by its clients, a sample of their data, and its first model."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Simulates the points of a sweep or a comparison, and keeps their results, so that a second call continues."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing

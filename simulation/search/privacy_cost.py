@@ -1,7 +1,5 @@
 """The total privacy cost of a search's trials."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace

@@ -4,8 +4,6 @@ The state is stored in a folder, in Optuna's SQLite storage. A killed search res
 continues with the same trials as one that was not killed.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

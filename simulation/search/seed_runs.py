@@ -1,7 +1,5 @@
 """Reads what a comparison needs from the histories of its runs, which are results of `History.to_json`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Sweeps: simulates every combination of some settings' values and compares the results."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

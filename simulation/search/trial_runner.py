@@ -1,7 +1,5 @@
 """Simulates the trials of a comparison in this process, one after another."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Generator, Sequence
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Stores a comparison's run, and remembers its id, so that an interrupted one continues after its last round."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Simulated times of one client in one round: download, training, upload, and interruptions."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass

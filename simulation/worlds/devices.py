@@ -3,8 +3,6 @@
 W = windows of all clients
 """
 
-from __future__ import annotations
-
 import math
 import random
 import re

@@ -1,7 +1,5 @@
 """Draws a run in a simulated world: a metric over time, the first rounds, and the clients' contributions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from html import escape
 from itertools import pairwise

@@ -3,8 +3,6 @@
 Times depend only on devices, bytes and numbers of examples, so schedules can be computed before training.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

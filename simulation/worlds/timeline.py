@@ -1,7 +1,5 @@
 """Records what happened in a simulated world: durations, bytes, and the clients' contributions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Set
 from dataclasses import asdict, dataclass, field

@@ -29,8 +29,6 @@ The verdict is stored in the model, under the prefix `VERDICT`. It contains no c
     labels     (S,) the label under which sites remember the set, or 0 if they don't
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from abc import ABC, abstractmethod

@@ -8,8 +8,6 @@ It first applies the rules for small cells to its own rows. A pooled result minu
 - If any site's rows are near those of earlier results, no site is named; see named_rows.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping, Sequence
 
 import numpy as np

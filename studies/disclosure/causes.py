@@ -1,7 +1,5 @@
 """The causes of a refusal, which are all named at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Cells: groups of rows whose people the sites count, and the rules for those that are too small."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations

@@ -1,7 +1,5 @@
 """Suppression of small cells in an evaluation's confusion matrices, and of the metrics that would reveal them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

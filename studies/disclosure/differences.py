@@ -6,8 +6,6 @@ A result by site lets the reader choose which sites to subtract. Suppose that ea
 elsewhere has none. A model with weight then differs from the other sites' columns in Table 1 by this patient alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Which level of a variable is merged or suppressed together with a rare one."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from torch import Tensor

@@ -9,8 +9,6 @@ named/              instead, from Murmur 0.4.0: the members of these results
 near.log            the exact answers that were too near an earlier one
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import secrets

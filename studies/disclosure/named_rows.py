@@ -7,8 +7,6 @@ also a silent one, compares its own rows, and if any is *near*, no site is named
 Each column is compared by itself: ten people may differ between two results, of whom only one has a weight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

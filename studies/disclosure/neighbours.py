@@ -7,8 +7,6 @@ First, the sites send a *tag* for each slot of `differences.compare`, which is t
 returns the tag of a set that is near. Then the sites send the question for which they have remembered that set.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -5,8 +5,6 @@ draws are below a *share*. They count the draws of the remaining people in narro
 counts, the server finds the smallest share that leaves out as many more people as it needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -8,8 +8,6 @@ empty tensor in the model, because what sites send may only depend on names and 
     merge.<variable>.<level>.<level>    these two levels, by their positions in the formula and the dictionary, are one
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ people. Comparing the sets in pairs does not find that. So a total is *joined* t
 is left out of the other, and the groups always add up to the total.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Refusals of new questions that can be computed, but whose result would not be what they seem to ask for."""
 
-from __future__ import annotations
-
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.formula_syntax import quoted
 from murmur.tables.study import Study

@@ -1,7 +1,5 @@
 """The functions that a formula may call, and how their arguments are read."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from murmur.protocol.errors import OperatorError

@@ -1,7 +1,5 @@
 """Numbers that are computed from other numbers, and their ranges."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Categories in formulas: which one a value names, their reference, and conversions from and to numbers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

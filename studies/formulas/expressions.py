@@ -1,7 +1,5 @@
 """Variables that sites derive from a study's columns. Their categories and ranges follow from the dictionary alone."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A model's formula as in R: its outcome, and the variables and interactions that explain it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from itertools import product
 

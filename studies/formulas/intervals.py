@@ -1,7 +1,5 @@
 """`cut`: a number as the intervals between breaks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A formula in which some categories of a variable count as one, such as "Male + Other"."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

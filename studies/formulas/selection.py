@@ -1,7 +1,5 @@
 """`--where`: the rows that an analysis keeps, and the counts of the others for a flow chart."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Hashable
 from typing import Any

@@ -1,7 +1,5 @@
 """Cubic splines that are linear beyond their outer knots, in two bases that fit the same curve."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from typing import NamedTuple

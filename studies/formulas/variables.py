@@ -1,7 +1,5 @@
 """A variable of a formula: a column of the study, or values that sites compute from its columns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce

@@ -1,7 +1,5 @@
 """Expressions in a reader's words: with the dictionary's labels and units instead of names and codes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum, auto

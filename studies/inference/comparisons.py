@@ -9,8 +9,6 @@ in their site and stratum. They carry the comparison. These are the keys of `cel
     "compared minority", name       like "minority", for each of these ways
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import combinations

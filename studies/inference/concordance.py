@@ -3,8 +3,6 @@
 Source: Harrell et al. 1982, "Evaluating the Yield of Medical Tests".
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

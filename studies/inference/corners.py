@@ -10,8 +10,6 @@ The sides of a categorical variable are its categories. Those of a number are th
 rows below its highest: its two groups if it has two values, and otherwise nearly all rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from murmur.protocol.studies import MIN_SITES

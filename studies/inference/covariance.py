@@ -4,8 +4,6 @@ Sources: White 1980, "A Heteroskedasticity-Consistent Covariance Matrix Estimato
 Heteroskedasticity". For clusters: Liang and Zeger 1986, "Longitudinal data analysis using generalized linear models".
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from murmur.protocol.errors import OperatorError

@@ -3,8 +3,6 @@
 `studies/regression.py` describes the phases and the server's state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

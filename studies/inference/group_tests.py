@@ -3,8 +3,6 @@
 The tests are those that R's `t.test`, `oneway.test` and `chisq.test` make by default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

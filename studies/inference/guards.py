@@ -15,8 +15,6 @@ Each function that a site runs is followed by the server's check of its sum: `ce
     "both", first, second   the rows in both of these categories
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterator
 from dataclasses import replace
 from itertools import combinations, product

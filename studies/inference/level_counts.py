@@ -4,8 +4,6 @@ The key ("unused rows", name) of `cells` has what a reader gets by subtracting t
 table of all rows: by level, the complete rows without the event, and by level and outcome, the rows that are not used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from murmur.studies.design import Array, Design

@@ -8,8 +8,6 @@
 it is not named. Hidden estimates only count for a term if there are enough of them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """A regression's counts of missing values, and which of them are published."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 import numpy as np

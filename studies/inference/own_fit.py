@@ -4,8 +4,6 @@ A site may lack a level or a variable, or a level may separate its outcomes. A t
 their usual estimates. It decides a term's estimate exactly if the rows don't, which the term's variance shows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple

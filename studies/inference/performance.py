@@ -7,8 +7,6 @@ Sites send one of three kinds of sums, and `performance` reads any of them:
     CALIBRATED   the same, and the calibration in tenths of each site
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -5,8 +5,6 @@ not find that. So the server regresses each term on the others, and rounds the c
 "total = pain + mobility". Sites count the *exceptions* to these *relations*. They learn only the whole numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

@@ -7,8 +7,6 @@ the fixed-effect estimate and tau². A second sum with that tau² gives the rand
 Source: DerSimonian and Laird 1986, "Meta-analysis in clinical trials", doi:10.1016/0197-2456(86)90046-2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """All groups that a regression's terms single out. The server checks them for all sites, and a named site its own."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from murmur.studies.design import Array, Design

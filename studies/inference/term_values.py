@@ -4,8 +4,6 @@
 "curve", column         if a column has k terms, the rows without its k most common values; then these by outcome
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace

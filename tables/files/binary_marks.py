@@ -1,7 +1,5 @@
 """Percent formats, errors and hidden rows of Excel's binary files, .xls and .xlsb."""
 
-from __future__ import annotations
-
 import io
 import re
 import struct

@@ -1,7 +1,5 @@
 """Text files that may be compressed with gzip, such as `labels.csv.gz`."""
 
-from __future__ import annotations
-
 import gzip
 import zlib
 from collections.abc import Generator

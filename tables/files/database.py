@@ -1,7 +1,5 @@
 """The result of an SQL query as a table, from any database that SQLAlchemy knows."""
 
-from __future__ import annotations
-
 from murmur.protocol.errors import OperatorError
 
 from ..grid import Grid

@@ -1,7 +1,5 @@
 """CSV of any dialect: every way in which a text can be read as rows."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

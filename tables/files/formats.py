@@ -1,7 +1,5 @@
 """The formats other than text, recognized by a file's first bytes: a CSV file named .xls is still text."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Files of SPSS, Stata and SAS, with their labels and missing values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import date
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The largest files that Murmur reads. Larger ones are refused before they use up time and memory."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Parquet files, whose values have types of their own."""
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager

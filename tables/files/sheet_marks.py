@@ -1,7 +1,5 @@
 """What a workbook has besides its values: percent formats, errors, merged ranges, hidden rows and totals."""
 
-from __future__ import annotations
-
 import re
 import zipfile
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A later mark, such as one for inches, may close the stray one. The file is then 
 shows the mistake.
 """
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The decoding of text files from any program."""
 
-from __future__ import annotations
-
 import re
 
 from murmur.protocol.errors import OperatorError

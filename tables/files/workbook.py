@@ -1,7 +1,5 @@
 """Sheets of Excel and OpenDocument files, each cell as text."""
 
-from __future__ import annotations
-
 import struct
 import zipfile
 import zlib

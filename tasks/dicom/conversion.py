@@ -1,7 +1,5 @@
 """Write a series as files for the task `images`: a NIfTI file for a scan, or a DICOM file for each 2D image."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -3,8 +3,6 @@
 S = slices. The last axis of a position has its three coordinates.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from ..reading.examples import Array

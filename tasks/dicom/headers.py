@@ -1,7 +1,5 @@
 """What an import needs from the header of a DICOM file, and whether the file is an image of a patient."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Identifiers after a spreadsheet program or an anonymizer has changed them."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable

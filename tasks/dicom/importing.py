@@ -1,7 +1,5 @@
 """Turn a PACS export and a spreadsheet into a table of cases for the task `images`."""
 
-from __future__ import annotations
-
 import csv
 import shutil
 from collections import Counter

@@ -1,7 +1,5 @@
 """Join the series of an export with the rows of a spreadsheet. Where several could be meant, none is chosen."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from ..reading.problems import Unusable

@@ -1,7 +1,5 @@
 """What an import of DICOM files did with each series, row and file. It has identifiers, so it stays at the site."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import astuple, dataclass, field, fields
 from enum import StrEnum

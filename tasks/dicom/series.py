@@ -1,7 +1,5 @@
 """The series of a PACS export, whatever its folders and file names are."""
 
-from __future__ import annotations
-
 import filecmp
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The spreadsheet of an import: which columns identify images, and which are labels."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import dataclass

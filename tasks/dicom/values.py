@@ -6,8 +6,6 @@ voxel is compared with pydicom's value.
 X, Y, Z = voxels in the order of the NIfTI file, H, W = rows and columns of a slice
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The cases of a folder of images or texts: which files they are, and the labels and splits that their paths name."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds files whose names begin alike, as those of one patient do. The site has to say whether that is a person."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from posixpath import split

@@ -1,7 +1,5 @@
 """The folders of nnU-Net and the Medical Segmentation Decathlon: cases, their channels, and dataset.json."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -9,8 +9,6 @@
 Letter case is ignored, and all other characters stand for themselves.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The cases of a folder of scans and masks. One set of patterns decides them all, so no file stands in for another."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace

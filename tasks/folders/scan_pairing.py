@@ -1,7 +1,5 @@
 """Finds the scans and masks whose names suggest that they belong together, from which patterns are proposed."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

@@ -5,8 +5,6 @@ with `p7/mask_liver.nii` has the same *shape* as `p8/ct.nii` with `p8/mask_liver
 The shape that names the recipe's channels and classes wins, or else the most common one.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Proposes which folder in the paths of scans is the person."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

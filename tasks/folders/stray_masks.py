@@ -1,7 +1,5 @@
 """Finds the masks that published data sets keep among the images of their classes."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

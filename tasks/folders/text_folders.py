@@ -1,7 +1,5 @@
 """Folders whose files each hold many texts: as the rows of tables, or as the lines of one file for each class."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence

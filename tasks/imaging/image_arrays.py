@@ -1,7 +1,5 @@
 """Images that are the rows of arrays in NumPy's .npz or .npy files, beside arrays of their labels."""
 
-from __future__ import annotations
-
 import math
 import re
 import tempfile

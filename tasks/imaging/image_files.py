@@ -1,7 +1,5 @@
 """Reads an image or a scan for the task `images`, and checks that its pictures still show something."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

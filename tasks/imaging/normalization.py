@@ -6,8 +6,6 @@ Its settings don't say that in one way: EfficientNet divides by `image_std` twic
 C = colors
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Images whose files are cells of a Parquet table, as in the data sets of Hugging Face."""
 
-from __future__ import annotations
-
 import glob
 import json
 import re

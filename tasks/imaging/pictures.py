@@ -4,8 +4,6 @@ An exported model comes with a copy of this file, so it imports nothing of Murmu
 for DICOM, and nibabel for NIfTI.
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What `images` and `volumes` share: finding and opening a site's files, and the picture of some of them."""
 
-from __future__ import annotations
-
 import base64
 import io
 import math

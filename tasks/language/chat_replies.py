@@ -1,7 +1,5 @@
 """Turns generated tokens into a reply. Reasoning keeps its markers, and an empty thinking part is removed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

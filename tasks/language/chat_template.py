@@ -4,8 +4,6 @@ The prompt is always the template's own, with its defaults, so that any program 
 Templates differ in everything else, so a sample conversation shows what each one does.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import cached_property

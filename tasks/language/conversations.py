@@ -1,7 +1,5 @@
 """Conversations from the rows that people have: OpenAI's and ShareGPT's messages, texts, or questions and answers."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import cycle

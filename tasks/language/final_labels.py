@@ -1,7 +1,5 @@
 """Text files whose lines end with a separator and a label, as in `It rained.@negative`, without quoting."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Text files whose lines have a label and then a text, without quoting, perhaps between comments."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

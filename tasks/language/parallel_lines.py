@@ -1,7 +1,5 @@
 """A file with a text on each line, beside a file with each line's label."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks that a base's tokenizer keeps what a site's texts say."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The section of a model card that shows how to use an export without Murmur."""
 
-from __future__ import annotations
-
 
 def usage_section(introduction: str, code: str) -> str:
     """Return Markdown with the code, which expects the export's path in `folder` and defines `predict`."""

@@ -3,8 +3,6 @@
 `classifier_data.py` reads the labels, and `classifier_model.py` builds what is trained. This file uses a trained model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The data of `images` and `texts`: the options that describe the labels, and each case with its target."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The model of `images` and `texts`: a base with a new head, with its loss, its metrics and its inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, ClassVar, Literal

@@ -1,7 +1,5 @@
 """Runs a built-in task's model on a GPU outside of training: for features, predictions and answers."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import contextmanager
 

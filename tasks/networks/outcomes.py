@@ -3,8 +3,6 @@
 B = examples, C = classes or findings
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections import Counter

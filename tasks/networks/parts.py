@@ -6,8 +6,6 @@ its output for the mean of their features.
 B = examples, K = the most parts of an example, P = all parts, C = outputs or features
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, islice
 from typing import Any

@@ -1,7 +1,5 @@
 """What tasks on a transformers model share: loading the base, choosing what trains, and saving the result."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import Counter

@@ -7,8 +7,6 @@
 No start writes to another's files. So a killed process, or a file system without locks, can't damage an entry.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Which cache a task uses: that of its site, its code and its settings."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from functools import cache

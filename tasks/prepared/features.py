@@ -1,7 +1,5 @@
 """The features from which a head learns. A site computes those of each input once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

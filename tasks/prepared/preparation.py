@@ -1,7 +1,5 @@
 """Reads the files of many cases into a cache: each once, and with all cores."""
 
-from __future__ import annotations
-
 import json
 import os
 import warnings

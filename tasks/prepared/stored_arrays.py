@@ -1,7 +1,5 @@
 """Arrays that stay in a file and are read on access, so that memory doesn't grow with a site's data."""
 
-from __future__ import annotations
-
 import math
 import mmap
 import os

@@ -4,8 +4,6 @@ A task says which columns it uses and how one case becomes the model's input. Th
 predictions all read through this class, so they apply the same rules.
 """
 
-from __future__ import annotations
-
 import io
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Finds the columns that a task uses in a site's table, and reports the others."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from murmur.protocol.errors import OperatorError

@@ -1,7 +1,5 @@
 """Signs that a text was damaged before it reached the site's table, by an export or a spreadsheet."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A case as a site lists it, the input that a task makes of it, and both together as an example."""
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Sequence

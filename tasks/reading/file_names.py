@@ -1,7 +1,5 @@
 """Finds the files that a table names, also if it omits their suffix or folder, as published data sets often do."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 import re

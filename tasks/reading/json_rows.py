@@ -1,7 +1,5 @@
 """The rows of a JSON file: an object on each line, a list of rows, or an object with rows or with splits of them."""
 
-from __future__ import annotations
-
 import json
 import re
 from codecs import BOM_UTF8

@@ -1,7 +1,5 @@
 """Findings that a table lists in its column `label`, as in "Edema|Effusion", instead of in a column for each."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

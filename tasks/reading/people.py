@@ -1,7 +1,5 @@
 """Who a case is about, so that one person's cases stay in one split."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

@@ -4,8 +4,6 @@ File names, rows and DICOM tags identify patients. Errors and logs therefore hav
 that send nothing, `murmur client check` and `murmur predict`, name the cases.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Compares a site's examples with each other: for people and inputs in two splits, and for lost differences."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The rows of a site's table or JSON file, and the columns that a task uses."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

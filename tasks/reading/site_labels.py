@@ -1,7 +1,5 @@
 """A site's own labels: which of them stand for the recipe's classes, and which it doesn't want to be used."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A site's own names for its splits, and the files that may be test data under a name that Murmur doesn't know."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

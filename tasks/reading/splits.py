@@ -1,7 +1,5 @@
 """Assigns cases to the training, validation and test data, so that new cases don't move the others."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Sequence

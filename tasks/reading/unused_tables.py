@@ -1,7 +1,5 @@
 """Names the tables beside a site's data that it doesn't use, but that may have its labels, people or test data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

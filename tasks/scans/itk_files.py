@@ -3,8 +3,6 @@
 C = channels, X, Y, Z = voxels in the order of the file
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from pathlib import Path

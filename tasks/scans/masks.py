@@ -1,7 +1,5 @@
 """The masks of a case of `volumes`. Its cell `label` has one file with all classes, or a tuple with one for each."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -3,8 +3,6 @@
 C = channels, X, Y, Z = voxels
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import combinations

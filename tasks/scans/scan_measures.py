@@ -3,8 +3,6 @@
 C = channels, X, Y, Z = voxels
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import permutations

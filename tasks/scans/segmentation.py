@@ -4,8 +4,6 @@ B = examples, C = channels, K = classes with the background, X, Y, Z = voxels, V
 S = the fields of `Sums`
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 C = channels, K = classes with the background, X, Y, Z = voxels
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 K = classes with the background, C = channels, X, Y, Z = voxels
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Additional tensors of versions for local algorithms, and scaling of the mean update."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

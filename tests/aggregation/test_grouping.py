@@ -1,7 +1,5 @@
 """Groups of clients: stable, filled with new clients, and evenly represented in cohorts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

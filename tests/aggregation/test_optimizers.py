@@ -1,7 +1,5 @@
 """Optimizers by name: options are numbers and booleans; errors suggest similar names."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Robust rules compared with numpy on whole arrays, with results by hand, and with arbitrary updates."""
 
-from __future__ import annotations
-
 import math
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """Cohorts are the same on every machine and for any order of ids."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

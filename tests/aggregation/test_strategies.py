@@ -1,7 +1,5 @@
 """Named strategies return strategies of recipes, and FedProx only adds mu to FedAvg."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Sums of updates: results by hand, bit-identical in any order, with constant memory."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

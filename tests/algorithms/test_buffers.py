@@ -1,7 +1,5 @@
 """Buffers follow an algorithm's `sends`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

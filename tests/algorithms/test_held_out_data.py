@@ -1,7 +1,5 @@
 """No included algorithm lets test data affect the model, and Power-of-Choice selects as its paper does."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each file in algorithms/ runs, and gives the same model as the engine's built-in version."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Algorithms as files: found by name, identified by hash."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

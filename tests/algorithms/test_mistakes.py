@@ -1,7 +1,5 @@
 """Typical mistakes in an algorithm's file, and their error messages."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Clients that never train, or miss a round, must not change what an algorithm computes from the others."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

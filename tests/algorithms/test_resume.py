@@ -1,7 +1,5 @@
 """An interrupted simulation continues with its algorithm's state, and refuses another algorithm."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

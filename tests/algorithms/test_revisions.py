@@ -4,8 +4,6 @@ results.json has checksums of the tensors and results that each one gives on mad
 or add an algorithm, record them with `python -m tests.algorithms.test_revisions`. It changes no other entry.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """What an algorithm can ask of a site: the task's loss, a term for it, and a batch's gradients."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

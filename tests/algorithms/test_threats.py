@@ -1,7 +1,5 @@
 """What a malicious algorithm learns from a masked sum: masks protect from the coordinator, not from the code."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """A correct task with options for every fault that the check of a site detects."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import Any

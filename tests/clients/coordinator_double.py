@@ -3,8 +3,6 @@
 The conversation, the signatures and the privacy server are real. There is no database, no disk and no real time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """A site whose record has one example of everything that its page shows."""
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 

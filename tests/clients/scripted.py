@@ -1,7 +1,5 @@
 """A connection whose coordinator answers from a list, for tests of single requests."""
 
-from __future__ import annotations
-
 import json
 
 import httpx

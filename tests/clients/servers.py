@@ -1,7 +1,5 @@
 """Real servers for tests: an httpx handler served over HTTP or TLS, and certificates."""
 
-from __future__ import annotations
-
 import datetime as dt
 import hashlib
 import http.server

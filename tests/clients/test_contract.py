@@ -1,7 +1,5 @@
 """Data that are not what a task declares train nothing, and a coordinator learns the column and the range."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

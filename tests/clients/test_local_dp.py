@@ -1,7 +1,5 @@
 """Rounds with local differential privacy: when privacy is charged, and what is not reported."""
 
-from __future__ import annotations
-
 import threading
 import time
 

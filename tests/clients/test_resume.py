@@ -1,7 +1,5 @@
 """A killed agent resumes its round: real process, trainer and files, with a `CoordinatorDouble`."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

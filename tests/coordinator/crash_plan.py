@@ -1,7 +1,5 @@
 """A schedule with one crash at a chosen point, and deterministic training."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

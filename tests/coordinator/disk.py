@@ -1,7 +1,5 @@
 """Simulates power loss: data that was not synced may be gone, decided separately for each file and folder."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

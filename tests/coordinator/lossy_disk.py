@@ -1,7 +1,5 @@
 """Failing disks: one loses unsynced data in a power loss, one is full at a chosen call."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

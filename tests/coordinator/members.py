@@ -1,7 +1,5 @@
 """Agents of the harness that use the real code for masked rounds, with their journal on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

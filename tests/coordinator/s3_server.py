@@ -8,8 +8,6 @@ with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. The tests share that bucket, s
 or damage objects, inject errors or count requests are skipped.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -7,8 +7,6 @@ exactly. Results are checked independently of the coordinator: by what the agent
 acknowledged. Repeated trainings differ, as on a GPU; otherwise, most double counting would go unnoticed.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import itertools

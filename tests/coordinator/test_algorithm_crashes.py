@@ -1,7 +1,5 @@
 """Crashes of a coordinator while an installed algorithm has server state and other settings in each round."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

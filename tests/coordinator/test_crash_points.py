@@ -3,8 +3,6 @@
 Training is deterministic here, so the model must be bit-identical to that of an uninterrupted run.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from pathlib import Path

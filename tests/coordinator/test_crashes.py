@@ -1,7 +1,5 @@
 """Whole runs with random faults from many seeds; see `schedules` for faults and invariants."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

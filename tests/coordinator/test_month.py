@@ -3,8 +3,6 @@
 The coordinator, the masks and the schedules are real. The agents are models, which know why they are not working.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A coordinator behind a reverse proxy: its settings, agents, forwarded addresses and HSTS."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -10,8 +10,6 @@ The models are known numbers, from the updates that `fixtures/make_release.py` a
     masked  round 1  (1 * 0.5 + 2 * -0.25 + 1 * 0.25) / 4               = 0.0625
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Hypothesis generates the sequences and shrinks failing ones. The model only knows the agents' view.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import tempfile

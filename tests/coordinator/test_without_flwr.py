@@ -1,7 +1,5 @@
 """A coordinator that is installed without flwr refuses Flower strategies, and says what to do."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """The examples of README and docs: fenced code blocks, and the commands in them."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Compares the output that a page shows with what its commands print."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """Runs the commands of the docs that end by themselves."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import click

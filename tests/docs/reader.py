@@ -1,7 +1,5 @@
 """Follows a tutorial as its reader does, and compares each output that it shows."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The reference of commands has what `--help` shows."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterator

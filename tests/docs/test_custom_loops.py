@@ -1,7 +1,5 @@
 """The tasks with custom training loops, in the guide and in examples/, pass the check and train in masked rounds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """The commands and settings that README and docs show are valid."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """The commands of the pages about models, the API and audits, with the results of a real federation."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The Python examples of the guide to models and of its reference run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The messages, variables and options that the pages for admins and sites quote are those of the code."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """The examples of the guides for researchers run, and print what the guides show."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The guides to studies show what their examples print. The tables are on this machine, so there is no coordinator."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The Python examples of the guides to training run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from textwrap import indent
 from typing import Any

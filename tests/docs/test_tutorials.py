@@ -1,7 +1,5 @@
 """Each tutorial works and prints what it shows, in a copy of the repository's examples."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

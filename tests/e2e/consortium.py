@@ -3,8 +3,6 @@
 Only the trainers are stand-ins. Updates depend on the site and the learning rate, and local states list their rounds.
 """
 
-from __future__ import annotations
-
 import shutil
 import socket
 import threading

@@ -3,8 +3,6 @@
 Agents, coordinator, HTTP and masks are real. The trainers are stand-ins, and so are the heartbeats during a jump.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Three real masked sites that train one script again and again, as a team does during a project."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

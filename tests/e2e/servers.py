@@ -1,7 +1,5 @@
 """Other people's servers as processes on loopback."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator

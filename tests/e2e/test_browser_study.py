@@ -1,7 +1,5 @@
 """A study's lead with only a browser gets from an empty coordinator to a downloaded report."""
 
-from __future__ import annotations
-
 import csv
 import io
 import shutil

@@ -1,7 +1,5 @@
 """An admin with only a browser gets from an empty coordinator to a downloaded model, with three real hospitals."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -5,8 +5,6 @@ middle of their rounds, and backups and disturbances happen. People only do what
 list of all sums that were computed, which no restore touches. `coordinator/test_month.py` plays the sites' schedules.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Hours of training survive outages, restarts and restores: first one at a time, then in a seeded month."""
 
-from __future__ import annotations
-
 import os
 import random
 import shlex

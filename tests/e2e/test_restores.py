@@ -1,7 +1,5 @@
 """Either side can lose its memory: restored coordinators, and restored or reinstalled sites."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import Iterator

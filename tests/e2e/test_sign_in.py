@@ -9,8 +9,6 @@ nginx gets the configuration from deploy/nginx.conf. The pages are on localhost 
 sites for a browser, as in real use.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import os

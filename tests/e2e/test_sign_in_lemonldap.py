@@ -6,8 +6,6 @@
 Unlike the provider in test_sign_in.py, it signs its user info, and names a further audience in its ID tokens.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """A study over a coordinator: three agents with tables of their own, and commands alone."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A statistic without a model on real sites, from files installed by the organizations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

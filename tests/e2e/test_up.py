@@ -1,7 +1,5 @@
 """`murmur up`: a user's own task on this machine, a run, Ctrl-C, and a restart."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Tasks that record the rows that they train on, and a site that runs their rounds as an agent does."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from dataclasses import replace

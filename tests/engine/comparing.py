@@ -1,7 +1,5 @@
 """Compares the updates of two trainings."""
 
-from __future__ import annotations
-
 
 def apart(one, other):
     assert one.keys() == other.keys()

@@ -1,7 +1,5 @@
 """Tasks with a script's criterion, which averages over a batch."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

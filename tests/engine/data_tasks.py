@@ -1,7 +1,5 @@
 """Tasks with several data sets, with rare classes and with streams."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Flower apps for the adapter's tests, loaded by path: a line through the origin, and faulty apps."""
 
-from __future__ import annotations
-
 import os
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Interrupting a training and resuming it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

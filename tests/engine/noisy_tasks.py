@@ -1,7 +1,5 @@
 """Tasks whose updates are random numbers."""
 
-from __future__ import annotations
-
 import random
 import warnings
 

@@ -1,7 +1,5 @@
 """Tasks with custom training loops, small enough to verify by hand."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Models for parallel plans, with sizes that two processes can't divide evenly."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Tasks for the engine's tests, loaded by path like an organization's own file."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Tasks that train, each with one thing to warn about."""
 
-from __future__ import annotations
-
 import itertools
 import warnings
 from typing import Any

@@ -1,7 +1,5 @@
 """DiLoCo's recipe, compared with a plain loop, and the script that measures it."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import sys

@@ -1,7 +1,5 @@
 """The Fashion-MNIST example: every image belongs to exactly one client, by seed, and a missing file is reported."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

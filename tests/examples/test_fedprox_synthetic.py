@@ -1,7 +1,5 @@
 """Synthetic(α, β): the distributions of the paper, and FedProx converges where stragglers stop FedAvg."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The hospitals' example: preprocessing, no leaks from test rows, and a recipe that trains."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The inversion example: the image from a plain update, and noise from the masked upload of the same update."""
 
-from __future__ import annotations
-
 import struct
 import sys
 import zlib

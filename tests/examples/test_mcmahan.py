@@ -1,7 +1,5 @@
 """McMahan et al. 2017: the networks' sizes, the shards, and how rounds are counted."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The example that repeats NIID-Bench, on made-up images."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

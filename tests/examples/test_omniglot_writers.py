@@ -1,7 +1,5 @@
 """Characters by writer: preprocessing, division among writers, and the table of results."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

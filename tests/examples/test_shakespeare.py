@@ -1,7 +1,5 @@
 """Next characters by speaking role: preprocessing, division among roles, and baselines."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import sys

@@ -1,7 +1,5 @@
 """Statistics from masked sums equal the same computation on all rows in one place."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any

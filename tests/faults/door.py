@@ -1,7 +1,5 @@
 """A TCP proxy between an agent and its coordinator that simulates network faults."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import struct

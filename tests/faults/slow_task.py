@@ -1,7 +1,5 @@
 """A task with BatchNorm whose training waits while a file exists, so that a test decides when a site is slow."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

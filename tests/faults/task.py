@@ -1,7 +1,5 @@
 """A task that trains in milliseconds, with an update large enough to be interrupted."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset

@@ -1,7 +1,5 @@
 """Five real agents, one of them slow. After any restart, the model equals a plain loop with the same arrivals."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The task of test_federation.py: a small convolutional network that notes where and how it trains."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """A user's algorithm finds a site's tensors on one device: the model's, or the CPU if it needs no model."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Every form of batch and data set that a script could move to a GPU trains as it does on a CPU."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """A criterion runs on the model's device, and the checks before a training don't disturb it or the GPU."""
 
-from __future__ import annotations
-
 import warnings
 
 import pytest

@@ -1,7 +1,5 @@
 """DP-SGD on GPUs: the CPU's result, the accounted noise, no waits, and checks that fit into a step's memory."""
 
-from __future__ import annotations
-
 import gc
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The engine on a GPU trains the weights that it trains on a CPU, and does not wait for the device between steps."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -4,8 +4,6 @@ The coordinator and the agents are real processes that talk over TLS, and all up
 train with DDP in mixed precision. There is one run of FedAvg and one of FedProx.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

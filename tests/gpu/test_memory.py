@@ -1,7 +1,5 @@
 """The checks before a training fit into the GPU memory that its steps need."""
 
-from __future__ import annotations
-
 import gc
 from dataclasses import replace
 

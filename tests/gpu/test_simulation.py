@@ -3,8 +3,6 @@
 The zoo and the steps of vectorized training are tested in tests/simulation.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import subprocess

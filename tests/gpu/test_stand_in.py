@@ -1,7 +1,5 @@
 """The stand-in GPU computes correctly, and fails on the mistakes that CUDA fails on."""
 
-from __future__ import annotations
-
 import copy
 import os
 import subprocess

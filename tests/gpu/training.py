@@ -1,7 +1,5 @@
 """Runs one job of a task on a device, and watches what it does there."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager

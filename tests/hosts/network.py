@@ -4,8 +4,6 @@ Each has its own address, name, user, processes, home, /tmp and /dev/shm. They s
 Their switch has no route out, and they change no setting of the machine. All of them end when this process does.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

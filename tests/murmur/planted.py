@@ -5,8 +5,6 @@ weight's distance from 3 is multiplied by 1 - r, and the loss is 0.5 * 9 * (1 - 
 in one round.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

@@ -1,7 +1,5 @@
 """Every command's exit code: 0 it worked, 1 failure, 2 wrong usage, 3 timeout, 4 unreachable or not allowed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The commands that Murmur prints for the next step work as printed, with the folders that the user has named."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

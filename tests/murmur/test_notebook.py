@@ -1,7 +1,5 @@
 """Display of runs in notebooks, and completeness of the typed client."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

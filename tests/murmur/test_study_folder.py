@@ -1,7 +1,5 @@
 """`murmur study try` goes from tables to a report, shows what it guessed, and keeps corrections."""
 
-from __future__ import annotations
-
 import csv
 import random
 import re

@@ -1,7 +1,5 @@
 """Views of a run as the admin API returns them."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each patch says what it breaks, and names a test that must then fail. It is applied to a copy of the source.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

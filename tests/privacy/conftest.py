@@ -1,7 +1,5 @@
 """A whole masked round in one process. Tests control who drops out and which messages are forged."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Collection, Mapping

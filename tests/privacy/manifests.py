@@ -1,7 +1,5 @@
 """Manifests of a short masked run."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import Any

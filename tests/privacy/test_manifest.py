@@ -1,7 +1,5 @@
 """Manifests of three rounds and an evaluation, and detection of every possible error."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

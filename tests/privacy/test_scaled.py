@@ -1,7 +1,5 @@
 """Sums of 16 bits with a scale for each tensor are right whenever their checksum is."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

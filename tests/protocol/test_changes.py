@@ -1,7 +1,5 @@
 """The change between two versions gives the later one bit for bit, and a damaged change gives an error."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 from pathlib import Path

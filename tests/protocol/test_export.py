@@ -1,7 +1,5 @@
 """What is printed for spreadsheets is text and numbers, and never a formula."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

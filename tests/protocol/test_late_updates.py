@@ -1,7 +1,5 @@
 """The recipes that can have late updates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

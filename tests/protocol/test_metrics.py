@@ -1,7 +1,5 @@
 """One rule decides whether lower is better, and every place that ranks values follows it."""
 
-from __future__ import annotations
-
 import csv
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The table of reasons: the code uses all of it, and a reason's code and values survive storage and messages."""
 
-from __future__ import annotations
-
 import ast
 import copy
 import json

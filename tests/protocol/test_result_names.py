@@ -1,7 +1,5 @@
 """A study's name never switches to the result of another question."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When a run ends early."""
 
-from __future__ import annotations
-
 import pytest
 
 from murmur.rounds.early_stop import why_stop

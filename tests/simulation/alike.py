@@ -1,7 +1,5 @@
 """Clients for comparing vectorized with sequential training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@
 `FedAvg.start` configures, samples and aggregates, and each message goes directly to the ClientApp.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Iterable, Mapping

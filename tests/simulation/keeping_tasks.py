@@ -1,7 +1,5 @@
 """Small tasks whose clients keep something between rounds, in their local state or in memory."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

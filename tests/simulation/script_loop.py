@@ -3,8 +3,6 @@
 It also has the parts of models and losses that the tests of constants and of remedies share.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 from fnmatch import fnmatchcase

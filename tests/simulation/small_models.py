@@ -1,7 +1,5 @@
 """One small model for each way of training clients together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Interrupts stored simulations and reads what they stored."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 from typing import Any

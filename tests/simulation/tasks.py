@@ -1,7 +1,5 @@
 """Small tasks whose training can be verified by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

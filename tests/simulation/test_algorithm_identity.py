@@ -1,7 +1,5 @@
 """A comparison repeats an algorithm's runs after any edit in its module, and only then."""
 
-from __future__ import annotations
-
 import sys
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Training alone and on pooled data, against gradient descent in numpy and scikit-learn's metrics; and first models."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import Path

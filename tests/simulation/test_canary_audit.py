@@ -1,7 +1,5 @@
 """A privacy audit of a task that can memorize: canaries are detected without differential privacy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests of versions on separate data, and runs that end when they no longer improve."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Caches and constant parts train as in a script, and only a statistic or a surprising mode is warned about."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Reviews, trials and changes of the backend leave a task as an agent would have it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

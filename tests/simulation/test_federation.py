@@ -1,7 +1,5 @@
 """Sources of a simulation's clients: mappings, sequences, functions, folders."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

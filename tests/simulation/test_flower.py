@@ -1,7 +1,5 @@
 """The same app with Flower's FedAvg and with Murmur's rounds, and Murmur's tasks with Flower's FedAvg."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Each strategy and wrapper that flwr ships gives Flower's own result, or is refused by name."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

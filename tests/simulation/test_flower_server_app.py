@@ -1,7 +1,5 @@
 """A Flower app's ServerApp is the default recipe."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

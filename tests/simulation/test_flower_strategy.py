@@ -1,7 +1,5 @@
 """Flower strategies in simulations: the same results as Murmur's, vectorized, sequential and masked."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

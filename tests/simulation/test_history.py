@@ -1,7 +1,5 @@
 """The final model of a simulation can be loaded into the user's model."""
 
-from __future__ import annotations
-
 import io
 import sys
 from types import ModuleType, SimpleNamespace

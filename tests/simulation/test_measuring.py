@@ -1,7 +1,5 @@
 """Evaluating a simulation's saved versions on one task's data, for a model with one parameter."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A run without a list of metrics reports all that its task measures."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A NaN in a loss, a metric or an update names its client, in every backend."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Ordinary tasks that a simulation must support, or refuse with a clear message."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

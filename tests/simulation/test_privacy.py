@@ -1,7 +1,5 @@
 """Simulations with differential privacy match the coordinator: the same clipping, sums and ledger."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

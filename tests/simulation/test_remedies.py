@@ -4,8 +4,6 @@ The remedies that need several processes are in tests/engine/parallel/test_const
 tests/engine/loss/test_plain_loop.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The arguments of `simulate` are enough for every setting, and a simulation refuses what agents refuse."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What a history says about the cost of its rounds, and about each client."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rounding error of a masked sum is judged for each tensor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Simulations stored as runs in a coordinator's database, and resuming interrupted ones."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

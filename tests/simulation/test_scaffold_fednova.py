@@ -1,7 +1,5 @@
 """SCAFFOLD and FedNova over several rounds, compared with the papers' algorithms in numpy, and in a coordinator."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace

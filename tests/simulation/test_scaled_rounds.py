@@ -1,7 +1,5 @@
 """Masked simulations of a large model compute what real sites do in 16 bits."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

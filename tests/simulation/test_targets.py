@@ -1,7 +1,5 @@
 """Runs that end at a target value, and rounds that only measure."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

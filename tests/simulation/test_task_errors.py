@@ -1,7 +1,5 @@
 """A command shows a mistake in a task first, with the task's own line."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable

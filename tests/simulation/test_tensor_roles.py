@@ -1,7 +1,5 @@
 """Local and frozen parts of a model over several rounds: compared with a handwritten loop, and their bytes."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Validation data selects versions and ends runs; test data is only reported."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A running variance stays between the clients' values, and never falls below zero."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

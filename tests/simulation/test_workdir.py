@@ -1,7 +1,5 @@
 """A simulation in a folder that the user has named loses no file that was there before."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

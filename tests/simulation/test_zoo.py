@@ -1,7 +1,5 @@
 """Every ordinary task gives the model of a plain FedAvg loop, or is refused with a remedy."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Site k moves the weights towards a target of its own, at the rate `lr`, and has 
 outlier. An update also depends on every other setting that a test may send.
 """
 
-from __future__ import annotations
-
 import runpy
 import textwrap
 from pathlib import Path

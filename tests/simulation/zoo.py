@@ -1,7 +1,5 @@
 """Small, ordinary models and tasks, and the plain FedAvg loop that Murmur must equal."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Callable

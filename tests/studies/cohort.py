@@ -3,8 +3,6 @@
 To write that file: pip install statsmodels lifelines; python -m tests.studies.cohort
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """Sites with a memory, and a server that keeps all it receives: a study's analyses in one process, without masks."""
 
-from __future__ import annotations
-
 import csv
 import random
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ A matrix has a line for each sum and a column for each person, with what this pe
 lines isolates some people if it is 0 for everyone else. That is so exactly if the matrix loses rank without them.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 # M = sums, R = the matrix's rank, P = people

@@ -4,8 +4,6 @@ Each function is checked against the published number. A number that is neither 
 `NOT_SUMS` is a fault too, so a new field of a result can't escape the check.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 as_in_r.R computes as_in_r.json. Run `python -m tests.studies.test_as_in_r` to write it again.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

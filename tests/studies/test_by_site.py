@@ -1,7 +1,5 @@
 """Tables and regressions by site. by_site.R has made by_site.json from the tables of `hospitals`."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """What sites remember between analyses: frozen rows, answered sets, and their own limits."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Regressions whose terms go together with the site: what is refused, and what gets a warning."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 

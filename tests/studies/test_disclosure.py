@@ -5,8 +5,6 @@ result's counts and sums. Further checks cover pairs of results, and numbers tha
 the checks notice each guard's absence.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Formulas and filters mean what they mean in R, and nothing else is accepted."""
 
-from __future__ import annotations
-
 import math
 from datetime import date
 

@@ -1,7 +1,5 @@
 """The optional tests of Table 1 equal R's, and need published numbers of independent people."""
 
-from __future__ import annotations
-
 import statistics
 from pathlib import Path
 from typing import Any

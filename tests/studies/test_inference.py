@@ -1,7 +1,5 @@
 """Formulas, site effects, errors and checks equal statsmodels and lifelines on the pooled rows; see cohort.py."""
 
-from __future__ import annotations
-
 import csv
 import json
 from pathlib import Path

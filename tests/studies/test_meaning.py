@@ -1,7 +1,5 @@
 """Questions that R answers in a surprising way, or that readers misread, get a warning, a note or a refusal."""
 
-from __future__ import annotations
-
 import csv
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A report puts crude and adjusted estimates, and subgroups, side by side only if their models are alike."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import cache

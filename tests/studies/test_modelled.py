@@ -1,7 +1,5 @@
 """Every result says what it modelled, and the model is the one that was meant. The numbers can be counted by hand."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,7 +1,5 @@
 """Average precision and alert thresholds: they equal a plain count, and show no single person."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The disclosure rules count people, also if a person has several rows."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

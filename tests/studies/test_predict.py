@@ -1,7 +1,5 @@
 """A version predicts for new rows by itself: in the units and codes of the study, whatever the table has."""
 
-from __future__ import annotations
-
 import csv
 import math
 import re

@@ -1,7 +1,5 @@
 """What a reader of a result sees: headings, captions, digits, reference levels, intervals and notes."""
 
-from __future__ import annotations
-
 import io
 import random
 import re

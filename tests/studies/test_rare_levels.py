@@ -1,7 +1,5 @@
 """A rare level is merged with a neighbour, and a whole report does not reveal it."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Trees for a rare outcome: bounded leaves, finer bins and options, and what a result says about alerts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Regression from masked sums gives the same result as statsmodels on all rows, and reports when there is none."""
 
-from __future__ import annotations
-
 import json
 import struct
 from pathlib import Path

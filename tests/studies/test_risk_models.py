@@ -1,7 +1,5 @@
 """Curves, trees and the network: what they learn from three sites, and their files."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Several results by site, and what a reader gets by adding and subtracting them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Single results that would show one person although each of their groups is large."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 

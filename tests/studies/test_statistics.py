@@ -1,7 +1,5 @@
 """Statistics from two masked sums equal those of all rows, and hide data of few people or sites."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

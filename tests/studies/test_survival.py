@@ -1,7 +1,5 @@
 """Kaplan-Meier curves show only rounded counts, state sharp bounds, and are drawn as a journal expects."""
 
-from __future__ import annotations
-
 import random
 import re
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The groups of a padded Table 1 add up to its total, so no combination of them describes a few people."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

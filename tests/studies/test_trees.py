@@ -1,7 +1,5 @@
 """Boosted trees from summed histograms: the splits are those of all rows in one table."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Results repeat their filters and derived variables in labels, and count unknown values apart."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Placeholder dates are refused or doubted, and missing codes are compared as dates."""
 
-from __future__ import annotations
-
 import json
 from datetime import date
 from pathlib import Path

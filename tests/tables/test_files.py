@@ -1,7 +1,5 @@
 """Files as hospitals have them: formatted workbooks, labelled files, dictionaries, and files beyond the limits."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import struct

@@ -1,7 +1,5 @@
 """Exact names and codes win, guesses stay yellow until confirmed, and ties stay open."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

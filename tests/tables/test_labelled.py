@@ -1,7 +1,5 @@
 """What the labels and formats in files of SPSS and Stata say about their values."""
 
-from __future__ import annotations
-
 import re
 import struct
 import tomllib

@@ -3,8 +3,6 @@
 Raise SEEDS for a longer search.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import random

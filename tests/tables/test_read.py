@@ -1,7 +1,5 @@
 """The same table, saved in many formats, is read as the same values."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Old Excel, OpenDocument, Parquet and databases: the same table is read as the same text."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

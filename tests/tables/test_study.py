@@ -1,7 +1,5 @@
 """From an existing dictionary to a site's checked table, with the real commands."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A column's text as values: unambiguous text is converted, errors name row, value and remedy."""
 
-from __future__ import annotations
-
 import pytest
 
 from murmur.protocol.errors import OperatorError

@@ -1,7 +1,5 @@
 """`murmur base get` and Hugging Face's library, against a small hub on loopback."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

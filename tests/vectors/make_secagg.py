@@ -9,8 +9,6 @@ Other implementations can check every byte against them. Run it only for intende
 different vectors can't take part in the same round.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

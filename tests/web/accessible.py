@@ -1,7 +1,5 @@
 """Finds accessibility errors in a page's HTML, for screen readers and keyboards."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

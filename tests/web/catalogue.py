@@ -3,8 +3,6 @@
 Texts are arguments of `_` and `many`, or in tables whose entries the code translates; both are read here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The real service behind the real router, and browsers for it."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing

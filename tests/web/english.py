@@ -1,7 +1,5 @@
 """Finds English texts on a page in another language."""
 
-from __future__ import annotations
-
 import re
 from html.parser import HTMLParser
 

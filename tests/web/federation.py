@@ -3,8 +3,6 @@
 The builder calls the store as the conductor and the agents do. It trains and sums nothing: the metrics are formulas.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import random

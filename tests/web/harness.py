@@ -1,7 +1,5 @@
 """The pages with a service, as an application and on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

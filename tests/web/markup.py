@@ -1,7 +1,5 @@
 """Parses HTML in tests."""
 
-from __future__ import annotations
-
 import re
 from html.parser import HTMLParser
 

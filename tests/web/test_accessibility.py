@@ -1,7 +1,5 @@
 """Accessibility of every page: landmarks, labels, headings and announcements."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The pages in a real browser: content security policy, live updates, sign-in from another site, and phones."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Several charts in one SVG file."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree
 
 from murmur.web.curves import curves

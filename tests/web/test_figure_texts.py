@@ -1,7 +1,5 @@
 """The texts of a study's figures fit, even in a wide font, and cover nothing."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree
 
 import pytest

@@ -1,7 +1,5 @@
 """Live updates of the pages for privacy and the audit log."""
 
-from __future__ import annotations
-
 import pytest
 from starlette.testclient import TestClient
 

@@ -1,7 +1,5 @@
 """Display of a paused run, a waiting round, and a version without some clients."""
 
-from __future__ import annotations
-
 import pytest
 from starlette.testclient import TestClient
 

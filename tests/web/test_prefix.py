@@ -1,7 +1,5 @@
 """Under the path of a public URL, no page, fragment, script or style sheet points outside it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The limits on a server with a real socket. The tests of the coordinator and of a site's page walk their routes."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Signing in and out, cookies, cross-site requests, and headers of every response."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Statistics over seeds, and their table in every format."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from xml.etree import ElementTree

@@ -1,7 +1,5 @@
 """The pages of a simulated run: parts that are omitted, and texts that differ from a real run's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

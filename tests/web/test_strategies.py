@@ -1,7 +1,5 @@
 """Names of server strategies on a run's page."""
 
-from __future__ import annotations
-
 from starlette.testclient import TestClient
 
 from .federation import Federation

@@ -1,7 +1,5 @@
 """The style sheet: readable colours in both themes, and no external resources."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

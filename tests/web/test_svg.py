@@ -1,7 +1,5 @@
 """Charts parsed as XML: coordinates verified by hand, and malicious names."""
 
-from __future__ import annotations
-
 import math
 from xml.etree import ElementTree
 

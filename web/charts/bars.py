@@ -1,7 +1,5 @@
 """Horizontal bars with their labels and numbers, which the macro `bars` of parts.html draws."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

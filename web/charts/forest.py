@@ -1,7 +1,5 @@
 """A forest plot: each term of a regression with its confidence interval, as a picture for pages and files."""
 
-from __future__ import annotations
-
 import math
 import textwrap
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A round's timeline as SVG: a bar for each client, with a common time axis in seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

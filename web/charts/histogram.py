@@ -1,7 +1,5 @@
 """Small bar charts: an SVG for print and browsers without scripts, with the numbers from which bars.js draws."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

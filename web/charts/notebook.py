@@ -1,7 +1,5 @@
 """Charts of runs for notebooks, as HTML with its own styles."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cache
 from importlib import import_module

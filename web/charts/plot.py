@@ -1,7 +1,5 @@
 """Line charts for pages: an SVG for print and browsers without scripts, with the numbers from which plot.js draws."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Alerts derived from runs, clients and the newest events, newest first."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

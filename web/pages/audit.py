@@ -1,7 +1,5 @@
 """The audit log's page: entries, a filter, a download, and a check."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Annotated, Any
 from urllib.parse import urlencode

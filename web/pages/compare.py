@@ -1,7 +1,5 @@
 """Comparison of runs: common charts, different settings, and the cost of reaching a value."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

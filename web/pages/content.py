@@ -6,8 +6,6 @@ the live stream replaces changed ones. Fragments have links but no forms, so tha
 and one rendering is valid for all roles.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

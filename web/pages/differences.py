@@ -1,7 +1,5 @@
 """What differs between runs: only settings that took effect, a script's arguments, the code and the data."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A version as a download: its library's folder as a ZIP file if it has one, or else its own file."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

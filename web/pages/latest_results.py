@@ -1,7 +1,5 @@
 """The latest results of studies and evaluations, each reduced to a few lines for the overview."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

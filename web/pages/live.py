@@ -4,8 +4,6 @@ Viewers of the same page, run and language share a channel, which renders a frag
 only stores which version of each fragment it has, so a slow one skips versions without delaying others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The versions of a model that one could use, each with the evidence for it: the promoted ones, and the newest."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The model registry's pages: versions with their lineage, models with their aliases, and forms to change these."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace

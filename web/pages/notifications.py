@@ -1,7 +1,5 @@
 """The page of the settings where admins set up e-mails and webhooks."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping

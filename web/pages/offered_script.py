@@ -1,7 +1,5 @@
 """Turns the files that somebody uploads on the page for a new run into an offer. They are only parsed, never run."""
 
-from __future__ import annotations
-
 import ast
 import io
 import tokenize

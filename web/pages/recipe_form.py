@@ -1,7 +1,5 @@
 """A recipe as a form: sections and fields from its JSON schema, and conversion of the input to a recipe's values."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

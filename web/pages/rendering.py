@@ -1,7 +1,5 @@
 """Renders pages and fragments, and creates cacheable addresses for static files."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading

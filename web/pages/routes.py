@@ -1,7 +1,5 @@
 """The pages' routes: addresses, permissions and forms."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Callable, Coroutine

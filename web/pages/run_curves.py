@@ -1,7 +1,5 @@
 """The main metric of several runs in one chart, and which of them leads."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

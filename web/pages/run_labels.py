@@ -1,7 +1,5 @@
 """Tells runs apart by the settings in which they differ, as in "lr 0.1"."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The list of runs: what its address asks for, its columns, and the links that change them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

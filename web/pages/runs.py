@@ -1,7 +1,5 @@
 """The list of runs with its filter, and the comparison of runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Literal
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The form's sections for a script: its own arguments, instead of the settings that it ignores."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 

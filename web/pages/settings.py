@@ -1,7 +1,5 @@
 """The settings page: users and roles, one's own API tokens, sessions, password and second factor."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """Signing in with a password, a one-time link or the provider, the second factor, and signing out."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterator
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """The page for starting a run: a recipe as a form or as text, an estimate, and errors at their fields."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

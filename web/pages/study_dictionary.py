@@ -1,7 +1,5 @@
 """The form in which a study's lead confirms a dictionary."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The form with which people ask a study's questions."""
 
-from __future__ import annotations
-
 from typing import Literal, assert_never
 
 from pydantic import BaseModel, Field

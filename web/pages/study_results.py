@@ -1,7 +1,5 @@
 """A study's runs and their results, as the pages of the coordinator and of the sites show them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime

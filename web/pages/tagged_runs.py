@@ -1,7 +1,5 @@
 """The runs with one tag as a comparison over seeds: those that differ only in their seed count as one algorithm."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

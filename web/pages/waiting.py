@@ -1,7 +1,5 @@
 """What waits for a person or a site, for the overview."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Crude and adjusted estimates side by side, from the regressions that a report already has."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from murmur.protocol.formula_syntax import Node

@@ -1,7 +1,5 @@
 """How well alerts find an outcome: a table of thresholds, and a precision-recall plot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from markupsafe import Markup

@@ -1,7 +1,5 @@
 """Headings and captions that say which analysis of which rows a table or figure shows, in the reader's language."""
 
-from __future__ import annotations
-
 from murmur.protocol.study_results import RISK_TITLES, Fit, Model, Result, RiskFit, Summary, SurvivalCurves
 
 from ..charts.forest import sample_text

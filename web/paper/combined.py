@@ -1,7 +1,5 @@
 """What the sections that combine several regressions take over from them. Only the English report has such sections."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Formulas and filters are compared as trees, so spaces, brackets and the order of
 might mean different things, they count as different.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Comparisons with training alone, as tables and sentences: at one site, and for all clients of a simulation."""
 
-from __future__ import annotations
-
 from murmur.protocol.evaluation.comparison import (
     ALONE,
     FEDERATED,

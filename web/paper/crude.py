@@ -1,7 +1,5 @@
 """A paper's "Table 2": the crude estimate of each column, in one table and one forest plot. It is only in English."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ In a path, M moves to a point, and L, H and V draw a line, a horizontal line and
 are relative to the current point.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from markupsafe import Markup

@@ -1,7 +1,5 @@
 """An evaluation as tables, figures and notes, for pages, notebooks, the terminal and the model card."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 

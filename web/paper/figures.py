@@ -1,7 +1,5 @@
 """Figures for print as SVG: calibration, ROC curves and forest plots."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from markupsafe import Markup

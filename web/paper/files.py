@@ -1,7 +1,5 @@
 """Files that are only made when someone reads them, and their ZIP archive."""
 
-from __future__ import annotations
-
 import io
 import zipfile
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The flow chart of a result, from the sites' rows to the analysed ones."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Sequence
 

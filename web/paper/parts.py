@@ -1,7 +1,5 @@
 """The tables, figures and sections in which results are shown."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A study's results as HTML, and as the files of a report."""
 
-from __future__ import annotations
-
 import io
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Any result as tables, figures and sentences. Terminal, pages, notebooks and the report only format these."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

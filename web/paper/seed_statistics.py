@@ -1,7 +1,5 @@
 """Statistics of algorithms that were each run with several seeds: means, paired differences and their intervals."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A comparison of algorithms over seeds as a table, charts and notes, for terminals, notebooks, pages and papers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 

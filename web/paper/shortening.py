@@ -1,7 +1,5 @@
 """A regression as briefly as a paper reports it. The English report has its other tables and figures only as files."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 

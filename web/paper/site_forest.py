@@ -1,7 +1,5 @@
 """A regression by site: for each term, the sites' own estimates with their fixed and random effects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from markupsafe import Markup

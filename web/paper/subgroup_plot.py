@@ -1,7 +1,5 @@
 """The forest plot of subgroups: a table of counts, estimates and tests, with the intervals drawn in its middle."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The *overall* model is `y ~ exposure + …`. A *modifier* divides its rows into 
 needs the overall model with `exposure * modifier`, and the overall model within the modifier's levels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The figure and table of Kaplan-Meier curves."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from murmur.protocol.study_results import SurvivalCurves

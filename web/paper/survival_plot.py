@@ -1,7 +1,5 @@
 """The plot of Kaplan-Meier curves."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

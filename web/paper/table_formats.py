@@ -1,7 +1,5 @@
 """A section's tables with its warnings and notes as LaTeX, Markdown and plain text. Every text stays text."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

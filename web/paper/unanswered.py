@@ -1,7 +1,5 @@
 """The parts of a report that could not be computed. Only the English report has them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ The format wants each figure twice: as SVG, which Word 2016 and later show and e
 Source: Microsoft, "[MS-ODRAWXML]: Office Drawing Extensions to Office Open XML Structure", section 1.3.3.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

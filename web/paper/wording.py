@@ -1,7 +1,5 @@
 """A regression's terms in the labels of the study's dictionary, for headings, tables and the methods."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from murmur.protocol.study_results import Fit

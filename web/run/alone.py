@@ -1,7 +1,5 @@
 """A federated model compared with training alone, as bars: for a run's page, and for a site's own."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from murmur.protocol.evaluation.baseline_values import BaselineValues

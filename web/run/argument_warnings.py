@@ -1,7 +1,5 @@
 """Warnings about the arguments with which a run's sites have started its script."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """What a run waits for, and which changes could help one that has failed or learned nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -4,8 +4,6 @@ Only for plain runs: with secure aggregation, data of individual clients is unkn
 A client is shown only if its policy allows it.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

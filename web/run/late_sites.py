@@ -1,7 +1,5 @@
 """What a run's page and the terminal say about slow sites: who is late, and when late updates would help."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The model card of a version: Markdown with a YAML header for model hubs. It has no client names."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The section of a model card on how to use the model: its inputs, its shared values, and code that predicts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Whether a run can continue, what it waits for, and who can act. Pages and commands all ask `outlook`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from murmur.protocol.reasons import Why

@@ -1,7 +1,5 @@
 """Participation of each client in a run: a strip of the rounds, how often it contributed, and why it was missing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from markupsafe import Markup

@@ -1,7 +1,5 @@
 """The settings that took effect in a run and where they came from, for the terminal, pages and model cards."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Warnings about the sites of a run: other code or names, omitted or missing data, and incomparable metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from murmur.protocol.reasons import Why, as_reason

@@ -1,7 +1,5 @@
 """Figures and charts for the run page, derived from a run's views. Pure functions, no clock."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 

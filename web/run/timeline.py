@@ -1,7 +1,5 @@
 """A round's timeline: each client's activities, delays and dropouts."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """What a run of `auto` says about its traffic before round 1, because it has more rounds and values than FedAvg."""
 
-from __future__ import annotations
-
 from murmur.protocol.controls import download_bytes, sent_layout
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.resting import first_mask, without_resting

@@ -1,7 +1,5 @@
 """Says which data a run has trained on. A site names its data after the first run that used exactly these rows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Follows a run for a caller that shows no progress, and logs why the run waits."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Protocol

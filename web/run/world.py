@@ -1,7 +1,5 @@
 """A simulated run's results in simulated time: a metric, and the transferred bytes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Translations for the audit log, which is stored in English."""
 
-from __future__ import annotations
-
 from .language import _
 
 # The log's actions. This table and the next list texts for the catalogues of translations.

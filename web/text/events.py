@@ -1,7 +1,5 @@
 """The sentences for events in a run's log, in alerts and in notifications."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Readable messages for errors in forms, because pydantic's are for programmers."""
 
-from __future__ import annotations
-
 import re
 
 from .language import _

@@ -1,7 +1,5 @@
 """Labels for states, phases, times and sizes."""
 
-from __future__ import annotations
-
 import json
 import math
 from datetime import UTC, datetime

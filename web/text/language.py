@@ -4,8 +4,6 @@ The code has English texts, which are translated when they are displayed, so fun
 tests/web/catalogue.py collects them into the catalogues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The viewer's language and the button that changes it, shared by all pages."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from starlette.requests import Request

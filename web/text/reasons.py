@@ -1,7 +1,5 @@
 """Reasons from a coordinator or a site in the viewer's language. Texts that `protocol.reasons` lacks are unchanged."""
 
-from __future__ import annotations
-
 from murmur.protocol.reasons import Reason, Why, as_reason, fill
 
 from .language import ENGLISH, _, current_language

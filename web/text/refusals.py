@@ -1,7 +1,5 @@
 """Texts for refusals: why a client refused a round, or was refused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import cast
 

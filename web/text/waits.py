@@ -1,7 +1,5 @@
 """Texts for sites that are not working: which, why, and whom to call."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from murmur.protocol.views import SiteWait

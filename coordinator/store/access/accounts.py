@@ -1,7 +1,5 @@
 """Accounts of users: names, roles and password hashes."""
 
-from __future__ import annotations
-
 import logging
 import re
 import secrets

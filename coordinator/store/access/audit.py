@@ -1,7 +1,5 @@
 """The audit log: a chain of rows that are only added, each in the transaction of its action."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 The operator of the coordinator's machine has no account: if a method takes an account's name, None means the operator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Authenticator apps and recovery codes of accounts, the limit on guesses, and the policy that requires them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

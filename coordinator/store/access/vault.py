@@ -1,7 +1,5 @@
 """Encryption of the secrets that the coordinator must read again, with keys that are not in the database."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 from collections.abc import Sequence

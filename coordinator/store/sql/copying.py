@@ -1,7 +1,5 @@
 """Copying a database, SQLite or PostgreSQL, to a SQLite file and back, without the tools of a database server."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

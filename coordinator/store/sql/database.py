@@ -6,8 +6,6 @@ every write needs it anyway to append to the event log. Taking it first costs a 
 time, SERIALIZABLE with retries 50 %; row locks cost less, but each new method could forget one.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """SQLAlchemy engines for SQLite and PostgreSQL, with this coordinator's connection settings."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A short-lived cache for data that every request needs and that rarely changes, such as its sender."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from .database import Database

@@ -4,8 +4,6 @@ PostgreSQL does that by itself for a session that is idle in a transaction. But 
 waits for the rest of a batch of rows, or for its client to read a large result, and no timeout ends that wait.
 """
 
-from __future__ import annotations
-
 from sqlalchemy import Executable, text
 
 from .. import tables

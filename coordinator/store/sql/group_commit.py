@@ -5,8 +5,6 @@ the disk is busy. Then they run one after the other on one connection, each in a
 Callers return only after that commit.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Schema upgrades, with the steps in `coordinator/migrations`."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Conversion of the tables' times, which are seconds since 1970, to timezone-aware UTC times for views."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import overload
 

@@ -1,7 +1,5 @@
 """Outlines of a run's metrics: few points with the shape of thousands. Updates read only the newest versions."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import OrderedDict

@@ -3,8 +3,6 @@
 They read only the requested ones, because a run may have thousands of rounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any

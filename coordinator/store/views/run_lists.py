@@ -1,7 +1,5 @@
 """Runs as views: one, some, or a page of those that a query finds. No query here reads rows of all runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lists of model versions, of one run or of all, with their metrics and missing clients."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

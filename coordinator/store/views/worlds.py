@@ -1,7 +1,5 @@
 """Views of a simulated round: its simulated time, and the clients' activities."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Literal

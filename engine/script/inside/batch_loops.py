@@ -1,7 +1,5 @@
 """Looks ahead from a script's loop over epochs to its loop over batches, to tell at the start what `auto` can do."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Continues a script's optimizers and schedulers from a state that was made for other rates, or for fewer epochs."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Mapping

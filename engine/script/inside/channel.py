@@ -1,7 +1,5 @@
 """A script's end of the link to the engine, and the thread that says where the script is."""
 
-from __future__ import annotations
-
 import select
 import threading
 from multiprocessing.connection import Connection

@@ -6,8 +6,6 @@ batches += 1
 print(loss_sum / batches)               # `batches` counts on
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property

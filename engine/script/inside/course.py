@@ -11,8 +11,6 @@
 If `auto` gives an epoch several rounds, the earlier ones end between two steps of that loop (`repeats.py`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from enum import StrEnum, auto

@@ -7,8 +7,6 @@ loader. So its first shuffled loader gets the share as soon as it exists. If oth
 training, the script is started again with that knowledge. Other data, such as a test set, stays whole.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

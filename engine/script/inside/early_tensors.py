@@ -1,7 +1,5 @@
 """Finds a script's training tensors as soon as they are complete, before it counts their rows or cuts batches."""
 
-from __future__ import annotations
-
 import sys
 from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A running script, which pauses for the engine's requests where `course.py` says."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress

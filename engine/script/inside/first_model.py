@@ -1,7 +1,5 @@
 """Describes a script's model to the engine, which gets no copy of a frozen base."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

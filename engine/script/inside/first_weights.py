@@ -3,8 +3,6 @@
 `random_split` draws one for each row, so the model after it would differ between sites of different sizes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """The frames of a script's own code on a thread's stack."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 from collections.abc import Iterator

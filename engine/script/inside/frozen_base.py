@@ -5,8 +5,6 @@ coordinator. So a large frozen part stays, as the *base*, unless the script is l
 saves it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import torch

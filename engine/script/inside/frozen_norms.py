@@ -1,7 +1,5 @@
 """Holds a script's BatchNorm layers in evaluation mode for a round, whatever its `model.train()` says."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 

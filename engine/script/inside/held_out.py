@@ -1,7 +1,5 @@
 """Runs a script's model on its test data, for metrics, evaluations and ONNX."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any

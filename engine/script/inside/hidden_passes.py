@@ -4,8 +4,6 @@ The rates of that pass are stretched over all (`own_rates.py`), and the counters
 pass at the same value (`counters.py`). If its schedule moves on nevertheless, the run stops (`schedule_check.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence, Sized
 from contextlib import ExitStack, closing
 from functools import partial

@@ -1,7 +1,5 @@
 """Lets Hugging Face's Trainer pause between its steps. It trains once, so its optimizer and its schedule continue."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Makes a forked process start and end like `python script.py ARGUMENTS`."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """Optimizer steps that a script takes after its round has ended."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Asks a script's model for what its library needs, if it has `save_pretrained`. See `protocol.library`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Names the class and the pipeline that load a model's folder."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

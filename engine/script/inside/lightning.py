@@ -3,8 +3,6 @@
 # pyright: reportPrivateUsage=false, reportAttributeAccessIssue=false
 # `patches.py` lists the private members. Lightning's types lack some public ones, such as `Trainer.callbacks`.
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack

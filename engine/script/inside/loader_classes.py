@@ -1,7 +1,5 @@
 """What Murmur needs in order to replace the methods of loaders, which may call each other's."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Generator, Iterator, Sized

@@ -3,8 +3,6 @@
 Only a position in the epoch moves. A site that has missed a round, or is out of time, jumps ahead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The loader stays the same object. Its class answers `len` and `iter` differently
 library builds around its batch sampler, as `accelerator.prepare` does.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Everything besides the weights with which a new start of a script continues the same training."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The main function of a script's process."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import sys

@@ -4,8 +4,6 @@ With 321 rows and batches of 32, an epoch's last step would be one patient with 
 seed of its own, as Trainer has, would give the same update in a run with another seed and other sites.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack
 from copy import copy

@@ -8,8 +8,6 @@ It takes the statements that assign the model, and all that they use. A variable
 The code only counts if its model has the same layers, and gives the same outputs with the weights of a version.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import io

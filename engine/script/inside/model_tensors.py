@@ -1,7 +1,5 @@
 """Reads and writes the tensors of a script's model."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager

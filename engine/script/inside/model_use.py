@@ -1,7 +1,5 @@
 """Describes how a script calls its model, from a few of its training examples. It contains none of their values."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

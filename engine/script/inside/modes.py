@@ -5,8 +5,6 @@ schedule-free optimizer swaps in the average of its steps, which is its result. 
 a model that trains and of optimizers that don't.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any

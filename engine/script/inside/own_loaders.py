@@ -1,7 +1,5 @@
 """Loaders of a script's own class, whose length counts batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sized
 from itertools import islice
 from typing import Any

@@ -1,7 +1,5 @@
 """Warns if a script validates, copies or saves its site's own model, where its user expects the shared one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import NamedTuple

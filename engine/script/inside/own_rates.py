@@ -1,7 +1,5 @@
 """Records the learning rates of a script's own pass over its data, however it sets them, and gives them to any step."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Applies a method's rule in a loop that calls its optimizers itself. The loop has clipped them by then."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """The values that argparse has given a script. They show whether the run's arguments have taken effect."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack

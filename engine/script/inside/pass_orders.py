@@ -1,7 +1,5 @@
 """Gives each pass of an epoch its own order, also with a sampler that only shuffles anew for another epoch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 A round ends with the first step after its planned batches. The script doesn't know the epoch's length, so that grows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Every function of a library that Murmur replaces in a script's process, and every private name that it reads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from enum import Enum

@@ -1,7 +1,5 @@
 """Follows a script's losses and steps, so that it need not report them. It never waits for the GPU."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

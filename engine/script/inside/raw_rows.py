@@ -3,8 +3,6 @@
 Nothing is guessed: a way only counts if it gives the script's own examples.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ long_epochs.py      The loader has its true length: that of a trainer, or from `
 hidden_passes.py    A plain loop with only two lines has planned for one pass, and Murmur hides the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 

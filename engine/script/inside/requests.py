@@ -1,7 +1,5 @@
 """Answers the engine's requests. A method that needs the script to run yields, and continues when it pauses."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Generator, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Keeps a start that doesn't train the run's model from replacing the checkpoints and scalers of one that did."""
 
-from __future__ import annotations
-
 import builtins
 import io
 import os

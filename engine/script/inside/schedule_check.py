@@ -1,7 +1,5 @@
 """Stops a run whose script has a schedule that moves on in hidden passes. It would end long before the training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NoReturn

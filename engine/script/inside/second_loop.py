@@ -1,7 +1,5 @@
 """Looks ahead from a script's loop for a second one, which no round would train."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Refuses a script that divides its model or its optimizer among processes. Murmur sends those of the first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from torch import nn

@@ -1,7 +1,5 @@
 """Samplers that draw only a site's share, for loaders whose own sampler knows the rows of the whole data set."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sized
 from itertools import chain, islice, repeat
 from typing import Any

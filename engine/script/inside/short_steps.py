@@ -1,7 +1,5 @@
 """Counts the rows of a script's steps, and scales down a step that has accumulated only a few."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The source of a script's running frames."""
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

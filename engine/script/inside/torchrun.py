@@ -1,7 +1,5 @@
 """Lets a site's training processes replace those that torchrun or `spawn` would start for a script."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

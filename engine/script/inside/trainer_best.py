@@ -1,7 +1,5 @@
 """Hands a Trainer's choice of its best model and its early stopping to the run, which knows all sites' metrics."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

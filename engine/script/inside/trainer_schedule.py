@@ -1,7 +1,5 @@
 """The schedulers that a trainer with a long loader moves after each step."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress

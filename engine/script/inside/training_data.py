@@ -1,7 +1,5 @@
 """What the argument `data` of `epochs` says about a script's training data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Sized
 from contextlib import suppress
 from dataclasses import replace

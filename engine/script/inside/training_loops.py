@@ -1,7 +1,5 @@
 """Follows a script's loops over its training loader, and tells when one has taken a step or has ended."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sized
 from contextlib import ExitStack, closing
 from functools import partial

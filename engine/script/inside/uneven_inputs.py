@@ -1,7 +1,5 @@
 """Delays the end of a training loop while processes with uneven inputs are within DDP's `Join`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial

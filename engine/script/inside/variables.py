@@ -1,7 +1,5 @@
 """The state in the variables of a script's loop, with which a new start of the script continues the same training."""
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping

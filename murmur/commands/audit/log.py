@@ -1,7 +1,5 @@
 """`murmur audit log` and `verify-log`: show and verify a coordinator's audit log."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """Writes and reads the files of an audit: manifests, trusted keys and models."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

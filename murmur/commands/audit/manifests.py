@@ -1,7 +1,5 @@
 """`murmur audit …`: download the manifests of a run's rounds, and verify them offline."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,7 +1,5 @@
 """`murmur audit privacy`: a lower bound on a run's epsilon from canaries, compared with the accounted epsilon."""
 
-from __future__ import annotations
-
 import json
 import math
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """`murmur bundle`: one file that installs Murmur, a task and its base model on a machine without internet."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Wheels of what is installed in this environment, made without a network: the very versions that work here."""
 
-from __future__ import annotations
-
 import base64
 import csv
 import hashlib

@@ -1,7 +1,5 @@
 """The list of a bundle's Python packages, as a CycloneDX 1.6 document for vulnerability scanners."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 import uuid

@@ -1,7 +1,5 @@
 """The text of a bundle's install.sh, which needs only a shell, and Python or a container engine."""
 
-from __future__ import annotations
-
 import platform
 import shlex
 import sys

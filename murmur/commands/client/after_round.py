@@ -1,7 +1,5 @@
 """`murmur client stop --after-round`: ask the agent to finish its rounds, and wait until the site is stopped."""
 
-from __future__ import annotations
-
 import time
 
 from murmur.clients.agent.process import agent_pid

@@ -1,7 +1,5 @@
 """Opens a script's arguments to runs: when a site installs it, and later with `murmur client task args`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import closing

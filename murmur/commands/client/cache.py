@@ -1,7 +1,5 @@
 """`murmur client clear-cache`."""
 
-from __future__ import annotations
-
 from rich import filesize
 
 from murmur.commands.client.consent import HERE, Site

@@ -1,7 +1,5 @@
 """`murmur client check` and `murmur client plan`: preparation of a run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated

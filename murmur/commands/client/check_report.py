@@ -1,7 +1,5 @@
 """Output of `murmur client check` and `murmur client plan`."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """`murmur client code …`: read the code that this site was offered or has kept, and accept or deny it."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import closing, contextmanager
 from dataclasses import asdict

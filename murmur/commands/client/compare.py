@@ -1,7 +1,5 @@
 """`murmur client compare`: whether joining paid off for this site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Whether joining paid off for one site: the federated model against one trained alone, on the site's test data."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The process in which the site's page runs what `murmur client compare` runs. See `clients.site.comparison_job`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`murmur client site | stop | resume | approve | deny | receipt`: an organization's control over its own client."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`murmur client enroll` and `join`: create an organization's folder from a join string, and add its tasks."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`murmur client …`: take part as an organization."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`murmur client ledger`: the privacy that an organization's data sets have spent with local differential privacy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`murmur client model`: an organization gets its results with its own key, without an account."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

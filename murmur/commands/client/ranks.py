@@ -1,7 +1,5 @@
 """`murmur client ranks`: the training processes of a client with several machines."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

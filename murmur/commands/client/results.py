@@ -1,7 +1,5 @@
 """`murmur client results`: how the models do on this site's test data."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Print a client's policy and its status."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any

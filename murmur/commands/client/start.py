@@ -1,7 +1,5 @@
 """`murmur client enroll --start`: one line takes a site from its invitation to a running agent."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An organization's part in a study: get its dictionary, map the table's columns, and check the table."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`murmur client totals`: show or change who may learn this site's totals and results."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

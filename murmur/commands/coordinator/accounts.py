@@ -1,7 +1,5 @@
 """The operator's direct access to the database of a coordinator on this machine: its accounts and its schema."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Generator
 from contextlib import closing, contextmanager

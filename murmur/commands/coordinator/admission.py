@@ -1,7 +1,5 @@
 """`murmur coordinator invite` and `approve`: admit one site or several."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """A coordinator's own certificate: its names, and why browsers warn of it."""
 
-from __future__ import annotations
-
 import datetime as dt
 from pathlib import Path
 

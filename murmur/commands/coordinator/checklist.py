@@ -1,7 +1,5 @@
 """What `murmur coordinator restore` asks an admin to check."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from murmur.commands.output import out, plain, shell_command

@@ -1,7 +1,5 @@
 """`murmur coordinator …`: run a coordinator, manage clients and users, and make backups."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """`murmur coordinator init`: creates a coordinator's folder, and a settings file with explanations."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

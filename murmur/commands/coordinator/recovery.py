@@ -1,7 +1,5 @@
 """What `murmur coordinator backup`, `restore` and `pair` tell an admin to do next."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from murmur.commands.output import out, plain

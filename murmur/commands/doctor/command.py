@@ -1,7 +1,5 @@
 """`murmur doctor`: finds problems on this machine, with advice."""
 
-from __future__ import annotations
-
 import email.utils
 import json
 import os

@@ -1,7 +1,5 @@
 """The GPU part of `murmur doctor`: tries a training, judges it, and describes the machine for a bug report."""
 
-from __future__ import annotations
-
 import platform
 from dataclasses import asdict, dataclass, field
 from importlib.metadata import PackageNotFoundError, version

@@ -1,7 +1,5 @@
 """Checks of a machine for training: Python and packages, GPUs with torch and the driver, memory, disk."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """Bars that compare each site's own model with the federated and the pooled one, on the test data of all sites."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from rich.table import Table

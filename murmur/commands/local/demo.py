@@ -4,8 +4,6 @@ The only differences to production are safe on loopback: plain HTTP, to avoid a 
 of the hospitals' keys after comparing fingerprints.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

@@ -6,8 +6,6 @@ HOST is the coordinator's name as the hospitals reach it. FOLDER is shared with 
 invitation and data, and the task.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 import time

@@ -1,7 +1,5 @@
 """What `murmur demo` prints about its results."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from rich.console import Console

@@ -1,7 +1,5 @@
 """A coordinator and sites as processes on this machine, with plain HTTP on loopback, for `demo` and `up`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

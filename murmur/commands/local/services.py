@@ -1,7 +1,5 @@
 """The coordinator and the agents of `demo` and `up`. They are forked after this module's imports, and share them."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Prints what the sites of `murmur up` only log, such as a warning about a script."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Generator, Sequence

@@ -4,8 +4,6 @@ The folder keeps them: the next `up` continues there. Plain HTTP on loopback is 
 `murmur coordinator init` for production.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 import shutil

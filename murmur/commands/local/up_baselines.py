@@ -1,7 +1,5 @@
 """`murmur up --baselines`: compares the run's model with training at each site alone, and on all the data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing
 from functools import partial

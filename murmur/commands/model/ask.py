@@ -1,7 +1,5 @@
 """`murmur model ask`: the answers of a language model before and after a run."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`murmur model evaluate`: measures a model at the sites."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """`murmur model export`: a version as a smaller file, as ONNX, or as a folder for model hubs."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import asdict, dataclass
 from pathlib import Path

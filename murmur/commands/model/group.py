@@ -1,7 +1,5 @@
 """`murmur model …`: versions, aliases, and exports."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

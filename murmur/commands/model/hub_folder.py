@@ -1,7 +1,5 @@
 """A version as a folder for model hubs: weights, a model card, and a config with its origin."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Delivers a version as the folder that its library loads."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 

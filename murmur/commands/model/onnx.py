@@ -1,7 +1,5 @@
 """The export of a version to ONNX, with the model and the example inputs of its task or script."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A version opened with its task, which gets the [model] table of the version's run."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`murmur run export`: export a run to a file or a tracking server, with the coordinator's sinks."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from pydantic import TypeAdapter, ValidationError

@@ -1,7 +1,5 @@
 """The first model of a run that a command starts."""
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Callable, Generator, Sized

@@ -1,7 +1,5 @@
 """`murmur run …`: start training runs, follow them, stop them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial

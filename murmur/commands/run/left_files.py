@@ -1,7 +1,5 @@
 """The files beside a task's code that its offer lacks."""
 
-from __future__ import annotations
-
 import ast
 import os
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """The recipe of a real run that is started with its code alone."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any

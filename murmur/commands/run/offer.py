@@ -1,7 +1,5 @@
 """The offer of `murmur run start --offer`, and what the author reads about its files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Generator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The command that continues a run whose round can't be repeated without a site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from murmur.protocol.reasons import Why

@@ -1,7 +1,5 @@
 """Prints what a run learns about itself after its start: its shared values, its settings and its rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from murmur.commands.output import err, plain, print_warning

@@ -1,7 +1,5 @@
 """The output of runs and versions, for the `run` and `model` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ The sites measure a round's model in the next round, so the next line has those 
 final evaluation instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from murmur.protocol.messages import OF_TRAINING

@@ -1,7 +1,5 @@
 """Divides the words after `--` into the arguments that a run carries to its sites, and those that stay here."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Decides which values of `murmur.shared` a run takes from its sample, and says so before anything is uploaded."""
 
-from __future__ import annotations
-
 import sys
 
 from murmur.commands.output import FAILED, confirms, err, fail, plain, print_warning

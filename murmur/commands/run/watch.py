@@ -1,7 +1,5 @@
 """Following a run to its end: a live view on a terminal, otherwise one line per round, or JSON Lines."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Generator, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`murmur compare`: simulates several algorithms with several seeds, and prints a table with intervals."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

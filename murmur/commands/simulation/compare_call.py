@@ -1,7 +1,5 @@
 """The arguments of `murmur compare` as JSON. As a program, it simulates one of the comparison's trials for --jobs."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

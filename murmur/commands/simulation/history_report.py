@@ -1,7 +1,5 @@
 """Prints the result of a simulation."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from murmur.commands.output import err, out, plain, print_table

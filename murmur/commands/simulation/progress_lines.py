@@ -1,7 +1,5 @@
 """The progress of a slow simulation as plain lines, for pipes and log files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING

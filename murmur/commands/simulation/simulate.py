@@ -1,7 +1,5 @@
 """`murmur simulate`: runs a simulation with progress output and a final table."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

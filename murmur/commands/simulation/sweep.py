@@ -1,7 +1,5 @@
 """`murmur sweep`: simulates all combinations of some settings, several at a time, with a table and a chart."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Generator, Mapping, Sequence

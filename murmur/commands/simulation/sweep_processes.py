@@ -1,7 +1,5 @@
 """Runs the simulations of `murmur sweep` and `murmur compare` in processes, as many as cores and memory allow."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Generator, Sequence

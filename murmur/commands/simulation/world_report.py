@@ -1,7 +1,5 @@
 """The terminal's report of what happened in a simulated world."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from murmur.commands.output import out, print_table

@@ -1,7 +1,5 @@
 """What `murmur study try` shows of its guesses, and asks about them, before it computes anything."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """`murmur study`: the dictionary that all sites of a study share."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`murmur study try`: from the tables of several sites to a report, on this machine."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What `murmur study try` asks if a regression can't be fitted as it is written. Each answer is stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import typer

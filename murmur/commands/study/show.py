@@ -1,7 +1,5 @@
 """A study's result on the terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

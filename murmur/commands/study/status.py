@@ -1,7 +1,5 @@
 """`murmur study status`: which sites are ready, as their agents report it without any value."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

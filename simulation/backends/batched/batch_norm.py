@@ -3,8 +3,6 @@
 A = clients still training, B = rows of one client in a step, R = A · B, C = channels
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from itertools import groupby

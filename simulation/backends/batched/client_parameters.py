@@ -3,8 +3,6 @@
 K = clients of the group, A = those still training
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ P = all parameters of the model, layer by layer; K = clients; N = examples of a 
 O = its outputs
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any

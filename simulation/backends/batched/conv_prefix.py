@@ -4,8 +4,6 @@ One client's activations stay in a core's cache from layer to layer; those of al
 A = clients still training, B = rows of one step, R = A · B
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any

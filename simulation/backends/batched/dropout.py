@@ -1,7 +1,5 @@
 """Draws the masks that torch's dropout would draw, from a generator of the caller's choice."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import functional

@@ -4,8 +4,6 @@ K = clients of a group, most steps first; A = those still training; S = steps; B
 R = A · B; N = examples of a client (in a group, of the largest); I = numbers in an example's input
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -3,8 +3,6 @@
 K = clients of a group, A = those still training, R = rows of all of them in a step
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from operator import attrgetter

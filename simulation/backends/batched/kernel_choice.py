@@ -4,8 +4,6 @@ Kernels round differently than torch. So the choice depends only on the recipe, 
 numba's cache or on the rounds that are left: one command gives one model, also if it is resumed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 

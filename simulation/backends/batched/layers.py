@@ -4,8 +4,6 @@ K = clients of the group, A = those still training, B = rows of one client in a 
 I = inputs of a linear layer, O = its outputs
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager

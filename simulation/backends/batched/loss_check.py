@@ -3,8 +3,6 @@
 R = rows of a step, client after client
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -3,8 +3,6 @@
 R = rows, C = classes
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -10,8 +10,6 @@ K = clients of a group, A = those still training, B = rows of one step, R = A ·
 training, N = examples of the largest client, I = inputs of the layer, O = its outputs
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 K = clients of a group, A = those still training, B = rows of one client in a step, R = A · B
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 import torch

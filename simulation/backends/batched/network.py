@@ -1,7 +1,5 @@
 """Describes a small sequential model for the compiled code, and arranges its parameters and its memory."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks whether numba, which is optional, is installed and works."""
 
-from __future__ import annotations
-
 import logging
 from functools import cache
 from importlib import import_module

@@ -4,8 +4,6 @@ B = examples of a step, I = input channels, O = output channels, H, W = size of 
 k = size of the kernel
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

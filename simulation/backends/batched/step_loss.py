@@ -3,8 +3,6 @@
 A = clients still training, B = rows of one client in a step, R = A · B
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Says why a recipe or a model rules out training clients together."""
 
-from __future__ import annotations
-
 import torch
 
 from murmur.engine.compute.precision import resolve_precision

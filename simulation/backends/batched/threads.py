@@ -3,8 +3,6 @@
 Torch divides one large operation among its threads, but runs many small ones sequentially.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 N = examples that a client reads in a round, I = numbers in an example's input
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """Flower strategies as the server's step: found by name, tested before a run, with state between rounds."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import math
 import os

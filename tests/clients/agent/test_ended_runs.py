@@ -1,7 +1,5 @@
 """A site keeps the files that a run can still use, and frees the others."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """An agent downloads a model's change if it can use one, and otherwise the whole model."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

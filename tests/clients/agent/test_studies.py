@@ -1,7 +1,5 @@
 """A site's table is checked before each run, by the agent itself."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """A kept update stays as long as its round may need it. A late one goes to one round, which must name it."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An agent deletes only its own files, whoever else uses its working folder."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import hashlib

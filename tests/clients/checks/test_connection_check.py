@@ -1,7 +1,5 @@
 """`client check` reports every connection problem that an agent could have."""
 
-from __future__ import annotations
-
 import email.utils
 import time
 from collections.abc import Callable

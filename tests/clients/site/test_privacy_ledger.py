@@ -1,7 +1,5 @@
 """The site's privacy ledger: totals, refusals, and recovery after a kill."""
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

@@ -1,7 +1,5 @@
 """Ranks started by a launcher on two "nodes", which are both this machine."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Accounts in the admin API and on the pages: rights of tokens, and when access ends."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import quote
 

@@ -4,8 +4,6 @@ Most go only through the check, some through every step of an upload, some over 
 test compares bytes with the layout.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Schemathesis: thousands of requests generated from the OpenAPI document, as an admin and as an agent; never a 500."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path

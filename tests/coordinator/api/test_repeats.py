@@ -4,8 +4,6 @@ A whole round goes through the real app three times: normally, with every reques
 arriving in between. The test compares every row, without times and fences.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Permissions: the right that every route of pages and API needs, and each right tested with each role."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs with an installed algorithm: selection of clients, plans of rounds, and the end."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

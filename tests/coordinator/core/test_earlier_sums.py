@@ -3,8 +3,6 @@
 Unless a test says otherwise, the sites' journals are strict, and a has `require_waiting`. So no other seed helps.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from pathlib import Path

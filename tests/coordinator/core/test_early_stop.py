@@ -1,7 +1,5 @@
 """Runs that end because a metric has stopped improving, and the number of rounds in assignments."""
 
-from __future__ import annotations
-
 import pytest
 
 from murmur.protocol.errors import OperatorError

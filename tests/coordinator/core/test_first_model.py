@@ -1,7 +1,5 @@
 """A run without a model: one client creates it in round 0."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

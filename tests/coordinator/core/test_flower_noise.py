@@ -1,7 +1,5 @@
 """A run starts before its sites have reported a Flower app that asks for noise."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

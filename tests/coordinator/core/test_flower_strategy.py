@@ -1,7 +1,5 @@
 """Flower strategies in a coordinator: masked and plain rounds, a restart between them, and errors at the start."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Masked rounds in groups: robust rules over sums of groups, stable groups, and failed groups."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path

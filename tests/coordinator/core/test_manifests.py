@@ -1,7 +1,5 @@
 """A coordinator's manifests, verified like an organization does."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sqlite3

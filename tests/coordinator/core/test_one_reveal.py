@@ -3,8 +3,6 @@
 The coordinator is real; the members use the agents' own code for masked rounds, with their journal on disk.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Differential privacy of whole clients in the coordinator: refusals, published means, and budgets."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Sites with other code or without training data, and metrics that different sites measured."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Masked rounds of a large model: uploads of 16 bits, and changes that sites download instead of versions."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Sequence

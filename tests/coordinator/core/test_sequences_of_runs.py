@@ -4,8 +4,6 @@ The coordinator, the masks and the sites' journals are real. The model has one w
 there and 0 elsewhere. So a version's change shows how much each row has counted, and a viewer can subtract changes.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import closing, suppress

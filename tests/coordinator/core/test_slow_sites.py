@@ -1,7 +1,5 @@
 """Rounds that close without their slow sites, and later rounds that have their updates."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

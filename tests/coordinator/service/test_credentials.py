@@ -1,7 +1,5 @@
 """Sessions, one-time links and API tokens: when they end, and what ends with them."""
 
-from __future__ import annotations
-
 import pytest
 from alembic import command
 from sqlalchemy import text

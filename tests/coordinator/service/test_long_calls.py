@@ -1,7 +1,5 @@
 """Calls that outlast a request: the result is there when the caller asks again."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Event streams end with the session or API token that opened them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 

@@ -1,7 +1,5 @@
 """The privacy page's figures: the spent epsilon is stored, the forecast includes the remaining sums."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import replace
 from pathlib import Path

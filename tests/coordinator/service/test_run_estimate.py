@@ -1,7 +1,5 @@
 """Estimates before the start: bytes as agents will transfer them, number of clients, epsilon after all rounds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

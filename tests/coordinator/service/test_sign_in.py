@@ -1,7 +1,5 @@
 """Users, sessions, API tokens and the audit log in the store, and their migration."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starting runs: a repeated masked run gets a new seed, and what no client could run is refused at once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

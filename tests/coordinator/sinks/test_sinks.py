@@ -1,7 +1,5 @@
 """Export of events: what sinks receive and write, and that a failing one has no other effect."""
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -4,8 +4,6 @@ Each operation is held before its commit until another one waits for it or has f
 be the same as in one of the two orders. Every writing method of the store must be in OPERATIONS.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import threading

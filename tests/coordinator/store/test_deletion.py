@@ -1,7 +1,5 @@
 """Deleting model files and runs: what stays, and what is refused."""
 
-from __future__ import annotations
-
 import pytest
 from fastapi.testclient import TestClient
 from sqlalchemy import update

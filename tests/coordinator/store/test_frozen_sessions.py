@@ -1,7 +1,5 @@
 """A coordinator stops within a write, in the states that PostgreSQL's own timeouts don't end."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress

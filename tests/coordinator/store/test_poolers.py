@@ -1,7 +1,5 @@
 """PostgreSQL behind a real PgBouncer (`apt-get install pgbouncer`)."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

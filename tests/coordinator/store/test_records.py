@@ -1,7 +1,5 @@
 """Statistics of a client's past assignments, and re-enrollment of a revoked client with a new key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fastapi.testclient import TestClient

@@ -1,7 +1,5 @@
 """Sums by client are the same before and after ended runs were added to the table."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Secrets in the database are encrypted with a key outside it, and rows of earlier releases keep working."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from contextlib import closing

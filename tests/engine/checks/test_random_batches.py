@@ -1,7 +1,5 @@
 """Tests collate(items, split), and the warning about random test batches."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

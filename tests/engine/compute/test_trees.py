@@ -1,7 +1,5 @@
 """Walking through the containers of a batch."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import MutableMapping
 from dataclasses import dataclass

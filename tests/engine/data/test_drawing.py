@@ -1,7 +1,5 @@
 """Tests train.drop_last and a task's sampling_weights."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Data sets defined in a task's file and read by loader processes."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Iterator
 from pathlib import Path

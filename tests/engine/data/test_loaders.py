@@ -1,7 +1,5 @@
 """A task's data may be a DataLoader, and its examples may have more than an input and a target."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from textwrap import dedent
 from types import SimpleNamespace

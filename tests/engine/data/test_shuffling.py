@@ -1,7 +1,5 @@
 """A short beginning of a permutation is computed alone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The adapter for Flower's ClientApp. Its app fits y = 2 x to x = 1 … 4: a step changes w to w - lr 15 (w - 2)."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

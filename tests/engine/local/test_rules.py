@@ -1,7 +1,5 @@
 """Local algorithms in one process and in two ranks, compared with handwritten loops."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

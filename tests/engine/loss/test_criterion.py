@@ -1,7 +1,5 @@
 """Tasks with a script's criterion, compared with the script's own loop."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

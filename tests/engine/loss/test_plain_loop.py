@@ -1,7 +1,5 @@
 """Unusual criteria and models train as in a plain loop, and the checks before training leave no trace."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from types import SimpleNamespace

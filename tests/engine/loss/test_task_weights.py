@@ -1,7 +1,5 @@
 """Weights of several tasks' losses."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The variables with which torchrun and srun identify a rank."""
 
-from __future__ import annotations
-
 import pytest
 
 from murmur.engine.machine.launchers import first_host, read_launched_rank, tasks_per_node

@@ -1,7 +1,5 @@
 """`run start --init` takes the state dicts that other programs save."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parts of the model that stay at the site: kept between rounds, after kills and retries, and never sent."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

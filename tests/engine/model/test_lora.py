@@ -1,7 +1,5 @@
 """Adapters on a frozen base: arithmetic, what is sent, and unsupported layers."""
 
-from __future__ import annotations
-
 import copy
 import math
 from dataclasses import replace

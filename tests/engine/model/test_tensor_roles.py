@@ -1,7 +1,5 @@
 """Which tensors are sent, which are frozen, and compatibility with files of older releases."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Two processes give the result of one for caches and constants, and refuse what they would compute wrongly."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

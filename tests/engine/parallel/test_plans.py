@@ -1,7 +1,5 @@
 """Every parallel plan gives the same update as a single process."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

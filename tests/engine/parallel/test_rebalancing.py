@@ -1,7 +1,5 @@
 """Pipeline stages are divided again between rounds, based on measured times."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

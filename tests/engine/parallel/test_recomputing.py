@@ -1,7 +1,5 @@
 """Activation checkpointing changes neither gradients nor running statistics."""
 
-from __future__ import annotations
-
 import copy
 
 import torch

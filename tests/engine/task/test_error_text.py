@@ -1,7 +1,5 @@
 """What part of an error may leave the site: never a value of the data."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The hash of a task's code, and the options that a recipe may set."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from pathlib import Path

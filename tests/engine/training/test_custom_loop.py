@@ -1,7 +1,5 @@
 """Custom training loops: their arguments, their results, and unsupported settings."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

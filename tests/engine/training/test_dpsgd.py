@@ -1,7 +1,5 @@
 """DP-SGD compared with a loop over single examples, the distributions of its noise and batches, and its errors."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

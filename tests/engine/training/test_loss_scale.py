@@ -1,7 +1,5 @@
 """With fp16, an overflow costs one step, and the next round starts with the right loss scale."""
 
-from __future__ import annotations
-
 import copy
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """DP-SGD's noise: its formula, its tails, and that each element gets its own, on the CPU and on a GPU."""
 
-from __future__ import annotations
-
 import math
 import os
 

@@ -1,7 +1,5 @@
 """Schedules, parameter groups and kept state give the model of a script with one optimizer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Code that trains by itself gets secret random numbers at a real site, and reproducible ones in a simulation."""
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """A task's own optimizer and schedule give the model of its script, and the recipe's explicit settings win."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

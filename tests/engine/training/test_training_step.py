@@ -1,7 +1,5 @@
 """The training step, and jobs without files."""
 
-from __future__ import annotations
-
 import warnings
 
 import pytest

@@ -1,7 +1,5 @@
 """Shell completion."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

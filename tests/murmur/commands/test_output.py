@@ -1,7 +1,5 @@
 """How the commands speak on a terminal."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 

@@ -1,7 +1,5 @@
 """The privacy cost of recipes, and refusals with the settings to change."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The audit log's chain: what hashes cover, and detection of every change."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from datetime import UTC, datetime, timedelta

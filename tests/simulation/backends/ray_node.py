@@ -6,8 +6,6 @@ middle of round 2 and waits to be killed.
 This does not use `ray start`, which looks for a route to a public address even if it is given its own.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

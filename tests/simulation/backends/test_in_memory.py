@@ -1,7 +1,5 @@
 """Training in memory, which must be bit-identical to the engine's jobs with files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

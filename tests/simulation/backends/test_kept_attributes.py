@@ -1,7 +1,5 @@
 """Which clients can continue in another process."""
 
-from __future__ import annotations
-
 from itertools import count
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Worker processes compared with other backends, and their cleanup."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

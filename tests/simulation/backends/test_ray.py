@@ -1,7 +1,5 @@
 """A local Ray cluster compared with other backends."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

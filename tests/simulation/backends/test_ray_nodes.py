@@ -1,7 +1,5 @@
 """A Ray cluster of two nodes, each with its own network, processes and /dev/shm. They can only reach each other."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Every backend uses the round's settings in the assignment, not the recipe's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Sequential simulations compared with handwritten loops, and masked with plain rounds."""
 
-from __future__ import annotations
-
 import gc
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A simulated site keeps what an agent keeps, and a shortcut is only taken if its trial gives the same updates."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 from dataclasses import replace

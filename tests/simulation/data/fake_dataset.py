@@ -1,7 +1,5 @@
 """A substitute for a Hugging Face data set."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`from_arrays`: division of the rows, no copies, and default loss and metrics."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """`from_huggingface`, mostly with fakes that have the methods it uses, and once with the real packages."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Data sets by name: with a fake Hub, with an .npz file, and with local files that the real package reads."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import SimpleNamespace

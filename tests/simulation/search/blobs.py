@@ -1,7 +1,5 @@
 """A small federation whose partition depends on the seed, and algorithms that misbehave."""
 
-from __future__ import annotations
-
 import numpy as np
 from torch import nn
 

@@ -1,7 +1,5 @@
 """Comparisons of algorithms over seeds, in Python and as a command."""
 
-from __future__ import annotations
-
 import csv
 import json
 import time

@@ -1,7 +1,5 @@
 """Running the points of a sweep, and continuing."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import NamedTuple

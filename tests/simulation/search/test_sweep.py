@@ -1,7 +1,5 @@
 """Sweeps: the varied settings, all their combinations, and the files with the results."""
 
-from __future__ import annotations
-
 import csv
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Models of simulations in a simulated world, compared with handwritten loops over the contributing clients."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

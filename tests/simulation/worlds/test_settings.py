@@ -1,7 +1,5 @@
 """Simulated worlds with known times: three clients, a model of 1 MB, given speeds."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from random import Random

@@ -7,8 +7,6 @@ of `torch.cuda` remain torch's own code.
 Nothing here imports torch before the program does, because some of Murmur's processes must run without it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

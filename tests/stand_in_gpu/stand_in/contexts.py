@@ -4,8 +4,6 @@ If STAND_IN_CONTEXTS names a folder, each gets a file `<GPU>.<process id>` there
 creates a context, and so does the first tensor on it. CUDA_VISIBLE_DEVICES counts as it was when the driver started.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 Some are wrapped only to get an object of their own: torch.compile fails if it finds one function under two names.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Compiles and loads the stand-in's C++ code."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """The backend "nccl": a second gloo, which torch registers only for the device. collectives.h passes it the tensors."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from types import SimpleNamespace
 

@@ -3,8 +3,6 @@
 "Could not run 'aten::…' with arguments from the 'CUDA' backend" means that one is missing here.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

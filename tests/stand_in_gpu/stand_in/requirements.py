@@ -1,7 +1,5 @@
 """What the stand-in needs of a machine. Nothing here imports torch."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from pathlib import Path

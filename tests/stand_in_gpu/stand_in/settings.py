@@ -1,7 +1,5 @@
 """The environment variables that describe the stand-in GPUs."""
 
-from __future__ import annotations
-
 import os
 from itertools import takewhile
 from typing import NamedTuple

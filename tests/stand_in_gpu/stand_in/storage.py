@@ -1,7 +1,5 @@
 """Creates and resizes storages on a device, which the CPU build refuses. Copies of models and FSDP need this."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

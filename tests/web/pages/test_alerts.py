@@ -1,7 +1,5 @@
 """Alerts on the overview."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """The answers on first screens: labels of runs, the best run, the versions to use, and baselines."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

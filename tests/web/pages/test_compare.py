@@ -1,7 +1,5 @@
 """Comparison of runs: metrics by cost, and differences of recipes; and the list's filter."""
 
-from __future__ import annotations
-
 import math
 import re
 

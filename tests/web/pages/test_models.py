@@ -1,7 +1,5 @@
 """The registry's pages: aliases with their history, promotion and rollback by admins only, and the model card."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

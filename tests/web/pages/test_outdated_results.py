@@ -1,7 +1,5 @@
 """A result keeps the warnings that it was computed with, and is marked once a later change outdates it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

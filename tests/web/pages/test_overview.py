@@ -1,7 +1,5 @@
 """The overview: the latest results of runs and studies, and what waits for whom."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Sign-in through an OpenID provider in this process. tests/e2e/test_sign_in.py has real ones."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import html

@@ -1,7 +1,5 @@
 """Every page as HTML, for three kinds of visitors; forms, errors, malicious names, and forbidden content."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 from html import unescape

@@ -1,7 +1,5 @@
 """Authenticator apps, recovery codes, the sign-in policy and new links, through the pages."""
 
-from __future__ import annotations
-
 import base64
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """The pages for privacy, the audit log and settings: what each role sees, and secrets that are shown once."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The form for starting a run: every setting of a recipe, the same rules, and errors next to their fields."""
 
-from __future__ import annotations
-
 import html
 import re
 

@@ -1,7 +1,5 @@
 """A study's page: dictionary, sites without a value, statistics and results; text of others stays text."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

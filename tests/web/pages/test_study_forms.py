@@ -1,7 +1,5 @@
 """The forms of a study, with the functions of `murmur study` behind them."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The compare page for the runs with a tag."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fastapi.testclient import TestClient

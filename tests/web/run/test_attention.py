@@ -1,7 +1,5 @@
 """The run page says whom a round waits for, what a failed run failed of, and which version is best."""
 
-from __future__ import annotations
-
 import pytest
 from starlette.testclient import TestClient
 

@@ -1,7 +1,5 @@
 """How well a version works for each client, from their own reports; not available for masked updates."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from xml.etree import ElementTree
 

@@ -1,7 +1,5 @@
 """The contributors of a run's versions."""
 
-from __future__ import annotations
-
 from murmur.coordinator.service.service import Service
 from murmur.protocol.views import AssignmentView
 from murmur.web.run.participation import ROUNDS, ROWS, participation_table

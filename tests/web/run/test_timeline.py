@@ -1,7 +1,5 @@
 """A round's timeline: the clients' activities, delays and dropouts. Times are seconds since the cohort was selected."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from typing import Any

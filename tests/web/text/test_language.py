@@ -1,7 +1,5 @@
 """The pages in the viewer's language: all texts marked and translated, and English by default."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime

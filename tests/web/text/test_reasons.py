@@ -1,7 +1,5 @@
 """Translation of reasons from the coordinator and from sites."""
 
-from __future__ import annotations
-
 from murmur.protocol.reasons import Why
 from murmur.web.text.labels import first_sentence
 from murmur.web.text.language import use_language

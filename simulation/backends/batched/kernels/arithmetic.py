@@ -3,8 +3,6 @@
 B = rows, I = numbers in a row
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

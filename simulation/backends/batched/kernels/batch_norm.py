@@ -5,8 +5,6 @@
 C = channels, Q = values of a channel in a step, P = all parameters
 """
 
-from __future__ import annotations
-
 from math import sqrt
 from typing import Any
 

@@ -7,8 +7,6 @@ B = examples of a step, C = input channels, O = output channels, H = lines of th
 D and X = places in a kernel, down and to the right, P = all parameters
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from numpy.lib.stride_tricks import as_strided

@@ -5,8 +5,6 @@ that for plain loops. A function that writes instructions runs once, while numba
 list are unrolled, and its loops over `Code.blocks` or `Code.indices` become loops in the compiled code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any

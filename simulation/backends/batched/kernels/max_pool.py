@@ -4,8 +4,6 @@ C = channels, H and W = height and width of the output, D and X = places in a wi
 B = examples of a step
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any
 

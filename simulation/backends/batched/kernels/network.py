@@ -6,8 +6,6 @@ cache. `table` describes the arguments.
 K = clients, N = examples of a client, B = examples of a step, O = outputs of a layer, P = all parameters
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from pathlib import Path
 from typing import Any

@@ -7,8 +7,6 @@ B = examples, H, W = size of the convolution's input, h, w = windows, I = input 
 k = size of the kernel
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

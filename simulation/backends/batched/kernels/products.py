@@ -3,8 +3,6 @@
 K = terms of a sum, M and N = rows, I = numbers in a row
 """
 
-from __future__ import annotations
-
 from .arithmetic import Array, compiled
 from .instructions import Code, Vectors, as_intrinsic
 

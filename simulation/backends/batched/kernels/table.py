@@ -1,7 +1,5 @@
 """The tables from which compiled code reads a network and its clients. Importing this module needs no numba."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -5,8 +5,6 @@
 B = examples of a step, I = inputs of a layer, O = its outputs, N = examples of a client, P = all parameters
 """
 
-from __future__ import annotations
-
 from math import exp, log, nan
 from typing import Any
 

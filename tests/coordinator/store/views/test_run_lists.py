@@ -1,7 +1,5 @@
 """Lists of runs: search, order, pages, and the newest and best metrics of each run."""
 
-from __future__ import annotations
-
 import pytest
 from sqlalchemy import update
 

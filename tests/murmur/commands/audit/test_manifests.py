@@ -1,7 +1,5 @@
 """`murmur audit` for someone who has only a run's manifests."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import subprocess

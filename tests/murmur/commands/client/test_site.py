@@ -1,7 +1,5 @@
 """Commands about an organization's own client: `murmur client policy | status | service`."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

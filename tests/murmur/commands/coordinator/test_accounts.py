@@ -1,7 +1,5 @@
 """`murmur coordinator user|token` on a data folder, and `murmur audit verify-log` on files."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

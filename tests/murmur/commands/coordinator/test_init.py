@@ -1,7 +1,5 @@
 """`murmur coordinator init`."""
 
-from __future__ import annotations
-
 import re
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands that `murmur coordinator …` prints work when they are pasted into a shell."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

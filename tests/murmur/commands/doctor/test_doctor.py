@@ -1,7 +1,5 @@
 """`murmur doctor`: findings about a machine, a coordinator and a client, with advice."""
 
-from __future__ import annotations
-
 import datetime as dt
 import email.utils
 import json

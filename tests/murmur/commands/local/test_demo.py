@@ -1,7 +1,5 @@
 """A demo replaces only the files of an earlier demo that has ended."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Compressed exports of versions, and their accuracy."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

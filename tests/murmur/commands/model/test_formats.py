@@ -1,7 +1,5 @@
 """Exports in other formats: a folder for model hubs with the same weights, and ONNX with the same output."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

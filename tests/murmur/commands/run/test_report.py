@@ -1,7 +1,5 @@
 """Following a run to its end, and output of runs and versions on a terminal."""
 
-from __future__ import annotations
-
 import io
 import warnings
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The number of clients of `murmur simulate`, `compare` and `sweep`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Processes of `murmur simulate` and `murmur sweep` that are interrupted."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sqlite3

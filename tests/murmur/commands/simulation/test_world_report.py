@@ -1,7 +1,5 @@
 """`murmur simulate --world`: table, chart and JSON."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

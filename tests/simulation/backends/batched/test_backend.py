@@ -1,7 +1,5 @@
 """Clients trained together compared with sequential training, mostly in float64 with a tolerance of 1e-11."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """BatchNorm for several clients at once, against one call for each, in all memory layouts."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Compiled training compared with sequential training, in float64 with a tolerance of 1e-11."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from itertools import pairwise

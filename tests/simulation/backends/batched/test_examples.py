@@ -1,7 +1,5 @@
 """Groups and robust rules in the simulation: bit-identical to a coordinator, and little effect of poisoned clients."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

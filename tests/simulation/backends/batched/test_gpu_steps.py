@@ -1,7 +1,5 @@
 """Vectorized training on a GPU gives the results of sequential training."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The form of the layers that a GPU uses, which also runs on a CPU."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """A client whose own loss differs from the cohort's loss over its rows is detected and named."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """cross_entropy by columns compared with torch's, in float64 with a tolerance of 1e-14; and its detection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The compiled max-pooling against torch, with ties, infinities and NaN at every place of a window."""
 
-from __future__ import annotations
-
 from itertools import product
 from math import inf, nan
 

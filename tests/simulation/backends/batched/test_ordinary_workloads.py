@@ -1,7 +1,5 @@
 """Steps, BatchNorm and separate updates, each trained by torch and by compiled code, against sequential training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

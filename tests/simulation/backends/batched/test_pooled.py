@@ -1,7 +1,5 @@
 """Compiled gradients of convolutions with pooling and ReLU, compared with torch's, in float64."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

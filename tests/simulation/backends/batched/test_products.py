@@ -1,7 +1,5 @@
 """The compiled matrix products, for every remainder of their blocks, against NumPy."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Which models use one thread in sequential training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

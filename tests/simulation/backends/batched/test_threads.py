@@ -1,7 +1,5 @@
 """Work for many clients on several threads: every client once, and all errors are reported."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Clients and rounds that differ from those of the trial, which must not be trained as if they were like them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest
