@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 
 UNICODE = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be")
-# Those in which Windows and Excel save text. With further ones, short tables are misread more often.
+# Those in which Windows and Excel save text. Each further one makes mistakes more likely.
 CODE_PAGES = (
     *("cp1252", "iso8859-1"),  # Western European
-    *("cp1250", "cp1251", "cp1253", "cp1254", "cp1257"),  # Central European, Cyrillic, Greek, Turkish and Baltic
+    *("cp1250", "cp1251", "cp1253", "cp1254"),  # Central European, Cyrillic, Greek and Turkish
     *("cp1255", "cp1256"),  # Hebrew and Arabic
     *("cp932", "cp949", "cp950", "gb18030"),  # Japanese, Korean, and both kinds of Chinese
 )

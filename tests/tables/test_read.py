@@ -88,7 +88,8 @@ def test_rows_above_the_names_are_reported(tmp_path: Path):
 @pytest.mark.parametrize(
     ("encoding", "wards"),
     [
-        ("cp1252", ["Chirurgie Köln", "Gynäkologie", "médecine générale 2ème étage", "Cirugía España"]),
+        ("cp1252", ["Chirurgie Köln", "Gynäkologie", "Hämatologie Süd"]),
+        ("cp1252", ["São João", "Conceição", "urgência"]),
         ("cp1250", ["Łódź", "Gdańsk", "oddział wewnętrzny"]),
         ("cp1250", ["Plzeň", "dětské oddělení", "Břeclav"]),
         ("cp1254", ["İzmir", "kadın doğum", "Muş"]),
@@ -97,10 +98,10 @@ def test_rows_above_the_names_are_reported(tmp_path: Path):
     ],
 )
 def test_a_table_in_a_code_page_of_windows_is_read_and_says_which(tmp_path: Path, encoding: str, wards: list[str]):
-    text = "age,ward,crp\r\n" + "".join(f"61,{ward},1\r\n" for ward in wards)
+    text = "age,ward,crp\r\n" + "".join(f"{age},{ward},1\r\n" for age in range(90) for ward in wards)
     table = read(tmp_path, text.encode(encoding))
-    assert table.columns["ward"] == wards
-    assert table.described.startswith(encoding)
+    assert table.columns["ward"] == wards * 90
+    assert text.encode(encoding).decode(table.described.partition(",")[0]) == text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])

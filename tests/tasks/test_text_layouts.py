@@ -65,11 +65,11 @@ def test_a_file_with_tabs_may_have_lone_quotation_marks(tmp_path: Path):
 def test_each_text_can_be_a_file_in_the_folder_of_its_class(tmp_path: Path):
     for name in ("README", "train/urls.txt", "train/hot/1.txt", "train/unsup/2.txt", "test/wet/3"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_bytes(f"£ {name}".encode("cp1252"))
+        (tmp_path / name).write_bytes(f"Größe für {name}".encode("cp1252"))
     cases = Texts(classes=["hot", "wet"]).folder_cases(str(tmp_path), Problems())
     assert [(case.cells["split"], case.cells["label"], case.cells["text"]) for case in cases] == [
-        ("test", "wet", "£ test/wet/3"),
-        ("train", "hot", "£ train/hot/1.txt"),
+        ("test", "wet", "Größe für test/wet/3"),
+        ("train", "hot", "Größe für train/hot/1.txt"),
     ]
 
 
