@@ -4,6 +4,7 @@ import json
 import os
 import re
 from collections.abc import Collection
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -101,6 +102,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _is_selected(item: pytest.Item) -> bool:
     part = part_of(item, selected_device(item.config))
     if part is None or not _is_wanted(part, item.config):
+        return False
+    if item.get_closest_marker("monai") and not find_spec("monai"):
         return False
     other_kind_of_gpu = "real_gpu" if "STAND_IN_GPUS" in os.environ else "stand_in_gpu"
     return part.device == "cpu" or item.get_closest_marker(other_kind_of_gpu) is None

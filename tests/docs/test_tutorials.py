@@ -22,7 +22,7 @@ from .processes import screen
 from .reader import TUTORIALS, blocks, follow, follow_blocks
 
 pytestmark = pytest.mark.slow
-TRAINING_TOLERANCE = 0.02  # another CPU rounds differently, which can change one of 76 predictions
+TRAINING_TOLERANCE = 0.03  # another CPU or PyTorch rounds differently, which can change two of 76 predictions
 
 
 @pytest.fixture(autouse=True)
@@ -167,6 +167,7 @@ def test_a_script_with_lora_leads_to_a_pipeline(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.release
+@pytest.mark.monai
 def test_three_folders_of_scans_lead_to_masks() -> None:
     """Each site stores its axes in another order."""
     for number, (site, stored) in enumerate({"north": "SRP", "south": "RAS", "west": "LPS"}.items()):

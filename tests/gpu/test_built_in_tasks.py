@@ -28,7 +28,8 @@ from tests.tasks.scans import images, tiny_base
 
 pytestmark = pytest.mark.gpu
 
-NAMES = ["chat", "texts-head", "texts-lora", "texts-all", "images-head", "images-lora", "images-all", "volumes"]
+VOLUMES = pytest.param("volumes", marks=pytest.mark.monai)
+NAMES = ["chat", "texts-head", "texts-lora", "texts-all", "images-head", "images-lora", "images-all"]
 NAMES += ["texts-lora-findings", "texts-head-number", "images-lora-findings", "images-head-number"]
 TOLERANCES = {"fp32": 1e-3, "bf16": 0.05, "fp16": 0.01}  # relative to the CPU's result in float32
 
@@ -40,7 +41,7 @@ def offline() -> Iterator[None]:
 
 
 @pytest.mark.matrix(at_most=1)
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [*NAMES, VOLUMES])
 def test_a_gpu_gives_the_update_and_the_loss_of_the_cpu(name: str, tmp_path: Path):
     site = make_site(name, tmp_path)
     with without_gpu():
@@ -51,9 +52,10 @@ def test_a_gpu_gives_the_update_and_the_loss_of_the_cpu(name: str, tmp_path: Pat
 
 
 @pytest.mark.release
-def test_ranks_give_the_results_of_the_cpu_and_send_no_request(tmp_path: Path):
+@pytest.mark.parametrize("names", [NAMES, pytest.param(["chat", "volumes"], marks=pytest.mark.monai)])
+def test_ranks_give_the_results_of_the_cpu_and_send_no_request(names: list[str], tmp_path: Path):
     """One test has all tasks, because each rank takes seconds to import their libraries."""
-    sites = {name: make_site(name, tmp_path / name) for name in NAMES}
+    sites = {name: make_site(name, tmp_path / name) for name in names}
     processes = min(2, torch.cuda.device_count())
     with mock_hub(tmp_path) as hub, Trainer(f"{TASKS}:any_task", {}, processes=processes, workdir=tmp_path) as trainer:
         for name, site in sites.items():
@@ -74,7 +76,14 @@ def test_ranks_give_the_results_of_the_cpu_and_send_no_request(tmp_path: Path):
 
 @pytest.mark.release
 @pytest.mark.parametrize(
-    ("name", "most_waits"), [("chat", 0), ("texts-head", 0), ("texts-lora", 1), ("images-lora", 0), ("volumes", 0)]
+    ("name", "most_waits"),
+    [
+        ("chat", 0),
+        ("texts-head", 0),
+        ("texts-lora", 1),
+        ("images-lora", 0),
+        pytest.param("volumes", 0, marks=pytest.mark.monai),
+    ],
 )
 def test_a_step_waits_no_more_often_than_in_a_plain_loop(name: str, most_waits: int, tmp_path: Path):
     """An encoder of transformers waits once in any loop, to see whether its batch has padding."""
@@ -148,7 +157,7 @@ def read_predictions(site: Site, out: Path) -> Any:
 
 @pytest.mark.release
 @pytest.mark.parametrize(
-    "name", ["chat", "texts-head", "texts-lora", "images-head", "images-all", "images-head-findings", "volumes"]
+    "name", ["chat", "texts-head", "texts-lora", "images-head", "images-all", "images-head-findings", VOLUMES]
 )
 def test_predictions_are_those_of_the_cpu_and_the_model_stays_where_it_was(name: str, tmp_path: Path):
     site = make_site(name, tmp_path)
@@ -179,7 +188,7 @@ def test_answers_are_those_of_the_cpu_and_computed_without_tf32(tmp_path: Path, 
 
 
 @pytest.mark.matrix(at_most=1)
-@pytest.mark.parametrize("name", ["chat", "images-head", "volumes"])
+@pytest.mark.parametrize("name", ["chat", "images-head", VOLUMES])
 def test_an_export_has_the_weights_of_a_machine_without_a_gpu(name: str, tmp_path: Path):
     site = make_site(name, tmp_path)
     with without_gpu():

@@ -103,6 +103,7 @@ def test_a_masked_run_without_settings_learns_and_one_that_learns_nothing_says_s
 
 
 @pytest.mark.release
+@pytest.mark.monai
 def test_a_segmentation_that_finds_nothing_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture):
     site = Volumes(**PLAN, folder=str(volumes(tmp_path)))
     history = simulate({"a": site}, rounds=1, train={"lr": 1e-9}, progress=False)

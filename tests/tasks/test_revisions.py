@@ -32,7 +32,7 @@ def test_a_built_in_task_is_known_by_its_revision(monkeypatch):
 
 @pytest.mark.matrix(at_most=2)
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["chat", "images-all", "texts-all", "volumes"])
+@pytest.mark.parametrize("name", ["chat", "images-all", "texts-all", pytest.param("volumes", marks=pytest.mark.monai)])
 @torch.no_grad()
 def test_fixed_weights_give_the_output_of_the_revision(name, tmp_path):
     site = make_site(name, tmp_path)

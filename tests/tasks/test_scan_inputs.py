@@ -29,6 +29,7 @@ def test_mri_is_the_same_without_an_intensity(tmp_path: Path):
 
 
 @pytest.mark.slow
+@pytest.mark.monai
 def test_ct_gets_a_default_window_which_is_stated_and_exported(tmp_path: Path):
     task = ct_site(tmp_path, 500, **SHORT_PLAN)
     assert np.unique(task.site.examples[0].arrays[0]).tolist() == [-1, 0.5]

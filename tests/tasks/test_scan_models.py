@@ -30,6 +30,7 @@ ADAM = {"optimizer": "AdamW", "lr": 0.02, "batch_size": 4}
 
 
 @pytest.mark.release
+@pytest.mark.monai
 def test_a_masked_unet_learns_predicts_and_opens_in_monai_and_onnx(tmp_path):
     from monai.networks.nets import UNet
 
@@ -53,6 +54,7 @@ def test_a_masked_unet_learns_predicts_and_opens_in_monai_and_onnx(tmp_path):
         load_model(Volumes(**PLAN | {"classes": ["right", "left"]}), version)
 
 
+@pytest.mark.monai
 def test_the_card_of_a_unet_gives_the_masks_of_predict_from_the_raw_files(tmp_path):
     task = Volumes(**PLAN | {"channels": ["MRI", "CT"], "intensity": [1, 8, 95, 140], "spacing": [0.7, 1, 1.3]})
     files = [save(scan(n)[0], tmp_path / "new" / f"a_000{n}.nii.gz", stored="SLP") for n in range(2)]
@@ -63,6 +65,7 @@ def test_the_card_of_a_unet_gives_the_masks_of_predict_from_the_raw_files(tmp_pa
     np.testing.assert_allclose(mask.affine, expected.affine)
 
 
+@pytest.mark.monai
 def test_windows_cover_a_larger_volume_and_the_loss_is_monais():
     from monai.losses import DiceCELoss
 
@@ -75,6 +78,7 @@ def test_windows_cover_a_larger_volume_and_the_loss_is_monais():
 
 
 @pytest.mark.release
+@pytest.mark.monai
 def test_a_site_may_create_the_first_unet(tmp_path):
     job = replace(job_for("volumes", PLAN, tmp_path), kind="create", random_only=True)
     runner = TaskRunner(Ranks.alone("cpu"), "volumes", PLAN, {})
@@ -126,7 +130,7 @@ def test_a_site_reports_progress_while_it_reads_files_and_computes_features(tmp_
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("tune", ["head", "lora", "unet"])
+@pytest.mark.parametrize("tune", ["head", "lora", pytest.param("unet", marks=pytest.mark.monai)])
 def test_two_processes_and_bf16_give_the_update_of_one(tmp_path, tune):
     if tune == "unet":
         reference, options = "volumes", PLAN | {"folder": str(volumes(tmp_path / "site"))}

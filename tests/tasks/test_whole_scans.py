@@ -25,6 +25,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("shape", [(21, 13, 9), (3, 20, 5), (8, 8, 4), (16, 5, 3)])
 @torch.no_grad()
+@pytest.mark.monai
 def test_planes_have_the_logits_and_the_scores_of_monais_sliding_window(shape):
     model = Windows(torch.nn.Conv3d(2, 3, 3, padding=1), (8, 8, 4))
     image = torch.randn(1, 2, *shape)
@@ -50,6 +51,7 @@ def mean_loss(task, job, dataset):
 
 
 @pytest.mark.release
+@pytest.mark.monai
 def test_rounds_use_fixed_patches_and_the_end_uses_whole_scans(tmp_path):
     options = PLAN | {"folder": str(volumes(tmp_path / "site")), "patch": [8, 8, 8]}
     task = load_task("volumes", options)

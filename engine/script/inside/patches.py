@@ -12,7 +12,7 @@ from murmur.protocol.errors import OperatorError
 from ...task.replacing import replacing
 
 # The releases with which the tests of this release have run.
-TESTED = {"torch": "2.15", "lightning": "2.6", "transformers": "5.27", "scikit-learn": "1.10"}
+TESTED = {"torch": "2.16", "lightning": "2.6", "transformers": "5.27", "scikit-learn": "1.10"}
 _BATCH_NORM = "torch.nn.modules.batchnorm._BatchNorm"
 
 

@@ -17,6 +17,7 @@ from ...tasks.scans import PLAN, volumes
 pytestmark = pytest.mark.release
 
 
+@pytest.mark.monai
 def test_the_checks_picture_is_on_the_sites_page_and_not_in_its_report(party, tmp_path):
     site, report = party.site("alpha"), Report()
     entry = TaskEntry(reference="volumes", options={"folder": str(volumes(tmp_path / "scans"))})

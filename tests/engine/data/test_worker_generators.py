@@ -99,6 +99,7 @@ def test_the_noise_of_test_data_stays_the_same():
 
 
 @pytest.mark.release
+@pytest.mark.monai
 @pytest.mark.filterwarnings("ignore")  # MONAI's own
 def test_monai_crops_at_new_positions():
     from monai.data import Dataset as MonaiDataset

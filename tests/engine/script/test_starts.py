@@ -62,7 +62,7 @@ def test_the_table_has_every_patch():
 
 
 def test_a_function_that_a_library_lacks_is_named_with_the_tested_release():
-    with pytest.raises(OperatorError, match=r"torch [\d.]+\S* has no torch.autograd.backward, .* install torch 2.15"):
+    with pytest.raises(OperatorError, match=r"torch [\d.]+\S* has no torch.autograd.backward, .* install torch 2.16"):
         Patch.BACKWARD.replaced_by(print, SimpleNamespace())
 
 

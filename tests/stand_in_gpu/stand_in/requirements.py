@@ -4,9 +4,9 @@ import importlib.util
 import sys
 from pathlib import Path
 
-TORCH_RELEASE = "2.15"  # the C++ code uses torch's internal interfaces, which change between releases
+TORCH_RELEASES = ("2.15", "2.16")  # the C++ code uses torch's internal interfaces, which change between releases
 GPU_LIBRARIES = ("libtorch_cuda.so", "libtorch_hip.so", "torch_cuda.dll")
-INSTALL_TORCH = f"pip install 'torch=={TORCH_RELEASE}.*'"
+INSTALL_TORCH = f"pip install 'torch=={TORCH_RELEASES[-1]}.*'"
 
 
 def torch_has_gpu_support() -> bool:
@@ -25,8 +25,8 @@ def find_obstacle() -> str | None:
 
     if sys.platform != "linux":
         return "it needs Linux. Run the tests in a Linux container"
-    if not version("torch").startswith(f"{TORCH_RELEASE}."):
-        return f"it is written for PyTorch {TORCH_RELEASE}, and {version('torch')} is installed. Run: {INSTALL_TORCH}"
+    if not version("torch").startswith(tuple(f"{release}." for release in TORCH_RELEASES)):
+        return f"it is not written for PyTorch {version('torch')}. Run: {INSTALL_TORCH}"
     if shutil.which("g++") is None:
         return "it needs a C++ compiler. Install g++"
     return None
