@@ -66,8 +66,10 @@ class MurmurError(Exception):
     @property
     def detail_with_notes(self) -> str:
         """The message followed by its notes, such as the client at which a simulation failed."""
+        if not (notes := getattr(self, "__notes__", ())):
+            return self.detail  # a reason keeps its code
         separator = "\n\n" if "\n" in self.detail else "; "  # it may end in code to paste
-        return separator.join([self.detail, *getattr(self, "__notes__", ())])
+        return separator.join([self.detail, *notes])
 
     def without_data(self) -> Self:
         """Declare that the message has none of a site's data, so that an agent sends it with its values."""

@@ -1,12 +1,13 @@
 """Types for a model's fields that hold a reason. A field of the type `str` would lose its code and values."""
 
+import json
 from typing import Annotated, Any
 
 from pydantic import PlainSerializer, ValidatorFunctionWrapHandler, WrapValidator
 
 from .reasons import Reason, from_json, to_json
 
-MAX_CHARACTERS = 4096  # of a reason in a message, and of its code and values together
+MAX_CHARACTERS = 4096  # of a reason in a message. Its text has all its values
 
 
 def _keep_code(value: Any, validate_text: ValidatorFunctionWrapHandler) -> str:
@@ -16,11 +17,10 @@ def _keep_code(value: Any, validate_text: ValidatorFunctionWrapHandler) -> str:
 
 
 def _limit_size(value: Any, validate: ValidatorFunctionWrapHandler) -> str:
-    if isinstance(value, dict) and len(str(value.get("data"))) > MAX_CHARACTERS:
-        raise ValueError("the reason's values are too long")
     reason = validate(value)
     if len(reason) > MAX_CHARACTERS:
         raise ValueError("the reason is too long")
+    json.dumps(to_json(reason), ensure_ascii=False).encode()  # refuses half of a surrogate pair, which can't be stored
     return reason
 
 

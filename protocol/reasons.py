@@ -7,6 +7,7 @@ never by the text. You may reword a template. Never rename a code or a value, be
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from enum import Enum, unique
+from string import Formatter
 from typing import Any, Self
 
 Value = str | int | float
@@ -494,4 +495,6 @@ def _from_data(data: Mapping[str, Any]) -> Reason:
     stored_values: Mapping[str, Any] = data["values"]
     code = Why[data["code"].upper()]
     values = {name: value if isinstance(value, Value) else _from_data(value) for name, value in stored_values.items()}
+    if values.keys() != {name for _, name, _, _ in Formatter().parse(code.template(values)) if name}:
+        raise KeyError(code)
     return code(**values)

@@ -72,7 +72,12 @@ def scrub(text: str) -> str:
     A reason keeps its code, and each of its texts is scrubbed.
     """
     if isinstance(text, Reason) and text.code:
-        values = {name: scrub(value) if isinstance(value, str) else value for name, value in text.values.items()}
+        values = dict(text.values)
+        for name, value in values.items():
+            if isinstance(value, str) and f"{{{name}!r}}" in text.code.value:
+                values[name] = scrub(f"'{value}'")[1:-1]  # in quotation marks, a path may have spaces
+            elif isinstance(value, str):
+                values[name] = scrub(value)
         return text.code(**values)
 
     lines = [_printable(line).strip() for line in without_markers(text).splitlines()]

@@ -22,6 +22,7 @@ from murmur.protocol.errors import (
 from murmur.protocol.signatures import MAX_AGE_S
 from murmur.protocol.version import PROTOCOL_HEADER, PROTOCOL_VERSION, mismatch, parse_version
 
+OTHER_PROTOCOL = "protocol"  # the step at which a request fails if the coordinator has another protocol version
 ANSWER_BYTES = 16 << 20  # a roster with 10,000 clients has 4 MB
 SMALL_BYTES = 16 << 10  # no proxy has a lower limit, so a 413 to a smaller request has another, perhaps temporary cause
 TRY_LATER = frozenset({429, 502, 503, 504, 507})  # 507: disk full, until someone frees space
@@ -46,7 +47,6 @@ def raise_for_response(response: httpx.Response, *, now: float, is_inspected: bo
     Raises:
         TooLarge: A proxy refuses a request of this size.
         Unavailable: The response lacks the protocol's header, so it probably comes from a proxy.
-        ProtocolMismatch: The coordinator has another protocol version.
         MurmurError: Whichever error the coordinator has sent.
     """
     version = response.headers.get(PROTOCOL_HEADER)
@@ -63,7 +63,8 @@ def raise_for_response(response: httpx.Response, *, now: float, is_inspected: bo
         raise Unavailable(f"an answer {status} that is not a coordinator's: {hint}", gateway=status)
 
     if version != str(PROTOCOL_VERSION):
-        raise mismatch(coordinator=parse_version(version), peer=PROTOCOL_VERSION, peer_name="this agent")
+        error = mismatch(coordinator=parse_version(version), peer=PROTOCOL_VERSION, peer_name="this agent")
+        raise Unavailable(error.detail, step=OTHER_PROTOCOL)  # work is kept until an upgrade, as in an outage
     if response.is_success:
         return
 

@@ -10,7 +10,7 @@ import random
 import threading
 from collections.abc import Callable
 
-from murmur.protocol.errors import InternalError, MurmurError, ProtocolMismatch, Unavailable
+from murmur.protocol.errors import InternalError, MurmurError, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +82,6 @@ class Retries:
 
         Raises:
             Unavailable: The attempts are used up, or `abort` was called.
-            ProtocolMismatch: The attempts are used up before either side is upgraded.
             InternalError: The coordinator answered with a 500 too many times in a row, or in the last attempt.
             MurmurError: The coordinator refused the request, which is never retried.
         """
@@ -94,7 +93,7 @@ class Retries:
             began = self._monotonic()
             try:
                 result = call()
-            except (Unavailable, ProtocolMismatch, InternalError) as error:
+            except (Unavailable, InternalError) as error:
                 consecutive_faults = consecutive_faults + 1 if isinstance(error, InternalError) else 0
                 attempts += 1
                 is_last_attempt = tries is not None and attempts >= tries

@@ -11,13 +11,14 @@ import httpx
 from cryptography import x509
 
 from murmur.engine.task.check_result import CheckResult, Report, green, red, yellow
-from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, ProtocolMismatch, Unavailable
+from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, Unavailable
 from murmur.protocol.messages import Accepted
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.proxies import proxy_for
 
 from ..agent.connection import read_certificates, tls_context
 from ..agent.coordinator_api import Link
+from ..agent.responses import OTHER_PROTOCOL
 from ..identity import load_identity
 from ..settings import Settings
 from ..site.record import FILE as RECORD
@@ -99,7 +100,7 @@ def _explain_failure(error: MurmurError, settings: Settings) -> CheckResult:
                 "from a backup without this key, ask for a new invitation and enroll with --new-key"
             )
             return red("coordinator", f"{url} does not accept this client: {error.detail}", todo)
-        case ProtocolMismatch():
+        case Unavailable() if error.facts.get("step") == OTHER_PROTOCOL:
             return red("coordinator", error.detail, "both need the same release of Murmur")
         case Unavailable():
             todo = "check that outgoing HTTPS is allowed, and `proxy` in client.toml"

@@ -142,7 +142,7 @@ def _resting(store: Store, blobs: Blobs, attempt: Attempt) -> str | None:
         mask = first_mask(sent_layout(attempt.recipe.method, read_layout(blobs.path(attempt.base))))
     if mask is None:
         return None
-    return "" if store.rounds.has_failed_for(attempt.key, Why.TENSORS_WOKEN()) else mask
+    return "" if store.rounds.has_failed_for(attempt.key, Why.TENSORS_WOKEN) else mask
 
 
 def _trains_script(store: Store, attempt: Attempt) -> bool:

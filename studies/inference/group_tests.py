@@ -4,6 +4,7 @@ The tests are those that R's `t.test`, `oneway.test` and `chisq.test` make by de
 """
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
@@ -46,11 +47,11 @@ def _chi_square_test(groups: Sequence[ColumnSummary]) -> GroupTest | None:
     if counts_GC.shape[1] < 2 or not counts_GC.any(axis=1).all():
         return None
 
-    _, p, df, expected_GC = stats.chi2_contingency(counts_GC)
+    result: Any = stats.chi2_contingency(counts_GC)  # SciPy declares no type for it
     return GroupTest(
-        test="yates" if df == 1 else "chi_square",
-        p=float(p),
-        small_expected=bool(expected_GC.min() < SMALL_EXPECTED_COUNT),
+        test="yates" if result.dof == 1 else "chi_square",
+        p=float(result.pvalue),
+        small_expected=bool(result.expected_freq.min() < SMALL_EXPECTED_COUNT),
     )
 
 

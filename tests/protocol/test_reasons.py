@@ -86,7 +86,8 @@ def test_an_agents_failure_arrives_with_its_code_and_values() -> None:
         {"text": "late", "data": "late"},
         {"text": "late", "data": {"code": 7, "values": {}}},
         {"text": "late", "data": {"code": "stopped_by", "values": {"by": ["ada"]}}},
-        {"text": "late", "data": {"code": "late", "values": {"unused": "x" * 5000}}},
+        {"text": "", "data": {"code": "no_run", "values": {"run": "\ud800"}}},
+        "a\ud800",
         to_json(Why.STOPPED_BY(by="x" * 5000)),
         "x" * 5000,
     ],
@@ -95,3 +96,9 @@ def test_a_malformed_or_long_reason_is_refused(detail: object) -> None:
     Failure.model_validate({"fence": 1, "code": "operator_error", "detail": to_json(Why.LATE())})
     with pytest.raises(ValidationError):
         Failure.model_validate({"fence": 1, "code": "operator_error", "detail": detail})
+
+
+def test_values_that_the_template_lacks_are_never_stored() -> None:
+    smuggled = {"code": "busy", "values": {"what": Why.CONTINUE_FROM(version="other@3").data}}
+    failure = Failure.model_validate({"fence": 1, "code": "task_error", "detail": {"text": "busy", "data": smuggled}})
+    assert failure.why.data == {"code": "site_failed", "values": {"error": "task_error", "why": "busy"}}

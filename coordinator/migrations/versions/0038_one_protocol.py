@@ -47,7 +47,7 @@ def _new_info(info: dict[str, Any]) -> dict[str, Any]:
     """Give the words of the header Murmur-Knows their own fields."""
     words = info.get("knows", [])
     policy = {
-        "compare_metrics": "compare" in words,
+        "compare_metrics": "compare" in words or "rounds" not in words,  # before that word, no site could hide metrics
         "create_models": "create" in words,
         "require_waiting": "waiting" in words,
         "totals_agreed": [word.partition(":")[2] for word in words if word.startswith("totals_agreed:")],

@@ -1,4 +1,4 @@
-"""Gives a code and values to the reasons that release 0.2.0 and earlier ones have stored only as text."""
+"""Gives a code and values to the reasons that were stored only as text: old rows, and what an epsilon means."""
 
 import re
 from typing import Any
@@ -35,8 +35,22 @@ WORDINGS = {
     "the run was stopped by {by}": "run_stopped",
     "its process was killed": "killed",
     "interrupted ({what}): murmur simulate --resume {run} goes on": "interrupted",
+    "{why} With {n} clients, the noise in the sum is {times} times the largest update of one client{_}": "few_clients",
+    "Client-level: {_}": "client_level",
+    "the coordinator sees the sum without noise and is trusted to add it": "trusted_coordinator",
+    "all clients in a sum add their part of the noise and keep it to themselves": "all_add_noise",
+    "all clients in a sum but {n} add their part of the noise and keep it to themselves": "most_add_noise",
+    "every client runs the agreed software, which clips its update": "clients_clip",
+    "the coordinator sees single updates; it refuses those above the bound": "coordinator_checks",
+    "epsilon covers the models, but not the cohort's metrics or who took part": "models_only",
+    "epsilon assumes no amplification by sampling": "no_amplification",
+    "neighbours differ in {what}: present or absent": "add_or_remove",
+    "neighbours differ in {what}: replaced by another": "replace",
+    "one client's whole participation": "one_client",
+    "one training example": "one_example",
+    "who was sampled stays secret, also from those who are sampled": "secret_sample",
 }
-VALUE_PATTERNS = {"why": ".*", "error": "[a-z]+(?:_[a-z]+)+", "n": r"\d+"}
+VALUE_PATTERNS = {"why": ".*", "_": ".*", "error": "[a-z]+(?:_[a-z]+)+", "n": r"\d+"}
 MOST_NESTED = 4  # a text may come from anyone
 
 
@@ -55,13 +69,27 @@ def upgrade() -> None:
         if data := parse(facts["reason"]):
             connection.execute(event.update().where(event.c.id == event_id).values(data=facts | {"reason_data": data}))
 
+    run = sa.table("run", sa.column("id"), sa.column("epsilon", sa.JSON(none_as_null=True)))
+    for run_id, spent in connection.execute(sa.select(run).where(run.c.epsilon.is_not(None))).all():
+        texts = {
+            "meaning": _with_code(spent.get("meaning", "")),
+            "assumptions": [*map(_with_code, spent["assumptions"])],
+        }
+        connection.execute(run.update().where(run.c.id == run_id).values(epsilon=spent | texts))
+
+
+def _with_code(text: str) -> str | dict[str, Any]:
+    data = parse(text)
+    return {"text": text, "data": data} if data else text
+
 
 def parse(text: str, depth: int = 0) -> dict[str, Any] | None:
     for wording, code in WORDINGS.items():
         if match := re.fullmatch(_pattern(wording), text, re.DOTALL):
             values: dict[str, Any] = match.groupdict()
-            if "why" in values and depth < MOST_NESTED:
-                values["why"] = parse(values["why"], depth + 1) or values["why"]
+            values.pop("_", None)  # the part of a wording that has changed between releases
+            for name in values.keys() & {"why", "what"} if depth < MOST_NESTED else ():
+                values[name] = parse(values[name], depth + 1) or values[name]
             return {"code": code, "values": values}
     return None
 

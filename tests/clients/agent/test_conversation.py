@@ -595,3 +595,25 @@ def test_work_that_no_later_round_may_have_ends_with_its_round(double, party, ca
     thread.join(60)
     assert not thread.is_alive()
     assert (coordinator.parts[NAMES[0]].failure, left_of(party, NAMES[0])) == (None, [])
+
+
+def test_a_training_survives_a_coordinator_with_another_protocol_version(double, party, monkeypatch):
+    party.policies["alpha"] = {"require_secure": False}
+    coordinator = double(masked=False)
+    trainer = party.trainers["alpha"]
+    trainer.hold.clear()
+    refused_heartbeats, handle = threading.Semaphore(0), coordinator.handle
+
+    def handle_with_other_version(request):
+        if not trainer.started.is_set() or trainer.hold.is_set():
+            return handle(request)
+        if request.url.path.endswith("/progress"):
+            refused_heartbeats.release()
+        return httpx.Response(426, headers={"Murmur-Protocol": str(PROTOCOL_VERSION + 1)})
+
+    monkeypatch.setattr(coordinator, "handle", handle_with_other_version)
+    (thread,) = party.start(coordinator, "alpha").values()
+    assert refused_heartbeats.acquire(timeout=60) and refused_heartbeats.acquire(timeout=60)
+    trainer.hold.set()
+    thread.join(60)
+    assert coordinator.counted() == ["alpha"] and len(trainer.jobs) == 1

@@ -6,6 +6,7 @@ from murmur.clients.agent.failure_report import CHARACTERS, describe, full_error
 from murmur.clients.trainer.trainer import OutOfMemory, TrainerFailed
 from murmur.protocol.errors import BadUpdate, PrivacyRefusal
 from murmur.protocol.messages import Failure
+from murmur.protocol.reasons import Why
 
 
 @pytest.mark.parametrize(
@@ -115,3 +116,7 @@ def test_out_of_memory_has_its_own_code_and_says_what_to_do(share):
 )
 def test_paths_of_this_machine_stay_here(text, left):
     assert scrub(text) == left
+
+
+def test_a_quoted_path_in_a_reason_stays_at_the_site():
+    assert scrub(Why.DIVERGED(name="/data/John Smith")).values == {"name": "…"}

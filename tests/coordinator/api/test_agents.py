@@ -268,3 +268,9 @@ def test_a_cloned_agent_is_refused_and_the_first_one_is_notified(
         assert poll(process, n).status_code == 200
     refused(poll(second, 5), 409, "conflict")
     assert poll(first, 6).headers["Murmur-Cloned"] == "1"
+
+
+@pytest.mark.parametrize(("version", "status"), [("0.8\0", 422), ("0.8\\\0", 422), (r"0.8\u0000", 200)])
+def test_a_text_with_nul_is_refused(callers: list[Caller], version: str, status: int):
+    answer = callers[0].http.post("/v1/poll", json={"info": INFO | {"version": version}}, headers=callers[0].bearer)
+    assert answer.status_code == status

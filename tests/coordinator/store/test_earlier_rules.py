@@ -10,6 +10,7 @@ from murmur.coordinator.store import tables
 from murmur.protocol.errors import Conflict
 from murmur.protocol.messages import AgentInfo
 from murmur.protocol.reasons import Why
+from murmur.protocol.views import PrivacyView
 
 from ..harness import PLAIN, World, service
 
@@ -35,7 +36,7 @@ def stored_run(world: World, **sections: dict[str, Any]) -> str:
 
 def test_a_site_keeps_its_policy_and_algorithms_and_needs_an_upgrade_until_it_polls(world: World):
     agent = world.agent("a")
-    words = ["model", "create", "waiting", "totals_agreed:0123abcd", "ditto=86fb21b82a7be2a9"]
+    words = ["model", "rounds", "create", "waiting", "totals_agreed:0123abcd", "ditto=86fb21b82a7be2a9"]
     with world.store.db.write() as transaction:
         transaction.execute(update(tables.client).values(info={"version": "0.7.0", "tasks": ["t"], "knows": words}))
     upgrade_from_0_7_0(world)
@@ -48,6 +49,15 @@ def test_a_site_keeps_its_policy_and_algorithms_and_needs_an_upgrade_until_it_po
 
     agent.poll()
     assert not service(world).clients()[0].needed_upgrade
+
+
+def test_the_metrics_of_a_site_from_before_the_policy_on_comparisons_stay_visible(world: World):
+    world.agent("a")
+    with world.store.db.write() as transaction:
+        transaction.execute(update(tables.client).values(info={"version": "0.2.0", "tasks": ["t"]}))
+    upgrade_from_0_7_0(world)
+
+    assert world.store.sites.all()[0].policy.compare_metrics
 
 
 @pytest.mark.parametrize(
@@ -91,3 +101,19 @@ def test_any_other_run_continues(world: World, sections: dict[str, Any]):
     world.tick()
 
     assert world.store.runs.view(run).state == "running"
+
+
+def test_a_stored_epsilon_gets_the_codes_of_its_texts(world: World):
+    run = world.start(**PLAIN)
+    meaning = Why.FEW_CLIENTS(why=Why.CLIENT_LEVEL(), n="4", times="1.5")
+    assumptions = (Why.MOST_ADD_NOISE(n="1"), Why.ADD_OR_REMOVE(what=Why.ONE_CLIENT()))
+    spent = PrivacyView(value=2, delta=1e-5, unit="client", accountant="pld", meaning=meaning, assumptions=assumptions)
+    with world.store.db.write() as transaction:
+        transaction.execute(update(tables.run).values(epsilon=spent.model_dump(mode="json")))
+    upgrade_from_0_7_0(world)
+
+    stored = world.store.runs.view(run).privacy
+    assert stored == spent
+    assert [text.data for text in (stored.meaning, *stored.assumptions)] == [
+        text.data for text in (meaning, *assumptions)
+    ]
