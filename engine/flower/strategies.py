@@ -156,7 +156,7 @@ def noise_of(strategy: Any) -> Noise | None:
 
     others: dict[Any, float] = {}
     if _is_adaptive(wrapper):
-        others["quantile"] = wrapper.target_clipped_quantile
+        others["quantile"] = 1 - wrapper.target_clipped_quantile  # ours is the share that is not clipped
         others["clip_lr"] = wrapper.clip_norm_lr
         others["bit_noise"] = wrapper.clipped_count_stddev
     if accountant := getattr(wrapper, "accountant", None):
@@ -186,10 +186,6 @@ def privacy_obstacles(wrapper: Any, rule: Rule | None, *, changes_noise: bool) -
         problem = f"{name} changes its noise or its norm between rounds"
         remedy = "Set dp.noise_multiplier for differential privacy that is the same in all rounds"
         yield Obstacle(problem=problem, remedy=remedy, unless=("dp.noise_multiplier", "dp.mode"))
-    if _is_adaptive(wrapper):
-        problem = f"{name} lowers its norm when too many updates are clipped, where Andrew et al. (2021) raise it"
-        remedy = "Set dp.adaptive = true for differential privacy as in that paper, or false to keep the first norm"
-        yield Obstacle(problem=problem, remedy=remedy, unless=("dp.adaptive", "dp.mode"))
     if rule and (rule.flower or rule.name == "fedxgb"):
         problem = f"{name} adds its noise after the step of {type(wrapper.strategy).__name__}"
         remedy = "Murmur's differential privacy adds it to the mean of the updates: "

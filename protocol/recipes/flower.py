@@ -236,7 +236,7 @@ class _Adopter:
         others = {key: self._offer(f"dp.{key}", value) for key, value in noise.others.items()}
 
         multiplier = noise.mean_sd * size  # Murmur adds the noise to the sum, and then divides by the size
-        if self._chosen.get("dp.adaptive") and others.get("bit_noise"):  # see `Dp.sum_noise_multiplier`
+        if "bit_noise" in others and self._offer("dp.adaptive", True):  # see `Dp.sum_noise_multiplier`
             multiplier = (multiplier**-2 + (2 * others["bit_noise"]) ** -2) ** -0.5
         is_own_noise = self._offer("dp.noise_multiplier", multiplier) == multiplier
 

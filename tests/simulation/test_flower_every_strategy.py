@@ -55,7 +55,7 @@ FIXED_CLIPPING = [
     for first in ("", "**FIRST")
 ]
 ADAPTIVE_CLIPPING = [
-    f"DifferentialPrivacy{side}SideAdaptiveClipping(FedAvg({first}), 1e-6, 7, 0.1, clipped_count_stddev=1e-3)"
+    f"DifferentialPrivacy{side}SideAdaptiveClipping(FedAvg({first}), 1e-6, 7, 0.1, 0.25, clipped_count_stddev=1e-3)"
     for side in ("Server", "Client")
     for first in ("", "**FIRST")
 ]
@@ -122,17 +122,13 @@ def test_a_wrapper_with_fixed_clipping_gives_flowers_distribution_under_masks(tm
 
 @pytest.mark.release
 @pytest.mark.parametrize("strategy", ADAPTIVE_CLIPPING)
-def test_flowers_adaptive_clipping_moves_the_wrong_way_and_is_only_replaced_on_request(tmp_path: Path, strategy: str):
-    """Every update is clipped, so the norm should rise by exp(0.1) in each round."""
+def test_adaptive_clipping_gives_flowers_model(tmp_path: Path, strategy: str):
+    """Every update is clipped instead of a quarter, so the norm rises by exp(0.2 * 0.75) in each round."""
     app = app_with(tmp_path, strategy, examples="10")
-    with pytest.raises(OperatorError, match=f"{class_of(strategy)} lowers its norm.*dp.adaptive = true"):
-        app.in_murmur()
-    norms = [round.clip_norm for round in app.simulate(dp__adaptive=True).rounds]
-    assert norms == pytest.approx([0.1, 0.1 * np.exp(0.1), 0.1 * np.exp(0.2)], rel=1e-3)
+    assert [round.clip_norm for round in app.simulate().rounds] == pytest.approx(0.1 * np.exp([0, 0.15, 0.3]), rel=1e-3)
+    np.testing.assert_allclose(app.in_murmur(), app.in_flower(), atol=1e-4)
 
-    first = app.in_murmur(rounds=0, dp__adaptive=False)
-    with_fixed_norm = np.linalg.norm(app.in_murmur(dp__adaptive=False) - first)
-    assert np.linalg.norm(app.in_flower() - first) < 0.95 * with_fixed_norm
+    assert {round.clip_norm for round in app.simulate(dp__adaptive=False).rounds} <= {None, 0.1}
 
 
 @pytest.mark.matrix(at_most=1)
