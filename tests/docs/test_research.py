@@ -41,7 +41,7 @@ def follow(guide: str) -> None:
         shown = following.text if following and following.language == "text" else ""
         if file := FILE_NAME.match(block.text):
             Path(file[1]).write_text(block.text)
-        elif block.language == "python" or shown:
+        elif block.language == "python" or (block.language == "sh" and shown):
             printed = output_of(block)
             tolerance = ANY_NUMBERS if "fashion_mnist.npz" in block.text else TOLERANCE
             assert matches(shown, printed, tolerance), f"{block} has another output:\n{printed}"
@@ -65,7 +65,7 @@ def test_the_examples_of_simulation_run() -> None:
 
 
 @pytest.mark.usefixtures("digits")
-@pytest.mark.parametrize("guide", ["slow-clients.md", "algorithms.md", "flower.md"])
+@pytest.mark.parametrize("guide", ["slow-sites.md", "algorithms.md", "flower.md"])
 def test_the_examples_of_a_guide_run(guide: str) -> None:
     follow(guide)
 

@@ -406,7 +406,7 @@ def test_a_run_waits_until_the_others_confirm_a_reinstalled_site_which_has_its_l
 @pytest.mark.release
 def test_the_coordinator_learns_a_sites_totals_agreed(sites: Consortium):
     sites.enroll(D, totals_agreed=(A, "st.mary-2"))
-    until(lambda: sites.parts.store.sites.all()[-1].totals_agreed == {A, "st.mary-2"}, "the poll")
+    until(lambda: sites.parts.store.sites.all()[-1].policy.totals_agreed == (A, "st.mary-2"), "the poll")
 
 
 @pytest.mark.release

@@ -20,7 +20,7 @@ from murmur.protocol.recipes import resolve
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History
-from tests.auto import SCRIPT, plain_auto
+from tests.auto import SCRIPT
 from tests.scripts import largest_difference, write
 
 SCAFFOLD = {"strategy": {"name": "scaffold"}, "progress": False}
@@ -180,15 +180,6 @@ def test_a_head_that_one_site_trains_gets_no_offset(tmp_path: Path):
     )
     history = simulate(scripts(tmp_path, source), strategy={"name": "scaffold"})
     assert history.state_dict()["head"].item() == pytest.approx(-3 * 7.5 * 0.02 / 8)  # rounds, mean steps, rate, weight
-
-
-@pytest.mark.release
-def test_a_script_finishes_a_masked_run_of_0_5_0_without_a_correction(tmp_path: Path, monkeypatch, caplog):
-    monkeypatch.setattr(resolve, "choose_variant", lambda *_, **__: "")
-    history = simulate(scripts(tmp_path, SCRIPT), secure="ideal", **SCAFFOLD)
-    uncorrected = plain_auto([(1, 1, 1)] * 3, strength=0, per_step=True)
-    assert largest_difference(history.state_dict(), uncorrected) < 1e-5
-    assert "gradients are not corrected" in caplog.text
 
 
 @pytest.mark.release

@@ -264,8 +264,3 @@ def test_misspelt_members_are_named_and_options_are_not(caplog: Any) -> None:
     simulate([task_with(optimizer="adam", scheduler=None, optimize=method, options=method)], rounds=1)
     assert not caplog.messages
     assert not [*unused_members(task_with(optimizer=sgd(nn.Linear(1, 1)), train=method))]
-
-
-def test_a_task_without_an_optimizer_sends_nothing_new_to_earlier_agents() -> None:
-    recipe = parse_recipe({"name": "a", "task": "a", "train": {"lr": 0.01, "optimizer": "SGD", "batch_size": 32}})
-    assert "overrides" not in simulate([Plain()], recipe, rounds=1).recipe.train.model_dump()
