@@ -7,12 +7,13 @@ MURMUR_X_FILE names a file with the value of MURMUR_X, as container platforms ha
 import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, cast
-
-from pydantic import BaseModel
+from typing import TYPE_CHECKING, Any, cast
 
 from ..errors import OperatorError
 from . import toml
+
+if TYPE_CHECKING:  # `murmur --help` loads this module
+    from pydantic import BaseModel
 
 PREFIX = "MURMUR_"
 FILE = "_FILE"
