@@ -33,7 +33,7 @@ class Policy:
     colluders: int = 0
     trusted: Mapping[str, bytes] | None = None
 
-    def check(self, context: SecureTerms | Context) -> None:
+    def check(self, context: "SecureTerms | Context") -> None:
         """Raise PrivacyRefusal for terms that this policy does not allow."""
         n = len(context.cohort)
         if n < self.min_clients:

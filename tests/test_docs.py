@@ -1,6 +1,8 @@
 """The docs: valid links, and complete settings."""
 
 import ast
+import inspect
+import pkgutil
 import re
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
@@ -110,3 +112,12 @@ def test_the_reference_has_every_public_name_and_every_method_of_the_client_a_do
     documented = set(re.findall(r"^::: .*\.(\w+)$", text, re.MULTILINE))
     assert {*murmur.__all__, *simulation.__all__} - documented == {"MurmurError"}  # it is in `errors`
     assert [name for name, method in vars(murmur.Client).items() if name[0] != "_" and not method.__doc__] == []
+
+
+def test_inspect_reads_every_signature_in_the_reference():
+    text = "".join(page.read_text() for page in ROOT.glob("docs/reference/python/*.md"))
+    documented = [pkgutil.resolve_name(name) for name in re.findall(r"^::: (\S+)$", text, re.MULTILINE)]
+    classes = [value for value in documented if inspect.isclass(value) and not issubclass(value, Exception | dict)]
+    methods = [method for kind in classes for name, method in vars(kind).items() if not name.startswith("_")]
+    for value in [*classes, *filter(inspect.isfunction, documented + methods)]:
+        assert inspect.signature(value) is not None  # noqa: TID251

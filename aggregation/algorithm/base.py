@@ -87,11 +87,11 @@ class Site(Protocol):
         """The task's model."""
         ...
 
-    def data(self, split: str = "train") -> Dataset[Any] | None:
+    def data(self, split: str = "train") -> "Dataset[Any] | None":
         """Return the task's data set, or None if the site has none for this split."""
         ...
 
-    def tensors(self, split: str = "train") -> tuple[Tensor, ...]:
+    def tensors(self, split: str = "train") -> "tuple[Tensor, ...]":
         """Return the task's data as tensors with one row per example: usually inputs and targets.
 
         They are on the model's device, or on the CPU if the task has no model or the algorithm sends nothing of it.
@@ -102,7 +102,7 @@ class Site(Protocol):
         self,
         gradients: Gradients | None = None,
         *,
-        term: Callable[[Any, Any, Any], Tensor] | None = None,
+        term: "Callable[[Any, Any, Any], Tensor] | None" = None,
         only: str | None = None,
         but: str | None = None,
         **settings: Any,
@@ -163,14 +163,14 @@ class Server:
     rng: random.Random
     buffers: Tensors = field(default_factory=Tensors)
     mover: Callable[[Tensors], Tensors] | None = None
-    maker: Callable[[], nn.Module] | None = None
+    maker: "Callable[[], nn.Module] | None" = None
 
     def move(self, mean: Tensors) -> None:
         """Step the recipe's own optimizer (`strategy.server`); by default that adds the mean to the model."""
         assert self.mover is not None, "there is a mean in step() only"
         self.model = self.mover(Tensors({name: mean[name] for name in mean if name not in self.buffers}))
 
-    def module(self) -> nn.Module:
+    def module(self) -> "nn.Module":
         """Return the task's model with the current weights and buffers, in evaluation mode; only in simulations."""
         if self.maker is None:
             raise OperatorError(
@@ -206,7 +206,7 @@ class Algorithm:
         """Plan a round: who takes part, and with which settings. None ends the run."""
         return Ask()
 
-    def sends(self, model: Tensors) -> Mapping[str, Tensor | Sent]:
+    def sends(self, model: Tensors) -> "Mapping[str, Tensor | Sent]":
         """Declare what a site sends, by name: tensors of the model, whose change is sent, and others as `Sent`.
 
         Server and sites both call it, so it must only depend on names and shapes.
@@ -216,7 +216,7 @@ class Algorithm:
     def use(self, site: Site) -> None:
         """Load the site's own weights, if it has any, into the model. It runs before the site measures the model."""
 
-    def work(self, site: Site) -> Mapping[str, Tensor]:
+    def work(self, site: Site) -> "Mapping[str, Tensor]":
         """Train at a site, or compute anything from `site.data()`, and return what `sends` declares."""
         site.train()
         return site.change

@@ -25,12 +25,12 @@ SETTING_NAMES = {name: setting for setting in TRAIN_SETTINGS for name in USUAL_N
 
 
 def flower_app(
-    task: Task | Callable[[Context], Task],
+    task: "Task | Callable[[Context], Task]",
     *,
     train: Train | Mapping[str, Any] | None = None,
     metrics: Sequence[str] = ("loss", "accuracy"),
     seed: int = 0,
-) -> ClientApp:
+) -> "ClientApp":
     """Return a Flower ClientApp that trains and evaluates a task with Murmur's engine.
 
     Start the ServerApp with `ArrayRecord(task.model().state_dict())`.

@@ -56,7 +56,7 @@ class FlowerTask:
 
     def __init__(
         self,
-        app: str | ClientApp,
+        app: "str | ClientApp",
         *,
         initial: str = "",
         node_config: Mapping[str, Any] | None = None,
@@ -186,7 +186,7 @@ class FlowerTask:
         replaced_names = {app_name_of[name] for name in under_murmurs_names if name not in app_metrics}
         return tuple(name for name in under_murmurs_names | app_metrics if name not in replaced_names)
 
-    def first(self) -> tuple[dict[str, Tensor], frozenset[str]]:
+    def first(self) -> "tuple[dict[str, Tensor], frozenset[str]]":
         """Return the run's initial tensors by name, and which of them are buffers, from the source in `initial`.
 
         The source is a ServerApp (the model that it sends in its first round), a torch module, a state dict, an
@@ -252,7 +252,7 @@ class FlowerTask:
     # Jobs
 
     def work(
-        self, job: Job, ranks: Ranks, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None
+        self, job: Job, ranks: "Ranks", report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None
     ) -> Result:
         """Let the app evaluate the job's version, if it can, and train from it if the job asks for that.
 

@@ -122,7 +122,7 @@ class Job:
     pooled_examples: int = 0
     run_lr: float = 0.0
     round_lr: float = 0.0
-    custom: CustomAlgorithm | None = None
+    custom: "CustomAlgorithm | None" = None
     code: Any = None
     random_only: bool = True
     may_compare: bool = False

@@ -52,11 +52,11 @@ class Task(Protocol):
     (a custom loop). docs/reference/tasks.md lists all members and their rules.
     """
 
-    def model(self) -> nn.Module:
+    def model(self) -> "nn.Module":
         """Return a new module on the CPU. Its initial weights only matter at the start of a run."""
         ...
 
-    def data(self, split: str) -> Dataset[Any] | Mapping[str, Dataset[Any]] | None:
+    def data(self, split: str) -> "Dataset[Any] | Mapping[str, Dataset[Any]] | None":
         """Return a data set of (input, target) for "train" and for "test"; None if the site has no test data.
 
         It is a map-style data set, a dict of several by name, or a stream: see docs/data.md.
@@ -65,7 +65,7 @@ class Task(Protocol):
 
     if not TYPE_CHECKING:  # optional, because a task may have a criterion
 
-        def loss(self, output: Any, target: Any) -> Tensor:
+        def loss(self, output: Any, target: Any) -> "Tensor":
             """The sum over the batch."""
             ...
 

@@ -45,7 +45,7 @@ class Analyses(ABC):
     """The analyses of a study. Each one waits for its result."""
 
     @abstractmethod
-    def dictionary(self) -> Study:
+    def dictionary(self) -> "Study":
         """Return the study's current dictionary."""
 
     @abstractmethod
@@ -53,7 +53,7 @@ class Analyses(ABC):
         """Return for each site whether it is ready, and its red and yellow columns."""
 
     @abstractmethod
-    def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> StudyResult:
+    def run(self, analysis: "Analysis", *, name: str = "", timeout_s: float | None = None) -> StudyResult:
         """Run an analysis from `murmur.studies.plan`, and return its result."""
 
     def unfit_columns(self) -> set[str]:
@@ -255,7 +255,7 @@ class Analyses(ABC):
 
     def fit_risk_model(
         self,
-        kind: RiskKind,
+        kind: "RiskKind",
         formula: str = "",
         *,
         event: str = "",
@@ -307,7 +307,7 @@ class LocalStudy(Analyses):
         self._study = Path(study)
         self._maps = [*map(Path, maps)]
 
-    def dictionary(self) -> Study:
+    def dictionary(self) -> "Study":
         from murmur.tables.study import load_study
 
         return load_study(self._study)
@@ -317,7 +317,7 @@ class LocalStudy(Analyses):
 
         return [*map(site_status, self._maps)]
 
-    def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> StudyResult:
+    def run(self, analysis: "Analysis", *, name: str = "", timeout_s: float | None = None) -> StudyResult:
         """Simulate an analysis with masked sums, and return its result. `name` and `timeout_s` are unused."""
         from murmur.studies.site import StudySite
 
@@ -356,7 +356,7 @@ class PublishedStudy(StudyView, Analyses):
     def _study_runs(self) -> StudyRuns:
         return StudyRuns(self._client, self.name, self._client.data_folder)
 
-    def dictionary(self) -> Study:
+    def dictionary(self) -> "Study":
         return self._study_runs.dictionary()
 
     def status(self) -> list[SiteStatus]:
@@ -365,7 +365,7 @@ class PublishedStudy(StudyView, Analyses):
     def unfit_columns(self) -> set[str]:
         return self._study_runs.unfit_columns()
 
-    def runs(self) -> list[RunView]:
+    def runs(self) -> "list[RunView]":
         """Return the runs of the study's analyses, the newest first."""
         return self._study_runs.runs()
 
@@ -390,7 +390,7 @@ class PublishedStudy(StudyView, Analyses):
         """
         return self._study_runs.release(sites)
 
-    def start(self, analysis: Analysis | Plan, *, name: str = "", description: str = "") -> str:
+    def start(self, analysis: "Analysis | Plan", *, name: str = "", description: str = "") -> str:
         """Start an analysis without waiting. The first one freezes the list of sites.
 
         Args:
@@ -440,7 +440,7 @@ class PublishedStudy(StudyView, Analyses):
         result = result_of(download(self._client, last_version.sha256))
         return with_history(result, view, self._client.study(self.name), self._client.clients())
 
-    def run(self, analysis: Analysis, *, name: str = "", timeout_s: float | None = None) -> StudyResult:
+    def run(self, analysis: "Analysis", *, name: str = "", timeout_s: float | None = None) -> StudyResult:
         return self.result(self.start(analysis, name=name), timeout_s=timeout_s)
 
     def _newest_result_run(self) -> str:
