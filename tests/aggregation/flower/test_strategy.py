@@ -293,8 +293,9 @@ def test_a_rule_for_individual_updates_is_detected_and_needs_plain_rounds(name: 
         check_flower(recipe(name, **plain, strategy={"name": "fednova"}))
 
 
-@pytest.mark.slow  # Flower runs the garbage collector for each client
-def test_slow_rules_for_individual_updates_are_detected() -> None:
+@pytest.mark.slow
+def test_slow_rules_for_individual_updates_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gc.collect", lambda: 0)  # Flower calls it for each client, which takes most of the time
     assert find(recipe("bulyan")).why == "it fails on their mean"
     assert find(recipe("qfedavg", {"client_learning_rate": 0.1})).why == "their mean gives another model"
 
