@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from murmur.protocol.reasons import Why, as_reason
 from murmur.protocol.site_code import digest_of, short_hash
 from murmur.protocol.views import RunDetail, RunView
 from murmur.protocol.views.runs import NameDifference
@@ -56,7 +57,8 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
     waited_for = {wait.client for wait in detail.waits}  # these are shown with their reasons already
     has_begun = run.round or (detail.current and detail.current.n and detail.current.state != "selecting")
     for site, reason in sorted(run.without_offer.items()):
-        if has_begun and site not in waited_for:
+        may_still_take_part = not has_begun and as_reason(reason).code in (Why.AWAITS_CODE, Why.CHECKING_CODE)
+        if site not in waited_for and not may_still_take_part:
             yield _("{client} was left out: {why}.", client=site, why=translate_reason(reason))
 
     yield from argument_warnings(run)
