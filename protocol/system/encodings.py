@@ -1,5 +1,6 @@
 """The encoding of a text file that a user has saved."""
 
+import re
 from collections.abc import Sequence
 
 UNICODE = ("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be")
@@ -10,6 +11,8 @@ CODE_PAGES = (
     *("cp1255", "cp1256"),  # Hebrew and Arabic
     *("cp932", "cp949", "cp950", "gb18030"),  # Japanese, Korean, and both kinds of Chinese
 )
+# Cells without letters say nothing about the language, and among many of them `Größe` would be taken for Chinese.
+_NUMBER_CELLS = re.compile(rb"(?<![^\n\t,;])[\t\n\r -@]*[\n\t,;]")
 
 
 def detect_encoding(content: bytes, candidates: Sequence[str]) -> str | None:
@@ -17,7 +20,7 @@ def detect_encoding(content: bytes, candidates: Sequence[str]) -> str | None:
     import chardet
 
     name = chardet.detect(
-        content,
+        _NUMBER_CELLS.sub(b"", content),
         include_encodings=candidates,
         max_bytes=len(content) + 1,
         compat_names=False,

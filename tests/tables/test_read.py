@@ -104,6 +104,22 @@ def test_a_table_in_a_code_page_of_windows_is_read_and_says_which(tmp_path: Path
     assert text.encode(encoding).decode(table.described.partition(",")[0]) == text
 
 
+@pytest.mark.parametrize(
+    ("encoding", "header"),
+    [
+        ("cp1252", "Alter;Größe;Gewicht"),
+        ("cp1252", "âge;durée;décès"),
+        ("cp1250", "cena;ilość_łazienek;wiek"),
+        ("cp1254", "Yıl;Toplam Satış Adedi;Dönem"),
+        ("cp932", "年齢;性別;体重"),
+    ],
+)
+def test_a_table_of_numbers_keeps_the_accents_of_its_header(tmp_path: Path, encoding: str, header: str):
+    path = tmp_path / "table.csv"
+    path.write_text(header + "".join(f"\n{row};{row / 8};{row % 7}" for row in range(200)), encoding=encoding)
+    assert [*read_table(path, ()).columns] == header.split(";")
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
 def test_the_first_accent_may_come_late(tmp_path: Path, encoding: str):
     text = "age,ward,crp\n" + "61,surgery,1\n" * 30_000 + "47,Köln,2\n"
