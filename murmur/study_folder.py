@@ -39,6 +39,7 @@ from murmur.tables.study import (
     confirm,
     load_mapping,
     load_study,
+    remove_person,
 )
 from murmur.tables.suggest import write_proposal
 
@@ -184,7 +185,15 @@ class StudyFolder:
             source = Source.model_validate(mapping.source(name).model_dump(include={"from_", "missing", "values"}))
             if source != mapping.source(name):
                 change_mapping(site.map, {"columns": mapping.columns | {name: source}})
+        return self._checked_again()
 
+    def without_person(self) -> StudyFolder:
+        """Record that the dictionary's person doesn't identify people, and return the changed study."""
+        self.rule_out_person(self.dictionary.person)
+        remove_person(self.dictionary_file)
+        return self._checked_again()
+
+    def _checked_again(self) -> StudyFolder:
         checked = prepare_study([site.table for site in self.sites], self.path)
         sites = [replace(site, columns=new.columns) for site, new in zip(self.sites, checked.sites, strict=True)]
         return replace(self, dictionary=checked.dictionary, sites=sites)

@@ -172,6 +172,12 @@ def change_person(path: Path, name: str) -> None:
         document["person"] = name
 
 
+def remove_person(path: Path) -> None:
+    """Record in study.toml that no column identifies people."""
+    with _editing(path) as document:
+        del document["person"]
+
+
 @contextmanager
 def _editing(path: Path) -> Generator[Any]:
     """Yield study.toml for changes, and save it if it is valid. The rest stays as a person has written it."""

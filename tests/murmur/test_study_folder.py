@@ -471,6 +471,18 @@ def test_visits_are_found_by_their_values_and_count_as_their_people(first_number
         assert ("num may identify people" in Path("heart/report/report.html").read_text()) == has_doubt
 
 
+@pytest.mark.release
+def test_a_column_that_was_taken_for_the_person_can_be_ruled_out():
+    rng = random.Random(0)
+    for number, table in enumerate(TABLES):
+        rows = [f"{100 * number + row // 4},{row % 2},{rng.gauss(150, 20):.1f}" for row in range(80)]
+        Path(table).write_text("\n".join(["pid,treated,mass", *rows]))
+    assert prepare_study(TABLES, "heart", outcome="mass").dictionary.person == "pid"
+
+    try_study(*TABLES, "--formula", "mass ~ treated", "--person", "none")
+    assert prepare_study(TABLES, "heart").dictionary.person == ""
+
+
 def test_a_table_that_is_sorted_by_its_outcome_has_no_repeated_people():
     rng = random.Random(0)
     for table in TABLES:

@@ -116,6 +116,9 @@ def choose_person(study: StudyFolder, formulas: Sequence[str], named: str, *, as
     """Store the `named` column as the person. Otherwise ask about each one that seems to be, or warn of the first."""
     if named and named != NO_PERSON:
         return study.with_person(named)
+    if named and study.dictionary.person:
+        out.print(plain(f"{study.dictionary.person} no longer identifies people: each row counts as one person."))
+        study = study.without_person()
 
     while candidate := study.repeated_people(formulas):
         evidence = f"{candidate.column} has {candidate.people} values in several rows"
