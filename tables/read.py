@@ -549,7 +549,8 @@ def _has_means_or_sums(row: Row, rows_above: list[NumberedRow]) -> bool:
 def _has_summary_label(row: Row, rows_above: list[NumberedRow]) -> bool:
     """Return whether a row begins with a word such as Total or Mean, in a column of identifiers or numbers.
 
-    In a column of other text, or if it occurs further up, the word is a category.
+    In a column of other text, or if it occurs further up, the word is a category. Distinct names, such as those of
+    provinces, count as identifiers if the row leaves a cell empty that all others fill.
     """
     position = next((position for position, cell in enumerate(row) if cell.strip()), 0)
     label = fold_name(row[position])
@@ -558,6 +559,7 @@ def _has_summary_label(row: Row, rows_above: list[NumberedRow]) -> bool:
 
     cells_above = [fold_name(other_row[position]) for _, other_row in rows_above]
     values = [cell for cell in cells_above if cell and not _SUMMARY.fullmatch(cell)]
-    are_identifiers = len(set(values)) == len(values) and all(re.search(r"\d", cell) for cell in values)
+    has_new_gap = any(not cell and all(other[at] for _, other in rows_above) for at, cell in enumerate(row))
+    are_identifiers = len(set(values)) == len(values) and (has_new_gap or all(re.search(r"\d", v) for v in values))
     are_numbers = sum(map(is_number, values)) >= 0.9 * len(values)
     return (are_identifiers or are_numbers) and label not in cells_above

@@ -226,3 +226,10 @@ def test_a_further_cell_is_not_taken_for_a_row_name_without_evidence(tmp_path: P
 def test_punctuation_of_windows_that_was_once_read_as_latin_1_is_restored(tmp_path: Path):
     (tmp_path / "a.csv").write_text("age,note\n61,\x93it\x92s fine\x94\n", encoding="utf-8")
     assert read_table(tmp_path / "a.csv", ["note"]).columns == {"note": ["“it’s fine”"]}
+
+
+@pytest.mark.parametrize(("last_row", "rows"), [("Total;;1127", 3), ("Total;Paris;1127", 4)])
+def test_a_total_below_names_is_known_by_its_empty_cells(tmp_path: Path, last_row: str, rows: int):
+    path = tmp_path / "table.csv"
+    path.write_text(f"code;name;towns\nTN;Trento;177\nRM;Roma;121\nBA;Bari;41\n{last_row}\n")
+    assert len(read_table(path, ())) == rows
