@@ -22,6 +22,7 @@ from tests.gpu.batch_tasks import (
     WrappedInputs,
 )
 from tests.gpu.training import GPU, assert_alike, make_job, read_update, train
+from tests.gpu.usage import skip_on_one_gpu
 
 pytestmark = pytest.mark.gpu
 
@@ -45,6 +46,7 @@ def test_an_object_that_cannot_be_joined_is_named():
 
 @pytest.mark.release
 def test_two_ranks_exchange_dataclasses(tmp_path):
+    skip_on_one_gpu()
     task = AllWrapped("dataclass")
     job = make_job(task, tmp_path)
     with Trainer(f"{batch_tasks.__file__}:AllWrapped", {"form": "dataclass"}, processes=2, workdir=tmp_path) as trainer:
@@ -57,6 +59,7 @@ def test_two_ranks_exchange_dataclasses(tmp_path):
 
 @pytest.mark.release
 def test_two_ranks_train_a_sparse_embedding(tmp_path):
+    skip_on_one_gpu()
     job = make_job(SparseEmbedding(), tmp_path)
     with Trainer(f"{batch_tasks.__file__}:SparseEmbedding", {}, processes=2, workdir=tmp_path) as trainer:
         trainer.run(job)

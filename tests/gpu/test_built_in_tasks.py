@@ -2,6 +2,7 @@
 
 import csv
 import gc
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -90,10 +91,10 @@ def test_a_step_waits_no_more_often_than_in_a_plain_loop(name: str, most_waits: 
     site = make_site(name, tmp_path)
     task, session = site.load(), Session()
 
-    def engine_waits(steps: int) -> int:
+    def engine_waits(steps: int) -> Counter[str]:
         with counting_waits() as places:
             run_job(task, site.job_with(steps=steps), session=session)
-        return len(places)
+        return Counter(places)
 
     engine_waits(1)  # the first job also has the checks
     waits_of_a_step = engine_waits(2) - engine_waits(1)
@@ -104,7 +105,7 @@ def test_a_step_waits_no_more_often_than_in_a_plain_loop(name: str, most_waits: 
     with counting_waits() as plain_waits:
         output = model.inner(**inputs).logits if isinstance(inputs, dict) else model(inputs)
         output.sum().backward()
-    assert waits_of_a_step <= min(most_waits, len(plain_waits))
+    assert waits_of_a_step.total() <= min(most_waits, len(plain_waits)), waits_of_a_step
 
 
 @pytest.mark.release

@@ -17,6 +17,7 @@ from murmur.protocol.recipes.privacy import Dp
 from tests.gpu import private_tasks
 from tests.gpu.private_tasks import Deep, Images, ImagesOnGpu, OneInfinite, Wide
 from tests.gpu.training import GPU, counting_waits, make_job, memory_limit, read_update
+from tests.gpu.usage import skip_on_one_gpu
 
 pytestmark = pytest.mark.gpu
 
@@ -43,8 +44,7 @@ def update_of(task, job, device=GPU):
 
 @pytest.fixture(scope="module")
 def two_ranks(tmp_path_factory):
-    if torch.cuda.device_count() < 2:
-        pytest.skip("needs two GPUs")
+    skip_on_one_gpu()
     reference = f"{private_tasks.__file__}:ImagesOnGpu"
     with Trainer(reference, {}, processes=2, workdir=tmp_path_factory.mktemp("ranks")) as trainer:
         yield trainer

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from murmur.protocol.errors import OperatorError
+from tests.gpu.usage import skip_on_one_gpu
 from tests.script_sites import SMALL_LOOP, ScriptSite
 
 pytestmark = [pytest.mark.gpu, pytest.mark.filterwarnings("ignore")]  # other libraries' own warnings
@@ -131,8 +132,7 @@ HABITS = ("OVERFLOW", "ACCUMULATION", "UNEVEN", "FIRST_VALIDATES")
 
 @pytest.fixture(autouse=True)
 def two_gpus() -> None:
-    if torch.cuda.device_count() < 2:
-        pytest.skip("needs two GPUs")
+    skip_on_one_gpu()
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from murmur.engine.compute.cuda_rules import lenient_kernels
+from tests.gpu.usage import skip_on_one_gpu
 
 pytestmark = [pytest.mark.gpu, pytest.mark.stand_in_gpu]
 
@@ -187,8 +188,7 @@ def test_an_event_finishes_only_the_copies_before_it():
 
 
 def test_waiting_for_another_device_finishes_no_copy():
-    if torch.cuda.device_count() < 2:
-        pytest.skip("needs two GPUs")
+    skip_on_one_gpu()
     values = download_ones()
     torch.cuda.synchronize(1)
     assert values.isnan().all()

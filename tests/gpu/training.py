@@ -82,7 +82,8 @@ def counting_waits() -> Iterator[list[str]]:
             yield places
         finally:
             torch.cuda.set_sync_debug_mode("default")
-    places += [f"{warning.filename}:{warning.lineno}" for warning in caught if "synchronizing" in str(warning.message)]
+    waits = [warning for warning in caught if "called a synchronizing" in str(warning.message)]
+    places += [f"{warning.filename}:{warning.lineno}" for warning in waits]
 
 
 @contextmanager

@@ -8,6 +8,11 @@ import pytest
 import torch
 
 
+def skip_on_one_gpu() -> None:
+    if torch.cuda.device_count() == 1:
+        pytest.skip("needs two GPUs")
+
+
 @contextmanager
 def without_gpu() -> Iterator[None]:
     """Hide the GPUs, for code that would choose one by itself."""

@@ -72,7 +72,7 @@ def test_one_process_trains_as_the_script(name, micro_batch, job):
     told, session = job(name, micro_batch=micro_batch), Session()
     run_job(load_task(f"{FILE}:{name}", {}), told, session=session)
     assert session.objective.needs_whole_batch == (name in WHOLE)
-    assert apart(told, script(name, told)) <= 2e-6
+    assert apart(told, script(name, told)) <= 5e-6  # an H200 rounds to 2.5e-6
 
 
 @pytest.mark.release

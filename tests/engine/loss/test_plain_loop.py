@@ -20,6 +20,7 @@ from murmur.protocol.recipes.training import Parallel
 from tests.engine import penalty_tasks
 from tests.engine.penalty_tasks import AsksForTheDevice, BuiltInModel, MeasuresWeights, Penalty, Taught
 from tests.gpu.training import make_job, train
+from tests.gpu.usage import skip_on_one_gpu
 
 pytestmark = [pytest.mark.slow, pytest.mark.also_on_gpu]
 
@@ -90,6 +91,7 @@ def test_the_device_of_a_weight_and_the_weights_of_other_networks_are_no_penalty
     ],
 )
 def test_processes_refuse_a_penalty_that_they_would_compute_wrongly(task, plan, message, tmp_path):
+    skip_on_one_gpu()
     job = replace(make_job(Penalty(), tmp_path), parallel=plan)
     trainer = Trainer(f"{penalty_tasks.__file__}:{task}", {}, processes=2, workdir=tmp_path)
     with trainer, pytest.raises(OperatorError, match=message):
@@ -99,6 +101,8 @@ def test_processes_refuse_a_penalty_that_they_would_compute_wrongly(task, plan, 
 @pytest.mark.release
 @pytest.mark.parametrize(("task", "processes"), [("Penalty", 1), ("Counted", 2), ("BuiltInModel", 2)])
 def test_the_remedies_for_a_penalty_give_the_step_of_a_plain_loop(task, processes, tmp_path):
+    if processes > 1:
+        skip_on_one_gpu()
     job = make_job(Penalty(), tmp_path)
     with Trainer(f"{penalty_tasks.__file__}:{task}", {}, processes=processes, workdir=tmp_path) as trainer:
         trainer.run(job)

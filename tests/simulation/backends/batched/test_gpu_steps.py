@@ -9,6 +9,7 @@ from small_models import MODELS, federation, mlp
 from torch import Tensor, nn
 
 from murmur.simulation.backends.batched.model import STACKED_BYTES
+from tests.gpu.usage import skip_on_one_gpu
 
 pytestmark = [pytest.mark.slow, pytest.mark.gpu]
 
@@ -37,8 +38,7 @@ def test_a_client_may_have_less_than_a_batch() -> None:
 
 @pytest.mark.release
 def test_the_gpu_that_the_caller_has_selected_stays_selected() -> None:
-    if torch.cuda.device_count() < 2:
-        pytest.skip("needs two GPUs")
+    skip_on_one_gpu()
 
     with torch.cuda.device(1):
         assert_equal(*both(federation("mlp"), recipe()))
