@@ -2,8 +2,6 @@
 
 import resource
 import sqlite3
-import subprocess
-import sys
 import tempfile
 import time
 from contextlib import closing, suppress
@@ -40,28 +38,17 @@ def measure(scale: Scale) -> list[Figure]:
             run = admin.start_run(parse_recipe(recipe), model)
         model.unlink()
         wait_for_round(coordinator, run, ROUNDS)
-        peak_mb = _peak_mb(_proc(worker, "status"))
+        peak_mb = int(_proc(worker, "status").split(b"VmHWM:")[1].split()[0]) * 1024 / 1e6
         _check(coordinator, layout)
         first_round = 4  # two versions and both moments
         per_round = (_models_on_disk(coordinator, layout) - first_round) / (ROUNDS - 1)
         note = f"{millions} million parameters" + (f", limited to {scale.limit_mb} MB" if scale.limit_mb else "")
         return [
-            Figure(name="worker_peak_rss", value=peak_mb, unit="MB", note=note),
-            Figure(name="worker_rss_above_torch", value=peak_mb - _torch_mb(), unit="MB", below=250),
+            Figure(name="worker_peak_rss", value=peak_mb, unit="MB", below=500, note=note),
             Figure(name="disk_per_round", value=round(per_round, 1), unit="models"),
             Figure(name="large_model_round", value=round_times(coordinator, run)[0], unit="s"),
             Figure(name="large_model_serving_rss", value=coordinator.memory()["peak"], unit="MB"),
         ]
-
-
-def _peak_mb(process_status: bytes) -> float:
-    return int(process_status.split(b"VmHWM:")[1].split()[0]) * 1024 / 1e6
-
-
-def _torch_mb() -> float:
-    """The memory of a process that only imports torch. A build for CUDA maps far more than one for CPUs."""
-    script = "import torch; print(open('/proc/self/status').read())"
-    return _peak_mb(subprocess.check_output([sys.executable, "-c", script]))
 
 
 def _check(coordinator: Coordinator, layout: Layout) -> None:

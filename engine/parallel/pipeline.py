@@ -198,14 +198,7 @@ class Pipeline:
         numbers = torch.arange(len(inputs))
         stage_inputs = [numbers] if self.is_first else []
         stage_target = numbers if self.is_last else None
-
-        def run_step() -> None:
-            schedule.step(*stage_inputs, target=stage_target, return_outputs=False)
-
-        if schedule not in self._rehearsed:
-            self._rehearse(run_step)
-            self._rehearsed.add(schedule)
-        run_step()
+        self._step(schedule, stage_inputs, stage_target)
 
         total = torch.zeros((), dtype=torch.float64, device=self._mesh.ranks.device)
         for loss_sum in losses.values():
@@ -226,10 +219,20 @@ class Pipeline:
         mean_costs = self._mesh.ranks.sum([cost / ranks_per_stage for cost in costs_here])
         return find_better_cuts(mean_costs, self._cuts)
 
+    def _step(self, schedule: Any, inputs: Sequence[Tensor], target: Tensor | None = None) -> None:
+        def run_step() -> None:
+            schedule.step(*inputs, target=target, return_outputs=False)
+
+        if schedule not in self._rehearsed:
+            self._rehearse(run_step)
+            self._rehearsed.add(schedule)
+        run_step()
+
     def _rehearse(self, run_step: Callable[[], None]) -> None:
         """Run a new schedule once and undo the effects, if any stage of the pipeline has buffers.
 
-        A schedule's first step runs the stages an extra time to determine their shapes, which could change buffers.
+        A schedule's first step runs the stages an extra time to determine their shapes. torch then restores the
+        buffers, but not the attributes that belong to them, such as one that says that a cache is filled.
         """
         stages = nn.ModuleList(self._stages.values())
         has_buffers = torch.tensor(float(bool([*stages.buffers()])), device=self._mesh.ranks.device)
@@ -239,8 +242,8 @@ class Pipeline:
 
         with untraced(state_without_parameters(stages)), seeded(seed=0, device=self._mesh.ranks.device):
             run_step()
-        for stage in self._stages.values():
-            stage.zero_grad()
+        if torch.is_grad_enabled():
+            stages.zero_grad()
 
     @torch.no_grad()
     def outputs(self, inputs: Sequence[Any], precision: Precision) -> list[Any] | None:
@@ -252,7 +255,7 @@ class Pipeline:
 
         # The first stage gets the micro-batches' numbers and looks up the real inputs.
         stage_inputs = [torch.arange(len(inputs))] if self.is_first else []
-        schedule.step(*stage_inputs, return_outputs=False)
+        self._step(schedule, stage_inputs)
 
         if last_stage is None:
             return None
