@@ -30,8 +30,6 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.training import Train
 
-from ...progress import only_steps
-
 APPS = Path(__file__).parents[1] / "flower_apps.py"
 APP = f"flower:{APPS}:app"
 RANDOM_SERVER = """
@@ -367,13 +365,15 @@ def test_an_app_is_alive_while_it_steps_and_is_stopped_at_a_step(job: Job, tmp_p
     with Trainer(APP, {"node_config": {"fault": "never ends"}}, workdir=tmp_path) as trainer:
 
         def on_progress(progress: JobProgress) -> None:
+            if not progress.step:
+                return
             signs.append(progress)
             if len(signs) == 2:
                 threading.Thread(target=trainer.cancel).start()
 
         began = time.monotonic()
         with pytest.raises(Cancelled, match="of the app's steps"):
-            trainer.run(job, only_steps(on_progress))
+            trainer.run(job, on_progress)
         pids = trainer.pids
         assert pids, f"the ranks were killed after {time.monotonic() - began:.0f} s"
     assert [(sign.step, sign.steps) for sign in signs[:2]] == [(1, 0), (2, 0)]
