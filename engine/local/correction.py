@@ -49,6 +49,7 @@ from ..task.local_state import CORRECTED_ROUND
 from .optimizer_kinds import distance_of_sgd, is_normalizing
 from .rule import Group, LocalOutcome, LocalRule, add_offset
 from .second_moments import least_moment, raise_second_moment
+from .shared_statistics import is_last_round_before_freeze
 from .spikes import SpikeLimit
 
 # Below 1, whatever keeps the offsets from cancelling fades: a site that has left, a lost state, or rounding.
@@ -99,6 +100,8 @@ class Correction(LocalRule):
         devices = {name: parameter.device for parameter, name in self._names.items()}
         self._least_new_moments: dict[str, Tensor] = {}
         self._spikes = SpikeLimit(devices, self._stored)
+        if is_last_round_before_freeze(job):
+            self._spikes.forget_earlier_rounds()
         self.state = self._sums | counters | self._spikes.largest
 
     @torch.no_grad()

@@ -28,6 +28,13 @@ def layers_to_freeze(model: nn.Module, tensors: Mapping[str, Tensor], job: Job) 
     return [*_shared_layers(model, tensors, job)]
 
 
+def is_last_round_before_freeze(job: Job) -> bool:
+    """Return whether the version has statistics of BatchNorm that freeze after this job."""
+    if job.round != job.timetable.own_statistics_rounds:
+        return False
+    return any(spec.name.endswith("running_mean") for spec in read_layout(job.model).tensors)
+
+
 def widen_variances(model: nn.Module, tensors: Mapping[str, Tensor], job: Job) -> None:
     """Before the statistics freeze, add the site's squared distance from the shared mean to each variance.
 

@@ -3,6 +3,9 @@
 An offset pushes a site in directions in which its own loss doesn't resist. At a high rate, its gradients can then grow
 with each step until the run diverges. So a gradient is limited to twice the site's largest one of the earlier rounds.
 A limit from the usual gradients would also cut those of rare outcomes.
+
+When BatchNorm freezes, nothing keeps the activations in bounds any more, and a few steps as large as those of round 1
+can destroy the model. So the round before that starts a new record.
 """
 
 import math
@@ -26,6 +29,11 @@ class SpikeLimit:
         earlier = {name: float(stored.get(name + LARGEST, 0.0)) for name in devices}
         self._limits = {name: MOST_GROWTH * norm or math.inf for name, norm in earlier.items()}
         self.largest = {name + LARGEST: torch.tensor(earlier[name], device=device) for name, device in devices.items()}
+
+    def forget_earlier_rounds(self) -> None:
+        """Let the next round's limits follow from this round alone."""
+        for norm in self.largest.values():
+            norm.zero_()
 
     def apply(self, name: str, gradient: Tensor, loss_scale: Tensor | None) -> None:
         norm = gradient.float().norm()

@@ -8,6 +8,7 @@ from torch import nn
 
 import murmur
 from murmur import Script, simulate
+from murmur.engine.local.spikes import SpikeLimit
 from murmur.engine.script.inside.frozen_norms import holding_in_evaluation
 from tests.auto import SCRIPT, SIZES, TRAIN, Line
 from tests.scripts import largest_difference, write
@@ -87,6 +88,24 @@ def modes_of_site() -> set[str]:
 def test_a_task_ends_with_the_statistics_of_the_pooled_data(secure: bool):
     history = simulate(tasks(), train=TRAIN, secure=secure, **AUTO)
     assert statistics_of(history) == pytest.approx(POOLED, abs=1e-4)
+
+
+def test_a_gradient_after_the_freeze_is_limited_by_the_round_before_alone():
+    before_freeze = SpikeLimit({"w": torch.device("cpu")}, stored={"w/largest": torch.tensor(6.0)})
+    before_freeze.forget_earlier_rounds()
+    before_freeze.apply("w", torch.tensor(1.5), loss_scale=None)
+
+    spike = torch.tensor(400.0)
+    SpikeLimit({"w": torch.device("cpu")}, stored=before_freeze.largest).apply("w", spike, loss_scale=None)
+    assert spike.item() == pytest.approx(3.0)
+
+
+@pytest.mark.parametrize(("task", "times"), [(Normalized, 1), (Line, 0)])
+def test_only_a_freeze_makes_a_site_forget_its_large_gradients(task: type[Line], times: int, monkeypatch):
+    forgotten: list[SpikeLimit] = []
+    monkeypatch.setattr(SpikeLimit, "forget_earlier_rounds", lambda limit: forgotten.append(limit))
+    simulate(tasks(task), train=TRAIN, backend="sequential", **AUTO)
+    assert len(forgotten) == times * len(SIZES)
 
 
 def test_fedavg_keeps_each_batchs_statistics():
