@@ -381,6 +381,11 @@ class Why(Enum):
     ONE_EXAMPLE = "one training example"
     SECRET_SAMPLE = "who was sampled stays secret, also from those who are sampled"
 
+    @property
+    def key(self) -> str:
+        """The code as messages and the store spell it."""
+        return self.name.lower()
+
     def __call__(self, **values: Value) -> Reason:
         """Return the reason with these values."""
         return Reason(fill(self.template(values), values), self, values)
@@ -440,7 +445,7 @@ class Reason(str):
         for name, value in self.values.items():
             if isinstance(value, Reason) and value.code:
                 values[name] = value.data
-        return {"code": self.code.name.lower(), "values": values}
+        return {"code": self.code.key, "values": values}
 
     def with_nested(self) -> Iterator[Reason]:
         """Yield this reason, then those within it."""
