@@ -156,14 +156,18 @@ class Why(Enum):
     # why an attempt fails, or a run pauses or ends
     NOT_CREATED = "the first model was not created"
     NOT_COUNTED = "the sites could not count their examples"
-    SCHEDULE_MOVES = (
-        "auto repeats a site's data, and the script's learning rate moves on in the repeated passes, so its schedule "
-        "would end too early. Create the loader before the loop with train_loader = murmur.loader(DataLoader(...)), "
-        "and compute the schedule from len(train_loader)"
+    SCHEDULE_ENDS = (
+        "auto repeats a site's data, and the script's learning rate has run out in the first half of the training. "
+        "Compute the steps of its schedule from len(loader), which has the batches of pooled training, and not from "
+        "len(dataset)"
     )
-    BATCHES_SKIPPED = (
-        "auto repeats a site's data, and the script skips the repeated batches. Create the loader before the loop with "
-        "train_loader = murmur.loader(DataLoader(...)), and take the steps of an epoch from len(train_loader)"
+    ENDLESS_ROUND = (
+        "the script has taken far more steps than its data has batches, and its epoch has not ended. Let its loop "
+        "over the batches end, or put murmur.epochs around the loop that counts its steps"
+    )
+    EPOCH_NOT_DIVISIBLE = (
+        "the script doesn't train on all batches of its loader, or can't pause between them. So each further round is "
+        "a whole epoch, and the model may learn less than on pooled data"
     )
     VALUES_FAILED = "the sites could not compute the shared values in run {run}: {why}"
     MODELS_DIFFER = (
@@ -399,7 +403,7 @@ class Why(Enum):
 EXCUSES = frozenset(
     {Why.AWAITS_APPROVAL, Why.DENIED_AT_SITE, Why.STOPPED_BY_STAFF, Why.AGENT_SHUT_DOWN, Why.SUSPENDED}
     | {Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING, Why.SITE_BEHIND, Why.KEY_TO_CONFIRM}
-    | {Why.AWAITS_CODE, Why.CODE_DENIED, Why.LATE_UPDATE_LOST}
+    | {Why.AWAITS_CODE, Why.CODE_DENIED, Why.LATE_UPDATE_LOST, Why.EPOCH_NOT_DIVISIBLE}
 )
 # A client that leaves a round for one of these reasons may come back with its training.
 INTERRUPTIONS = frozenset({Why.NO_CONTACT, Why.AGENT_RESTARTED, Why.AGENT_SHUT_DOWN})

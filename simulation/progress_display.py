@@ -34,7 +34,9 @@ class ProgressDisplay:
     def show_end(self, history: History) -> None:
         """Show the metrics of the final model, which no round has measured."""
         final_metrics = history.versions[-1] if history.versions else {}
-        self.update_bar(len(history.rounds) // self.rounds_per_step, self.rounds, _format_metrics(final_metrics))
+        self.update_bar(
+            len(history.rounds) // self.rounds_per_step, history.recipe.rounds, _format_metrics(final_metrics)
+        )
 
 
 @contextmanager

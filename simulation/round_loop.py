@@ -7,8 +7,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.metrics import Totals
+from murmur.protocol.reasons import Why, as_reason
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_kinds import RunKind
 
@@ -88,7 +90,14 @@ class RoundLoop:
     def _run_round(self, callbacks: Sequence[OnRound]) -> None:
         simulation = self._simulation
         rounds = self._rounds
-        rounds.append(simulation.run_round(self._next_round))
+        try:
+            rounds.append(simulation.run_round(self._next_round))
+        except OperatorError as error:
+            if as_reason(error.detail).code is not Why.EPOCH_NOT_DIVISIBLE:
+                raise
+            self._end_division()
+            return
+
         with with_all_threads():  # the backend may have limited torch to one thread
             if self._tester and self._tester.is_due(rounds, is_last=simulation.is_over):
                 rounds[-1] = replace(rounds[-1], tested=self._tester.test(simulation.version))
@@ -96,6 +105,12 @@ class RoundLoop:
                 self._store.commit(rounds[-1], simulation.progress())
             for callback in callbacks:
                 callback(rounds[-1])
+
+    def _end_division(self) -> None:
+        log.warning(Why.EPOCH_NOT_DIVISIBLE())
+        self._recipe = self._simulation.end_division(self._next_round)
+        if self._store:
+            self._store.end_division(self._next_round, self._recipe)
 
     def _why_stop_early(self) -> str:
         """Return why the central test or the recipe's early stopping ends the run now, or "" if neither does."""

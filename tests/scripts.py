@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
+import pytest
 import torch
 
 EXAMPLES = Path(__file__).parents[1] / "examples" / "scripts"
@@ -155,3 +156,8 @@ def without_shuffling(name: str, folder: Path) -> Path:
     source = source.replace("learning_rate=0.01,", "learning_rate=0.1, optim='sgd',")  # Adam magnifies rounding
     source = source.replace("if not is_test[row]])", "if not is_test[row]][:128])")
     return write(folder, source, name)
+
+
+def in_release_but(name: str, names) -> list:
+    """Return the parameters of a test, of which all but one belong to the release set."""
+    return [other if other == name else pytest.param(other, marks=pytest.mark.release) for other in names]

@@ -7,11 +7,13 @@ from ..store.attempts import Attempt
 from .cohort_draw import listed
 from .earlier_sums import EarlierSums
 
+_OF_SCRIPT = (Why.SCHEDULE_ENDS, Why.ENDLESS_ROUND, Why.EPOCH_NOT_DIVISIBLE)
 
-def why_script_must_change(attempt: Attempt) -> Reason | None:
-    """Return why a run ends although enough sites remain: one has found a fault of the script that all of them run."""
+
+def why_script_cannot_train(attempt: Attempt) -> Reason | None:
+    """Return why an attempt ends although enough sites remain: one has found a limit of the script that all run."""
     reasons = (reason for part in attempt.parts if part.reason for reason in as_reason(part.reason).with_nested())
-    return next((reason for reason in reasons if reason.code in (Why.SCHEDULE_MOVES, Why.BATCHES_SKIPPED)), None)
+    return next((reason for reason in reasons if reason.code in _OF_SCRIPT), None)
 
 
 def why_refused_for_data(store: Store, attempt: Attempt) -> Reason | None:

@@ -42,10 +42,10 @@ def epochs[T](
 
 
 def loader[T](train_loader: T) -> T:
-    """Give a script's training loader the length that an epoch really has, and return it.
+    """Say which loader is for training, and return it.
 
-    With `auto`, a site repeats its data until it has the batches of pooled training. After this call, `len` and each
-    loop have that number, so a schedule needs no help. Without Murmur or `auto`, it changes nothing.
+    With `auto`, a site repeats its data until it has the batches of pooled training, and `len` has that number. Murmur
+    also finds the loader without this call, but may need a further start for that.
 
     Raises:
         TypeError: The loader has no length.

@@ -2,6 +2,7 @@
 
 import builtins
 import json
+from collections.abc import Sequence
 from dataclasses import astuple, dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -28,6 +29,17 @@ from ..task_share import Share
 MAX_NUMBERS = 1_000_000  # that are read from a loop's iterator, which may be endless
 
 
+class LengthPlaces(NamedTuple):
+    """Where a script reads the length of its training loader before its loop.
+
+    Attributes:
+        are_common: Whether all its processes do, so that they can wait for the count there.
+    """
+
+    places: Sequence[str] = ()
+    are_common: bool = True
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Command:
     """How a script is started.
@@ -38,6 +50,8 @@ class Command:
         share: The part of its training data that it gets; None for all.
         left_out: The places of the rows in that part which it does without.
         plan: Where it has the data that is divided, as an earlier start has found; None to guess.
+        length_places: As an earlier start has found them.
+        cache: The site's folder in which those are kept for later runs, if any.
         as_torchrun: Whether it needs torchrun's environment variables, also in a single process.
         shows_output: Whether what it prints is passed on.
         max_examples: Ends each pass over a loader after these; 0 for no limit.
@@ -60,6 +74,8 @@ class Command:
     share: Share | None = None
     left_out: tuple[int, ...] = ()
     plan: tuple[Any, ...] | None = None
+    length_places: LengthPlaces = field(default_factory=LengthPlaces)
+    cache: Path | None = None
     as_torchrun: bool = False
     shows_output: bool = False
     max_examples: int = 0
@@ -96,7 +112,8 @@ class AtLoop(NamedTuple):
         traits: The other fields of its `OwnLoop`.
         is_idle: Whether it has no DDP, and this is not the site's first process.
         plan: Where it has its training data.
-        fits_plan: Whether this start has divided that data in time.
+        length_places: The fields of its `LengthPlaces`.
+        fits_plan: Whether this start has divided that data in time, and has read its true length.
         has_other_draws: As in `FirstWeights`.
         arguments: As in `ParsedArguments`.
     """
@@ -112,6 +129,7 @@ class AtLoop(NamedTuple):
     traits: dict[str, Any]
     is_idle: bool
     plan: tuple[Any, ...] | None
+    length_places: tuple[Any, ...]
     fits_plan: bool
     values: str
     has_other_draws: bool

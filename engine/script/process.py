@@ -30,13 +30,15 @@ from ..task.task_code import CODE_HAS_CHANGED, code_digest
 from .inside.dividing import Plan
 from .inside.main import main
 from .inside.torchrun import VARIABLES, Place
-from .link import AtCount, AtLoop, Command, pace_fields, rebuild_error, receive, send
+from .known_loaders import recall_places, remember_places
+from .link import AtCount, AtLoop, Command, LengthPlaces, pace_fields, rebuild_error, receive, send
 from .preloading import fork_with, script_environment
 from .source import Source
 
 POLL_S = 0.2  # how soon a cancellation is noticed
 EXIT_S = 10.0  # for a paused script's exit handlers, which delete its temporary folders
-MAX_STARTS = 4  # one may lack torchrun's variables, and two may have a wrong guess or the plan of an older script
+# One may lack torchrun's variables, two may have a wrong guess or the plan of an older script, and one a wrong length.
+MAX_STARTS = 5
 MAX_TAKEN_FOLDERS = 100  # in each second, one of the sites on a machine gets a new name
 
 _working_commands: dict[tuple[Path, tuple[str, ...]], Command] = {}  # so that other clients start a script only once
@@ -57,7 +59,7 @@ class ScriptProcess:
 
     def __init__(self, command: Command, source: Source) -> None:
         """Start the script, and wait until it pauses. Raises OperatorError if it fails or ends before."""
-        self.command = command
+        self.command = command = replace(command, length_places=recall_places(command))
         self._pace = command.pace
         self.totals: list[Integers] = []
         self.findings: list[CheckResult] = []
@@ -115,7 +117,7 @@ class ScriptProcess:
             self.state = self._continue_set_up("pace", pace=pace_fields(pace))
         elif had_other_pace:
             return isinstance(self.state, AtLoop) and self.ask("use_pace", pace=pace_fields(pace))
-        return True
+        return not isinstance(self.state, AtLoop) or self.state.fits_plan
 
     def ask(self, request: str, while_waiting: Callable[[], None] = lambda: None, **arguments: Any) -> Any:
         """Return the result of a method of `inside.requests.Requests`. After an error, the script has ended."""
@@ -167,7 +169,9 @@ class ScriptProcess:
             raise OperatorError(f"{summary}: {headline(error)}", summary=summary, before_loop=True) from error
 
         if waits_at == "loop":
-            return AtLoop(*fields)
+            loop = AtLoop(*fields)
+            remember_places(self.command, LengthPlaces(*loop.length_places))
+            return loop
         if waits_at == "count":
             return AtCount(*fields)
         subject, line, numbers, contents, rows = fields
@@ -175,7 +179,7 @@ class ScriptProcess:
 
 
 def start_script(command: Command, source: Source) -> ScriptProcess:
-    """Start a script, and again if that shows that it needs torchrun's variables, or which loaders to divide."""
+    """Start a script, and again if that shows that it needs torchrun's variables, or which loaders are for training."""
     key = (command.file, command.arguments)
     known = _working_commands.get(key, command)
     command = replace(command, as_torchrun=known.as_torchrun, plan=known.plan)

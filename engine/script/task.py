@@ -162,6 +162,9 @@ class Script:
     def leave_out(self, places: Sequence[int]) -> None:
         self._change(left_out=tuple(places))
 
+    def use_cache_folder(self, folder: Path) -> None:
+        self._change(cache=folder)
+
     def show_output(self) -> None:
         self._change(shows_output=True)
 

@@ -37,7 +37,7 @@ def describe_auto(recipe: Recipe) -> list[str]:
 def describe_rounds(recipe: Recipe) -> list[str]:
     """Return what a run says about its divided epochs, once its sites have counted."""
     epochs = recipe.divided_epochs
-    if not epochs:
+    if not epochs or recipe.run_timetable.divided_rounds:
         return []
     return [f"Rounds: {recipe.rounds}, with {recipe.rounds_per_epoch} in each epoch."]
 
@@ -70,10 +70,28 @@ def fitted_to_data(recipe: Recipe, pooled_examples: int, sites: int) -> Recipe:
     epochs = recipe.run_timetable.epochs_in(recipe.rounds)
     per_epoch = min(recipe.rounds_per_epoch, affordable_rounds_per_epoch(pooled_examples, sites))
     rounds = epochs * per_epoch
-    own_statistics_rounds = math.ceil(rounds / 2) if sites > 1 and rounds > 2 else 0  # round 1 starts without any
+    own_statistics_rounds = _own_statistics_rounds(rounds) if sites > 1 else 0
     timetable = Timetable(rounds_per_epoch=per_epoch, own_statistics_rounds=own_statistics_rounds)
     recipe = recipe.model_copy(update={"rounds": rounds, "timetable": timetable})
     return recipe.with_patience_of_script(pooled_examples)
+
+
+def with_whole_epochs_from(recipe: Recipe, round: int) -> Recipe:
+    """Return a run's recipe in which this round and all later ones are whole epochs. A begun epoch has no rest.
+
+    For example, 4 epochs of 4 rounds have 5 rounds if round 3 can't be a part of an epoch.
+    """
+    timetable = recipe.run_timetable
+    ended_rounds = round - 1
+    rounds = ended_rounds + timetable.epochs_in(recipe.rounds) - timetable.epochs_in(ended_rounds)
+    changes = {"divided_rounds": ended_rounds} if ended_rounds else {"rounds_per_epoch": 1}
+    if timetable.own_statistics_rounds >= round:  # BatchNorm is yet to freeze
+        changes["own_statistics_rounds"] = max(round, _own_statistics_rounds(rounds)) if rounds > 2 else 0
+    return recipe.model_copy(update={"rounds": rounds, "timetable": timetable.model_copy(update=changes)})
+
+
+def _own_statistics_rounds(rounds: int) -> int:
+    return math.ceil(rounds / 2) if rounds > 2 else 0  # round 1 starts without any
 
 
 def mean_passes(recipe: Recipe, examples: int, pooled_examples: int, batch_size: int) -> float:

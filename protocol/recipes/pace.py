@@ -93,10 +93,6 @@ class EpochPlan:
     def later_sizes(self) -> tuple[int, ...]:
         return self.sizes[self.part + 1 :]
 
-    def own_batch(self, batch: int) -> int:
-        """Return the batch of a single pass that is as far in its epoch as this batch of the current round."""
-        return (self.start + batch) * self.loader.batches // self.length
-
     def pass_length(self, due: int) -> int:
         """Return the batches of a further pass that begins with `due` batches left in the current round.
 

@@ -63,7 +63,8 @@ class OwnLoop(Section):
         examples_per_step: Those of a trainer that counts steps; otherwise 0.
         whole_epochs: Whether no round can end within an epoch.
         is_repeated: False if `auto` can't repeat its batches.
-        place: The file and the line of the loop over batches that prevents one of the two, if it is known.
+        place: The file and the line of the loop, if that is not repeated.
+        has_opacus: Whether the script has imported that, so that it is never repeated.
         is_trainer: Whether it is that of a library's trainer.
     """
 
@@ -74,6 +75,7 @@ class OwnLoop(Section):
     whole_epochs: bool = False
     is_repeated: bool = True
     place: str = Field(default="", pattern=r"^([\w .-]{1,100}, line \d{1,7})?$")
+    has_opacus: bool = False
     is_trainer: bool = False
     best: OwnBest | None = None
 

@@ -101,13 +101,10 @@ def limits_of_auto(recipe: Recipe, profile: TaskProfile, sites: int) -> Iterator
             f"the trainer's {loop.length} steps have too few rows for two rounds of {LEAST_ROWS:,}: give it "
             "epochs instead of max_steps, with which a small site's rows are enough for a round"
         )
-    if loop and not loop.is_repeated:
+    if loop and loop.has_opacus:
+        yield "auto doesn't repeat the data of a script with Opacus, because that would exceed the script's epsilon"
+    elif loop and not loop.is_repeated and recipe.train.epochs == 1:  # a longer loop counts steps, and needs no repeats
         yield (
-            f"auto can't repeat the loop in {loop.place}, so the model may learn less than on pooled data: loop over "
-            "one DataLoader there, and give that to murmur.epochs"
-        )
-    elif loop and loop.place and is_short:
-        yield (
-            f"auto can't end a round within the loop in {loop.place}, so the model may learn less than on pooled "
-            "data: let that loop take its optimizer steps itself, without a limit on its batches or DDP's join"
+            f"auto can't repeat the data of the loop in {loop.place}. If that trains in batches, the model may learn "
+            "less than on pooled data: take them from one DataLoader, and give that to murmur.epochs"
         )

@@ -1,5 +1,6 @@
 """How the rounds of a run map to its epochs."""
 
+import math
 from typing import NamedTuple
 
 from pydantic import Field
@@ -17,6 +18,10 @@ class Place(NamedTuple):
     part: int
     ends_epoch: bool
 
+    @property
+    def is_divided(self) -> bool:
+        return self.part > 0 or not self.ends_epoch
+
 
 class Timetable(Section):
     """How `auto` spreads epochs over rounds. Only Murmur writes it."""
@@ -26,12 +31,21 @@ class Timetable(Section):
     own_statistics_rounds: int = Field(
         default=0, ge=0, description="The first rounds, in which BatchNorm has each batch's statistics; 0 for all"
     )
+    divided_rounds: int = Field(
+        default=0, ge=0, description="After so many rounds, each is the next whole epoch; 0 if that never happens"
+    )
 
     @property
     def may_get_fewer_rounds(self) -> bool:
         return not self.is_final and self.rounds_per_epoch > FEWEST_ROUNDS
 
+    @property
+    def rounds_per_further_epoch(self) -> int:
+        return 1 if self.divided_rounds else self.rounds_per_epoch
+
     def place(self, round: int) -> Place:
+        if 0 < self.divided_rounds < round:
+            return Place(self.epochs_in(round - 1), part=0, ends_epoch=True)
         ended_epochs, part = divmod(round - 1, self.rounds_per_epoch)
         return Place(ended_epochs, part, ends_epoch=part + 1 == self.rounds_per_epoch)
 
@@ -46,4 +60,5 @@ class Timetable(Section):
 
     def epochs_in(self, rounds: int) -> int:
         """Return how many epochs the first `rounds` begin."""
-        return -(-rounds // self.rounds_per_epoch)
+        divided_rounds = min(rounds, self.divided_rounds or rounds)
+        return math.ceil(divided_rounds / self.rounds_per_epoch) + rounds - divided_rounds

@@ -1,4 +1,4 @@
-"""Real masked agents keep a script's first start for the whole run, and need a second only for shared values."""
+"""Real masked agents keep a script's first start for the whole run, unless that has read a wrong length."""
 
 from pathlib import Path
 
@@ -6,6 +6,7 @@ import pytest
 
 from murmur import Client
 from murmur.client.access import find_access
+from murmur.protocol.reasons import Why
 
 from ..command import murmur
 from ..scripts import write
@@ -30,7 +31,7 @@ SHARE = "rows = rows - murmur.shared(rows.mean(0))\n"
 SPLIT = "train, test = random_split(rows, [len(rows) - 10, 10])\n"
 MODEL = "model = torch.nn.Linear(1, 1)\n"
 PLAIN = """
-loader = murmur.loader(DataLoader(train, 10, shuffle=True))
+loader = DataLoader(train, 10, shuffle=True)
 optimizer = torch.optim.Adam(model.parameters())
 for epoch in murmur.epochs(range(2), model, loader):
     for x in loader:
@@ -49,8 +50,8 @@ open(data + ".steps", "w").write(str(murmur.join(trainer).train().global_step))
 """
 
 
-def train(folder: Path, source: str, sizes: dict[str, int] = SIZES, exit_code: int = 0):
-    """Return the finished run, and each site's starts."""
+def train(folder: Path, source: str, sizes: dict[str, int] = SIZES, exit_code: int = 0, runs: int = 1):
+    """Return the last run, and each site's starts."""
     script = write(folder, HEAD + source)
     with begun(folder, RECIPE) as sites:
         for name, size in sizes.items():
@@ -59,12 +60,13 @@ def train(folder: Path, source: str, sizes: dict[str, int] = SIZES, exit_code: i
             sites.join(name)
         sites.until(lambda: all(site["info"].get("code") for site in sites.told("coordinator", "clients")), "agents")
 
-        run = sites.told("run", "start", sites.recipe)["id"]
-        with Client(find_access(sites.data)) as client:
-            assert client.version(f"{run}@0").n == 0  # it waits while the run is prepared
-            watched = murmur("run", "watch", run, "--timeout", "200", "--data", sites.data)
-            assert watched.code == exit_code, watched.out + watched.err
-            view = client.run(run).run
+        for _ in range(runs):
+            run = sites.told("run", "start", sites.recipe)["id"]
+            with Client(find_access(sites.data)) as client:
+                assert client.version(f"{run}@0").n == 0  # it waits while the run is prepared
+                watched = murmur("run", "watch", run, "--timeout", "200", "--data", sites.data)
+                assert watched.code == exit_code, watched.out + watched.err
+                view = client.run(run).run
     return view, [len((folder / f"{name}.txt.starts").read_text()) for name in sizes]
 
 
@@ -81,29 +83,56 @@ def test_a_trainer_starts_once_and_takes_the_pooled_steps(tmp_path: Path):
     assert {file.read_text() for file in tmp_path.glob("*.steps")} == {"264"}
 
 
+READS_LENGTH = PLAIN.replace("optimizer = ", "batches = len(loader)\noptimizer = ").replace(
+    ": len(loader)", ": batches"
+)
+
+
+@pytest.mark.release
+def test_a_script_that_reads_the_length_first_starts_twice_only_in_its_first_run(tmp_path: Path):
+    run, starts = train(tmp_path, SPLIT + MODEL + READS_LENGTH, runs=2)
+    assert starts == [2 + 1] * 3
+    assert run.latest["local_val_batches"] == MEAN_BATCHES
+
+
+@pytest.mark.release
+def test_the_third_line_saves_that_start(tmp_path: Path):
+    source = READS_LENGTH.replace("len(loader)", "len(murmur.loader(loader))")
+    assert train(tmp_path, SPLIT + MODEL + source)[1] == [1, 1, 1]
+
+
 FAULT_AT_ONE_SITE = """
-loader = DataLoader(train, 10, shuffle=True)
+loader = DataLoader(train, 2, shuffle=True)
 optimizer = torch.optim.Adam(model.parameters())
-rates = (1 - step / 100 for step in range(100))
+rates = (1 - step / len(train) for step in range(1000))
 for epoch in murmur.epochs(range(2), model, loader):
     for x in loader:
         model(x).sum().backward()
         optimizer.step()
-        optimizer.param_groups[0]["lr"] = next(rates) if len(train) == 40 else 1
+        optimizer.param_groups[0]["lr"] = max(0, next(rates)) if len(train) == 40 else 1
 """
 
 
 @pytest.mark.release
-def test_a_schedule_that_moves_on_at_one_site_ends_the_run_and_names_the_line(tmp_path: Path):
-    run, starts = train(tmp_path, SPLIT + MODEL + FAULT_AT_ONE_SITE, SIZES | {"d": 100}, exit_code=1)
-    assert (run.state, starts) == ("failed", [1, 1, 1, 1]) and run.round < 2
-    assert "train_loader = murmur.loader(DataLoader(...))" in run.why
+def test_a_rate_that_runs_out_at_one_site_ends_the_run_and_names_the_remedy(tmp_path: Path):
+    run, _ = train(tmp_path, SPLIT + MODEL + FAULT_AT_ONE_SITE, SIZES | {"d": 100}, exit_code=1)
+    assert run.state == "failed" and run.round < 2
+    assert "from len(loader)" in run.why
+
+
+@pytest.mark.parametrize(("epochs", "rounds"), [(2, 2), pytest.param(1, 1, marks=pytest.mark.release)])
+def test_a_run_goes_on_with_whole_epochs_if_a_script_limits_its_batches(epochs: int, rounds: int, tmp_path: Path):
+    limited = PLAIN.replace("for x in loader:", "for _, x in zip(range(len(train) // 5), loader):")
+    run, _ = train(tmp_path, SPLIT + MODEL + limited.replace("range(2)", f"range({epochs})"))
+    assert (run.state, run.rounds, run.version) == ("finished", rounds, rounds)
+    assert run.provenance.warnings == (Why.EPOCH_NOT_DIVISIBLE(),)
 
 
 @pytest.mark.release
-def test_shared_values_need_a_second_start(tmp_path: Path):
-    run, starts = train(tmp_path, SHARE + SPLIT + MODEL + PLAIN)
-    assert starts == [2, 2, 2]
+@pytest.mark.parametrize(("loop", "expected_starts"), [(PLAIN, 1), (READS_LENGTH, 2)], ids=["plain", "reads length"])
+def test_shared_values_need_no_further_start(loop: str, expected_starts: int, tmp_path: Path):
+    run, starts = train(tmp_path, SHARE + SPLIT + MODEL + loop)
+    assert starts == [expected_starts] * 3
     assert run.latest["local_val_batches"] == MEAN_BATCHES
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from .own_rates import learning_rates, rates_of, set_rates
+from .rates import learning_rates, rates_of, set_rates
 
 Settings = dict[str, list[dict[str, float]]]  # the numbers of each group, by the name of its optimizer
 

@@ -8,7 +8,7 @@
 
 **A round ends when the script's loop over its training loader ends**, in the round's last epoch. A script that calls
 `murmur.synchronize` names that place itself, and so does a library's trainer. Without any, a round ends with the epoch.
-If `auto` gives an epoch several rounds, the earlier ones end between two steps of that loop (`repeats.py`).
+If `auto` gives an epoch several rounds, the earlier ones end between two steps of that loop (`long_epochs.py`).
 """
 
 from collections import deque

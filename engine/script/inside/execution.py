@@ -1,8 +1,10 @@
 """A running script, which pauses for the engine's requests where `course.py` says."""
 
+import math
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Any, NoReturn
 
@@ -28,20 +30,18 @@ from .course import Course, Event, Position
 from .dividing import Dividing, Plan
 from .first_weights import FirstWeights
 from .frames import is_leaving_loop, script_frames
-from .hidden_passes import HiddenPasses
 from .interpreter import exit_with_children
 from .late_steps import LateSteps
 from .loader_classes import with_other_workers
 from .long_epochs import LongEpochs
 from .long_loaders import LongLoaders, TrainingLoader
+from .loop_schedule import LoopSchedule
 from .masked_batches import MaskedBatches
 from .model_tensors import ModelTensors, as_module
 from .own_model import OwnModel, synchronize_remedy
 from .parsed_arguments import ParsedArguments
 from .progress import Progress
-from .repeats import Repeats
 from .saved_files import SavedFiles
-from .schedule_check import ScheduleCheck
 from .second_loop import look_for_second_loop, second_loop
 from .sharding import refuse_sharding
 from .torchrun import Place, Torchrun
@@ -56,6 +56,7 @@ class Execution:
     Attributes:
         requests: Each of its steps answers the engine until the script must run.
         at_loop: It closes when the script reaches its loop.
+        most_steps: Those that the current round may take.
         is_ending: Whether the code after the loop may run.
         shared_weights: The newest version.
         reported: What the script has passed to `report`.
@@ -85,20 +86,13 @@ class Execution:
         self.course = Course()
         self.long_epochs = LongEpochs(self.course, self.progress)
         self.long_loaders = LongLoaders(self.long_epochs, command.pace, lambda: self.torchrun.training_ranks.world)
-        self.hidden = HiddenPasses(self.progress, self.findings, ScheduleCheck(self._is_last_epoch, self.fail))
+        self.schedule = LoopSchedule(self.course, self.long_epochs, self.findings, self.fail)
         self.own_model = OwnModel(self.course, self.progress, self.files, self.findings, stack)
-        self.loops = TrainingLoops(
-            self.course,
-            self.hidden,
-            self.progress,
-            hides_passes=lambda: self.hidden.pace is not None and not self.long_loaders.is_used,
-            on_end=self._end_loader,
-            on_step=self.end_step,
-            on_idle=self._refuse_skipped_batches,
-        )
+        self.loops = TrainingLoops(self.course, self.progress, on_end=self._end_loader, on_step=self.end_step)
         plan = None if command.plan is None else Plan.from_tuple(command.plan)
         self.at_loop = ExitStack()
         self.arguments = ParsedArguments(until=self.at_loop)
+        self.long_loaders.watch(command.length_places.places, self._lengthen_known, until=self.at_loop)
         self.first_weights = FirstWeights()
         if command.compares_weights:
             self.first_weights.watch(until=self.at_loop)
@@ -106,6 +100,7 @@ class Execution:
         self.dividing = Dividing(command.share, command.left_out, plan, self.at_loop) if has_part else None
 
         self.has_entered = False
+        self.most_steps = math.inf
         self.is_ending = False
         self.shared_weights: Mapping[str, Tensor] = {}
         self.reported: dict[str, Any] = {}
@@ -115,35 +110,15 @@ class Execution:
         # Until a start has shown which loaders to divide, the share's size is unknown.
         self._waits_for_count = command.waits_for_count and (not command.share or bool(plan and plan.loaders))
 
-    @property
-    def repeats(self) -> Repeats:
-        return self.long_epochs if self.long_loaders.is_used else self.hidden
-
     # The script calls these through `host`.
 
     def lengthen(self, loader: Any, *, data: Any = None, accumulated: int = 1, most_rounds: int | None = None) -> None:
-        if self.command.max_examples:
+        is_of_trainer = data is not None
+        if self.command.max_examples or (self.has_entered and not is_of_trainer):
             return
-        is_late = self.has_entered and self.hidden.pace is not None
-        if is_late and not self.is_ending:
-            raise OperatorError(
-                "murmur.loader comes too late for the script's schedule: create the training loader before "
-                "murmur.epochs, and compute the schedule from its length"
-            ).without_data()
-
-        with self.long_loaders.unchanged():
-            examples = count_examples(loader if data is None else data)
-        if self._waits_for_count and not self.has_entered:
-            self._waits_for_count = False
-            self.answer(("count", (examples,)))
-            self.long_loaders.pace = pace_from(self.receive()[1]["pace"])
-
-        is_final = data is not None
-        self.long_loaders.lengthen(
-            TrainingLoader(
-                loader=loader, examples=examples, accumulated=accumulated, most_rounds=most_rounds, is_final=is_final
-            )
-        )
+        examples = self._count(data if is_of_trainer else loader, may_wait=not self.has_entered)
+        named = TrainingLoader(loader=loader, examples=examples, accumulated=accumulated, most_rounds=most_rounds)
+        self.long_loaders.lengthen(replace(named, is_of_trainer=is_of_trainer, is_explicit=not is_of_trainer))
 
     def enter(self, loop: Loop) -> Iterator[Any]:
         if self.has_entered:
@@ -158,6 +133,7 @@ class Execution:
             if self.is_ending:
                 return
             self.late_steps.begin_epoch()
+            self.long_loaders.forget_measurement()
             try:
                 yield self.course.begin_epoch()
             except GeneratorExit:
@@ -166,11 +142,11 @@ class Execution:
             self._end_epoch()
 
     def end_step(self) -> bool:
-        if self.repeats.ends_round and not self._is_paused:
+        if self.long_epochs.ends_round and not self._is_paused:
             with with_other_workers(self.loops.last_loader):
                 self._pause_within_epoch()
             if self.is_ending:
-                self.repeats.stop()
+                self.long_epochs.stop()
         return self.is_ending
 
     def synchronize(self) -> None:
@@ -180,7 +156,7 @@ class Execution:
     def _end_training(self) -> None:
         if self._is_paused or not self.course.advance(Event.TRAINING_ENDS):
             return
-        self.repeats.end_epoch()
+        self.long_epochs.end_epoch()
         is_round_over = self.course.is_round_over()
         if is_round_over and not self.is_ending:
             self._pause()
@@ -239,16 +215,9 @@ class Execution:
         if isinstance(error, LookupError | ValueError):
             for finding in self.values.data_warnings():
                 error.add_note(str(finding))
-        if isinstance(error, IndexError) and self.hidden.is_past_own_index:  # as in a table of rates
-            traceback.print_exception(error)
-            error = OperatorError(Why.SCHEDULE_MOVES()).without_data()
-        elif isinstance(error, IndexError) and self.values.has_unknown_names and "Target" in str(error):  # of a loss
+        if isinstance(error, IndexError) and self.values.has_unknown_names and "Target" in str(error):  # of a loss
             traceback.print_exception(error)
             error = OperatorError(UNKNOWN_NAMES).without_data()
-        elif isinstance(error, IndexError) and self.hidden.has_repeated:
-            error.add_note(
-                "With auto, the training loader repeats its batches: index by `i % len(loader)`, not by `i`."
-            )
         if isinstance(error, IndexError | RuntimeError | ValueError):
             self._explain_other_lengths(error)
         run_exit_handlers()
@@ -259,20 +228,32 @@ class Execution:
     def _explain_other_lengths(self, error: BaseException) -> None:
         if self.command.left_out:
             error.add_note("This site has left out a few training rows: let the loop take their number from its data.")
+        if self.long_epochs.has_repeated:
+            error.add_note("auto repeats a site's data, so take an epoch's size from len(loader), not len(dataset).")
         if self.batches.has_filled:
             error.add_note("A short last batch was filled up, so an epoch has had more examples than its data set.")
 
-    def _refuse_skipped_batches(self) -> None:
-        """Stop a plain loop that has its own idea of an epoch's length. Some sums would lack this site's update."""
-        if self.repeats.has_repeated:
-            self.fail(OperatorError(Why.BATCHES_SKIPPED()).without_data())
+    def _lengthen_known(self, loader: Any) -> None:
+        """Take the loader whose length is read where an earlier start has read that of its training loader."""
+        if not self.command.max_examples:
+            examples = self._count(loader, may_wait=self.command.length_places.are_common)
+            self.long_loaders.lengthen(TrainingLoader(loader=loader, examples=examples))
+
+    def _count(self, data: Any, *, may_wait: bool) -> int:
+        """Return the number of examples. In a new run, first wait until all sites have counted theirs."""
+        with self.long_loaders.unchanged():
+            examples = count_examples(data)
+        if self._waits_for_count and may_wait:
+            self._waits_for_count = False
+            self.answer(("count", (examples,)))
+            self.long_loaders.pace = pace_from(self.receive()[1]["pace"])
+        return examples
 
     def _begin(self, loop: Loop) -> None:
         self.has_entered = True
         self.values.complete()
         self.at_loop.close()
         self.arguments.require(self.command.expected)
-        self.long_loaders.follow_new_classes()
         self.loop = loop
         self.model = as_module(loop.model)
         refuse_sharding(self.model, (*loop.keep, *Variables(loop.frame).training_objects().values()))
@@ -284,7 +265,7 @@ class Execution:
         self.progress.sums_losses = loop.sums_losses
 
     def _pause(self) -> None:
-        self.repeats.end_epoch()
+        self.long_epochs.end_epoch()
         self._pause_within_epoch()
 
     def _pause_within_epoch(self) -> None:
@@ -296,19 +277,19 @@ class Execution:
             self.fail(error)
         self._is_paused = False
 
-    def _is_last_epoch(self) -> bool:
-        return self.course.place + 1 >= len(self.numbers)
-
     def _end_loader(self) -> None:
         if not self._calls_synchronize:
             self.synchronize()
 
     def _note_step(self, optimizer: Optimizer) -> None:
         self.tensors.modes.note_step(optimizer)
+        if self.progress.steps > self.most_steps and not self.is_ending:
+            self.fail(OperatorError(Why.ENDLESS_ROUND()).without_data())
         if self.loop.frame is None:  # a trainer says itself when it has trained
             return
 
         self.own_model.note_step()
+        self.schedule.note_step(optimizer)
         is_late = self.course.position is Position.AFTER_TRAINING and not self._is_paused
         if not is_late or self.late_steps.hold(optimizer):
             return
@@ -322,7 +303,7 @@ class Execution:
         ends_round = self.course.position is Position.TRAINING and not self.course.epochs_left
         if ends_round and not self.course.trains_after_end:
             self.own_model.warn_of_validation()
-        self.repeats.end_epoch()
+        self.long_epochs.end_epoch()
         self.loops.end_epoch()
         self.long_epochs.forget_loop()
         self.course.advance(Event.EPOCH_ENDS)

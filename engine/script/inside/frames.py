@@ -17,7 +17,7 @@ def script_frames() -> Iterator[FrameType]:
     """Yield those of the calling thread, the innermost first."""
     frame = inspect.currentframe()
     while frame is not None:
-        if _is_script_file(frame.f_code.co_filename):
+        if is_script_file(frame.f_code.co_filename):
             yield frame
         frame = frame.f_back
 
@@ -29,5 +29,5 @@ def is_leaving_loop(frame: FrameType | None = None) -> bool:
 
 
 @cache
-def _is_script_file(name: str) -> bool:
+def is_script_file(name: str) -> bool:
     return is_task_file(Path(name))

@@ -181,7 +181,7 @@ class _Rounds:
     def _postpone_stop(self, control: TrainerControl) -> None:
         """Let early stopping wait for the end of the epoch, whose further rounds need this site."""
         cursor = self._cursor
-        if cursor and cursor.plan.later_sizes:
+        if cursor and cursor.pause_at:
             self._stops_after_epoch |= control.should_training_stop
             control.should_training_stop = False
         elif self._stops_after_epoch and cursor is None:

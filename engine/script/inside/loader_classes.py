@@ -2,7 +2,8 @@
 
 import inspect
 import sys
-from collections.abc import Callable, Generator, Iterator, Sized
+import threading
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -25,7 +26,7 @@ def loader_classes(method: str, named: object = None) -> list[type]:
     return [*dict.fromkeys([*defining, type(named)] if hasattr(type(named), method) else defining)]
 
 
-class Fetching:
+class Fetching(threading.local):
     """A context for Murmur's own calls of a loader. That may wrap another one, which must then stay as it is."""
 
     def __init__(self) -> None:
@@ -54,9 +55,9 @@ class Fetching:
 
 
 class SizedBatches:
-    """An iterator that has a length, like that of any DataLoader."""
+    """An iterator with the length and the attributes of another object, such as the loader's own iterator."""
 
-    def __init__(self, sized: Sized, batches: Iterator[object]) -> None:
+    def __init__(self, sized: Any, batches: Iterator[object]) -> None:
         self._sized = sized
         self._batches = batches
 
@@ -68,6 +69,9 @@ class SizedBatches:
 
     def __len__(self) -> int:
         return len(self._sized)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(vars(self).get("_sized"), name)
 
 
 @contextmanager

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
-from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.pace import EpochPlan
+from murmur.protocol.recipes.timetable import Place
 
 from .course import Course, Position
 from .frames import script_frames
@@ -18,11 +18,7 @@ from .progress import Progress
 from .variables import Variables
 
 ReadPass = Callable[[int], Iterator[object]]  # begins the pass with this number
-
-TOO_FEW_STEPS = (
-    "the script takes too few optimizer steps for the rounds into which auto has divided its epoch: accumulate fewer "
-    "batches, or set train.epochs = 1"
-)
+_WHOLE_EPOCH = Place(ended_epochs=0, part=0, ends_epoch=True)
 
 
 @dataclass(kw_only=True, slots=True)
@@ -34,6 +30,7 @@ class Cursor:
         position: The epoch's batches so far, with the one that the script has, and with those that were skipped.
         pause_at: Where the current round ends; None if it ends with the epoch.
         taken: The batches that the script has got in the current round.
+        used: Those of them up to the last with which it has trained.
         skipped: Those that it has not got, since `take_skipped`.
         may_end_round: Whether a pass has just ended that has given the round enough different rows.
     """
@@ -43,6 +40,7 @@ class Cursor:
     position: int = 0
     pause_at: int | None = None
     taken: int = 0
+    used: int = 0
     skipped: int = 0
     may_end_round: bool = False
 
@@ -55,12 +53,12 @@ class Cursor:
         """Of a round. A plain loop pauses only after a step, whose batches may be among those of the next round."""
         return math.ceil(self.plan.loader.least_batches / 2)
 
-    def begin_round(self, part: int) -> None:
-        self.plan = replace(self.plan, part=part)
+    def begin_round(self, place: Place) -> None:
+        self.plan = replace(self.plan, part=place.part)
         self.jump_to(self.plan.start)
         end = max(self.plan.start + self.plan.size, self.position + self.fewest_batches)
-        self.pause_at = end if self.plan.later_sizes else None
-        self.taken = 0
+        self.pause_at = end if self.plan.later_sizes and not place.ends_epoch else None
+        self.taken = self.used = 0
         self.may_end_round = False
 
     def jump_to(self, position: int) -> None:
@@ -79,10 +77,11 @@ class Cursor:
 
 
 class LongEpochs:
-    """The `Repeats` of a script that knows its epochs' true length.
+    """The batches of the current epoch. `protocol/recipes/pace.py` decides how many each round has.
 
     Attributes:
         cursor: That of the last loop in which the script has trained, or may yet train.
+        is_open: Whether the script is within that loop.
         is_returning: Whether the batches only lead a restarted script to its place.
     """
 
@@ -92,16 +91,23 @@ class LongEpochs:
         self._course = course
         self._progress = progress
         self._training_before = 0
+        self._training_before_batch = 0
         self._variables: list[Variables] = []  # of the functions around the loop, in which the script pauses
         self.end_round()
 
-    def batches(self, plan: EpochPlan, accumulated: int, read_pass: ReadPass) -> Generator[tuple[object, bool]]:
-        """Yield one loop's batches, each with whether it is the last. A loop that only measures ends no round."""
-        cursor = Cursor(plan=plan, accumulated=accumulated)
-        if self._course.position is not Position.TRAINING or (self.is_open and self._has_trained()):
-            yield from self._read(cursor, read_pass)
-            return
+    @property
+    def may_train(self) -> bool:
+        """Whether a loop that begins now may be the epoch's training."""
+        return self._course.position is Position.TRAINING and not (self.is_open and self.has_trained_in_loop)
 
+    @property
+    def has_trained_in_loop(self) -> bool:
+        """Whether the script has trained since its last loop began."""
+        return self._progress.training > self._training_before
+
+    def batches(self, plan: EpochPlan, accumulated: int, read_pass: ReadPass) -> Generator[tuple[object, bool]]:
+        """Yield one loop's batches, each with whether it is the last. A loop that only measures gets one pass."""
+        cursor = Cursor(plan=plan, accumulated=accumulated)
         earlier_cursor = self.cursor
         self._open(cursor)
         try:
@@ -109,89 +115,104 @@ class LongEpochs:
         finally:
             if self.cursor is cursor:
                 self.is_open = False
-                self.cursor = cursor if self._has_trained() else earlier_cursor
+                self._count_use(cursor)
+                self.cursor = cursor if self.has_trained_in_loop else earlier_cursor
 
     def forget_loop(self) -> None:
         """Free the frames of an epoch that has ended."""
         self._variables = []
 
-    # The members of `Repeats`
-
     @property
     def ends_round(self) -> bool:
+        """Whether the round has its batches, and the epoch continues in the next."""
         cursor = self.cursor
         return self.is_open and cursor is not None and cursor.position >= (cursor.pause_at or cursor.plan.length + 1)
 
     @property
     def has_repeated(self) -> bool:
+        """Whether the last epoch has more than one pass."""
         return self.cursor is not None and self.cursor.plan.length > self.cursor.plan.loader.batches
 
     @property
     def of_round(self) -> float:
+        """The passes that the last epoch has had in this round."""
         cursor = self.cursor
         return cursor.taken / cursor.plan.loader.batches if cursor and cursor.taken else 1
 
-    def begin_round(self, part: int, is_out_of_time: Callable[[], bool], *, continues_epoch: bool) -> None:
-        self._part = part
+    def has_filled_round(self) -> bool:
+        """Return whether the script has trained on enough of this round's batches, and can do so in the next."""
+        cursor = self.cursor
+        if cursor is None:
+            return False
+        if self.is_open:
+            self._count_use(cursor)
+        return cursor.used >= cursor.fewest_batches and (self.is_open or self._place.ends_epoch)
+
+    def begin_round(self, place: Place, is_out_of_time: Callable[[], bool], *, continues_epoch: bool) -> None:
+        """Prepare the round at this place in its epoch. An open epoch that it doesn't continue ends soon."""
+        self._place = place
         self._is_out_of_time = is_out_of_time
         cursor = self.cursor
         if cursor is None or not self.is_open:
             self.cursor = None
         elif continues_epoch:
-            cursor.begin_round(part)
-            if cursor.plan.length - cursor.position < cursor.fewest_batches:
-                raise OperatorError(TOO_FEW_STEPS).without_data()
+            cursor.begin_round(place)
         else:  # the site has missed the epoch's other rounds
             cursor.pause_at = None
             cursor.jump_to_last_step()
 
     def end_round(self) -> None:
         self.is_returning = False
-        self._part = 0
+        self._place = _WHOLE_EPOCH
         self._is_out_of_time: Callable[[], bool] = lambda: False
-        self._stored: Mapping[str, Any] | None = None
+        self._stored_position: int | None = None
 
     def end_epoch(self) -> None:
         self.is_open = False
 
     def stop(self) -> None:
+        """Let the open epoch end before its next batch."""
         if self.cursor is not None:
             self.cursor.jump_to(self.cursor.plan.length)
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the entries of the script's state that let a new start continue within the epoch."""
         return {
             "passes": {"position": self.cursor.position} if self.cursor and self.is_open else None,
             "numbers_in_epoch": [variables.state_dict()["numbers"] for variables in self._variables],
         }
 
     def return_to(self, state: Mapping[str, Any], *, is_trainer: bool) -> None:
+        """Prepare an epoch that leads a new start to where another has paused."""
         self.is_returning = True
-        self._stored = state.get("passes")
+        passes = state.get("passes")
+        self._stored_position = passes and passes.get("position", passes.get("done"))  # "done" is from release 0.7.0
         self._has_own_index = not is_trainer
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if self.cursor is not None:
             self.cursor.skipped = 0
-            self.cursor.position = (self._stored or {}).get("position", self.cursor.position)
+            self.cursor.position = self._stored_position or self.cursor.position
         for variables, numbers in zip(self._variables, state.get("numbers_in_epoch", ()), strict=False):
             variables.assign(numbers)
 
     def _open(self, cursor: Cursor) -> None:
+        is_further_loop = self.cursor is not None and self.cursor.used > 0 and self.cursor.is_at_end
         self.cursor = cursor
         self.is_open = True
         self._training_before = self._progress.training
         self._variables = [Variables(frame) for frame in script_frames()]
         if not self.is_returning:
-            cursor.begin_round(self._part)
+            cursor.begin_round(_WHOLE_EPOCH if is_further_loop and self._place.ends_epoch else self._place)
             return
 
-        if self._stored is not None:
-            cursor.pause_at = self._stored["position"]
-        if self._stored is None or not self._has_own_index:  # only its batches restore the `i` of a loop's `enumerate`
+        cursor.pause_at = self._stored_position
+        if not cursor.pause_at or not self._has_own_index:  # only its batches restore the `i` of a loop's `enumerate`
             cursor.jump_to_last_step()
 
-    def _has_trained(self) -> bool:
-        return self._progress.training > self._training_before
+    def _count_use(self, cursor: Cursor) -> None:
+        if self._progress.training > self._training_before_batch:
+            cursor.used = cursor.taken
 
     def _read(self, cursor: Cursor, read_pass: ReadPass) -> Iterator[tuple[object, bool]]:
         while not cursor.is_at_end:
@@ -200,19 +221,20 @@ class LongEpochs:
             for count, batch in enumerate(islice(_without_end(read_pass, number), first, last), 1):
                 cursor.position += 1
                 cursor.taken += 1
+                self._training_before_batch = self._progress.training
                 yield batch, cursor.is_at_end
 
+                self._count_use(cursor)
+                if cursor.taken >= cursor.plan.loader.batches and not self.has_trained_in_loop:
+                    return
                 if first + count == last and min(count, cursor.taken) >= cursor.plan.loader.least_batches:
                     cursor.may_end_round = True
                 if cursor is self.cursor and self._must_hurry(cursor):
                     cursor.jump_to_last_step()
                 if cursor.position != position_before + count:
                     break
-            if cursor.position == position_before:
-                raise OperatorError(
-                    "the script's training data can only be read once, and auto repeats it: let each loop over it "
-                    'begin anew, or set strategy.name = "fedavg"'
-                ).without_data()
+            if cursor.position == position_before:  # the data can only be read once
+                return
 
     def _must_hurry(self, cursor: Cursor) -> bool:
         """Ask once after each pass, at the end of a step. With DDP, all processes ask together."""

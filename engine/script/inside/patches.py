@@ -41,8 +41,8 @@ class Patch(Enum):
     START_METHOD = Target("torch.multiprocessing", "set_start_method", "always", "allows it after Murmur's own call")
     COUNT_GPUS = Target("torch.cuda", "device_count", "with a GPU", "counts only the GPUs that have a process")
 
-    LOADER_ITER = Target("loader", "__iter__", "in a plain loop, or with auto", "ends a round, and repeats the data")
-    LOADER_LEN = Target("loader", "__len__", "with auto", "follows the repeated data")
+    LOADER_ITER = Target("loader", "__iter__", "always", "ends a round, and repeats the data")
+    LOADER_LEN = Target("loader", "__len__", "always", "follows the repeated data")
     JOIN_ENTER = Target("torch.distributed.algorithms.Join", "__enter__", "with DDP", "notices uneven inputs")
     JOIN_EXIT = Target("torch.distributed.algorithms.Join", "__exit__", "with DDP", "ends a round after them")
     SET_MODE = Target("torch.nn.Module", "train", "in a plain loop", "warns of a validation of the site's own model")
@@ -51,7 +51,7 @@ class Patch(Enum):
     STATE_DICT = Target("torch.nn.Module", "state_dict", "always", "warns of a checkpoint of the site's own model")
     COPY = Target("torch.nn.Module", "__getstate__", "always", "the same for a copy")
     LOAD = Target("torch.nn.Module", "load_state_dict", "always", "warns when such a checkpoint is loaded")
-    SCHEDULER = Target("scheduler", "step", "with auto", "holds or stretches a schedule that is for one pass")
+    SCHEDULER = Target("scheduler", "step", "always", "stretches a schedule that is for one pass")
     OPEN = Target("builtins", "open", "in a trial", "keeps it from replacing a saved scaler", "python")
     PARSE_ARGUMENTS = Target(
         "argparse.ArgumentParser", "parse_known_args", "before the loop", "gives the arguments' values", "python"

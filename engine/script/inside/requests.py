@@ -1,6 +1,7 @@
 """Answers the engine's requests. A method that needs the script to run yields, and continues when it pauses."""
 
 import inspect
+import re
 import warnings
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -8,6 +9,7 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from time import monotonic
+from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -17,6 +19,7 @@ from torch import Tensor
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import ZERO_RATE
 from murmur.protocol.metrics import Totals
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipes.own_settings import extended_length, require_enough_epochs
 from murmur.protocol.recipes.pace import Loader
 from murmur.protocol.row_hashes import Rows
@@ -32,19 +35,20 @@ from ...local.rule import LocalOutcome, LocalRule
 from ...local.shared_statistics import layers_to_freeze, widen_variances
 from ...model.onnx import export_module
 from ...model.tensor_file import TensorFile
+from ...parallel.gather import gather
 from ...task.check_result import CheckResult, yellow
 from ...task.job import Job
 from ...training.kept import Kept, fill_state, kept_state, storable
 from ...training.own_randomness import own_randomness
-from ..link import AtLoop, Trained, pace_from
+from ..link import AtLoop, LengthPlaces, Trained, pace_from
 from ..metrics import metric_name, totals_of
-from .batch_loops import LoopShape, shape_of_loop
 from .course import Position
 from .dividing import NOT_DIVIDED
 from .execution import Execution
 from .first_model import ModelDescription
 from .frozen_norms import holding_in_evaluation
 from .held_out import HeldOutData
+from .long_loaders import has_opacus
 from .loop_state import LoopState
 from .model_use import describe_use
 from .own_loaders import has_batches
@@ -65,6 +69,8 @@ type Running[T] = Generator[None, None, T]
 Turn = tuple[dict[str, Any], int]  # a job as JSON, and its seed for this process
 Tensors = dict[str, Tensor]
 
+MOST_STEPS_PER_BATCH = 20  # a script may have several optimizers, or several loops in an epoch
+HARMLESS_STEPS = 10_000  # of an epoch, which a script may fix whatever the size of its data
 NOT_TRAINED = yellow(
     "training",
     "the script has left its loop before a round's first step, so this site has sent no change",
@@ -85,10 +91,6 @@ SKIPPED_BATCHES = yellow(
     "this site has skipped batches, because it has missed a round or run out of time, so a schedule that counts the "
     "script's steps is behind that of the other sites",
     "if that happens often, give the site more time",
-)
-ENDED_BEFORE_ROUNDS = (
-    "the script has ended an epoch that auto has planned for several rounds, because it doesn't train in one loop over "
-    "all batches of its DataLoader: let it do that, or set train.epochs = 1"
 )
 _UNSHARED = "the script trains parameters that are not in its model, so they stay at each site"
 UNSHARED_PARAMETERS = yellow(
@@ -111,6 +113,8 @@ class Requests:
         self._examples = 0
         self._batches = 0
         self._rows: dict[str, Rows] = {}
+        self._has_read_length = False
+        self._has_wrong_length = False
         self._has_trained = False
         self._has_restored = False
         self._has_ended = False  # whether an earlier start has run the code after the loop
@@ -157,8 +161,10 @@ class Requests:
 
     def use_pace(self, pace: tuple[Any, ...] | None) -> bool:
         """Return whether the script can follow this pace. If not, it has read another length from its loader."""
-        had_hidden_passes = self._script.hidden.pace is not None
-        return self._script.long_loaders.use_pace(pace_from(pace)) and not (had_hidden_passes and pace is None)
+        has_same_length = self._script.long_loaders.use_pace(pace_from(pace))
+        if self._has_wrong_length:
+            return pace is None
+        return has_same_length or not (self._has_read_length or self._has_trained)
 
     def load(self, turn: Turn, restores: bool, state: Any) -> Running[tuple[bool, Totals]]:
         """Finish the last epoch with a new version. Return whether the script has left its loop, and its reports.
@@ -170,10 +176,7 @@ class Requests:
         script.shared_weights = _weights_of(job)
         script.tensors.follow(script.shared_weights)
         script.batches.follow(job.min_rows, job.seed)
-        pace = script.long_loaders.pace
-        if pace and script.loop.frame is not None and not script.long_loaders.is_used:
-            script.hidden.allow(pace, self._state.schedulers)
-            script.loops.follow_hidden_passes()
+        script.most_steps = self._most_steps(job)
         if restores:
             yield from self._restore(state or Kept(job.own).states[0])
         script.load_shared_weights()
@@ -190,11 +193,11 @@ class Requests:
                     summary="the script trains after its last round: call murmur.synchronize() after the last step",
                 )
         # Within an epoch, the sites reach their reports in different rounds, so a sum could be one site's value.
-        reported = script.reported if script.loop.evaluate is None and not script.repeats.is_open else {}
+        reported = script.reported if script.loop.evaluate is None and not script.long_epochs.is_open else {}
         totals = totals_of(reported, self._examples)
-        if script.repeats.has_repeated:
+        if script.long_epochs.has_repeated:
             script.findings.add(*_sums_over_passes(reported))
-        if pace:  # counts that change with the passes would show the sites' sizes
+        if script.long_loaders.pace:  # counts that change with the passes would show the sites' sizes
             means = {
                 name: total / count for name, (total, count) in totals.items() if count and _may_be_of_training(name)
             }
@@ -211,7 +214,7 @@ class Requests:
         script.values.fitted.clear()  # to free its data
         job = Job.from_json(turn[0])
         first, numbers = self._epochs_of_round(job)
-        continues_epoch = script.repeats.is_open and script.course.place == first
+        continues_epoch = script.long_epochs.is_open and script.course.place == first
         is_out_of_time = partial(self._is_past, None if seconds is None else monotonic() + seconds)
 
         # A single epoch always begins, also if the rest of a missed one has taken all the time.
@@ -222,7 +225,7 @@ class Requests:
             script.reported = {}
         training_before = script.progress.training
         planned_batches = self._planned_batches(job)
-        script.repeats.begin_round(job.place.part, is_out_of_time, continues_epoch=continues_epoch)
+        script.long_epochs.begin_round(job.place, is_out_of_time, continues_epoch=continues_epoch)
         script.progress.begin_round(expected_steps=len(numbers) * planned_batches)
 
         script.tensors.require_same_base()
@@ -240,18 +243,15 @@ class Requests:
                 yield
         script.course.begin_round(())
         script.tensors.require_same_base()
-        if not job.place.ends_epoch and not script.repeats.is_open and not script.command.max_examples:
-            raise OperatorError(ENDED_BEFORE_ROUNDS).without_data()  # the other sites' sums would lack this one
+        self._require_filled_round(job)
 
         if script.course.position is Position.AFTER_LOOP and script.progress.training == training_before:
             script.findings.add(NOT_TRAINED)
         else:
             script.findings.add(*self._method_warnings(job, rule, len(numbers), planned_batches))
 
-        passes = script.repeats.of_round
-        if script.course.position is not Position.AFTER_TRAINING:
-            script.hidden.last_passes = 1
-        script.repeats.end_round()
+        passes = script.long_epochs.of_round
+        script.long_epochs.end_round()
         mean_loss, losses = script.progress.mean_loss()
         outcome = rule.finish(script.progress.steps)
         self._write_outputs(job, outcome, passes)
@@ -267,8 +267,8 @@ class Requests:
         """Return what a new start needs in order to continue from here."""
         script = self._script
         self._state.collect(script.torchrun.training_ranks)
-        is_in_epoch = script.repeats.is_open or script.course.position is Position.AFTER_TRAINING
-        return storable(self._state.state_dict() | script.repeats.state_dict()) | {
+        is_in_epoch = script.long_epochs.is_open or script.course.position is Position.AFTER_TRAINING
+        return storable(self._state.state_dict() | script.long_epochs.state_dict()) | {
             "paused_in": script.course.place if is_in_epoch else None,
             "trains_after_end": script.course.trains_after_end,
             "examples": self._examples,
@@ -283,7 +283,7 @@ class Requests:
             return
         script.load_shared_weights()
         script.is_ending = True
-        with self._random_numbers(turn, "end"):
+        with self._random_numbers(turn, "end"), script.long_loaders.unchanged():
             yield
 
     def predict(self, weights: Tensors) -> tuple[str, Tensor, Tensor]:
@@ -333,6 +333,15 @@ class Requests:
                 f"take its {unit}s from an argument that the sites open, or start a new run from this model"
             ).without_data()
         script.numbers = self._state.numbers
+        script.schedule.epochs = needed
+
+    def _require_filled_round(self, job: Job) -> None:
+        """Send no part of an epoch that has too few rows. The run then goes on with whole epochs."""
+        script = self._script
+        if not job.place.is_divided or script.command.max_examples:
+            return
+        if self._holds_in_any_process(not script.long_epochs.has_filled_round()):
+            raise OperatorError(Why.EPOCH_NOT_DIVISIBLE()).without_data()
 
     def _is_past(self, deadline: float | None) -> bool:
         if deadline is None or self._script.loops.uneven_inputs.is_in_join:
@@ -351,10 +360,18 @@ class Requests:
             return [NOT_CORRECTED]
 
         cursor = script.long_epochs.cursor
-        if script.long_loaders.is_used:  # a trainer takes its own skipped batches
-            return [SKIPPED_BATCHES] if cursor and cursor.take_skipped() else []
-        is_unrepeated = script.hidden.pace and script.hidden.has_not_repeated(planned_batches / self._batches)
-        return [NOT_REPEATED] if is_unrepeated and script.progress.steps > epochs else []
+        if cursor and cursor.take_skipped():  # a trainer takes its own
+            return [SKIPPED_BATCHES]
+        used_batches = cursor.used if cursor else 0
+        is_expected = script.loop.frame is not None and self._is_repeated and planned_batches > self._batches
+        return (
+            [NOT_REPEATED] if is_expected and used_batches <= self._batches and script.progress.steps > epochs else []
+        )
+
+    def _most_steps(self, job: Job) -> int:
+        """Return the steps after which a round counts as endless. A batch of unknown size may be one example."""
+        batches = max(self._script.long_loaders.length(), self._batches if self._batches > 1 else self._examples)
+        return job.train.epochs * max(MOST_STEPS_PER_BATCH * batches, HARMLESS_STEPS)
 
     def _planned_batches(self, job: Job) -> int:
         """Return how many batches each of a round's epochs will probably have in it."""
@@ -364,7 +381,8 @@ class Requests:
             return self._batches
         batch_size = batch_size_of(parts_of(script.loop.data)[0])
         loader = Loader(examples=self._examples, batches=self._batches, batch_size=batch_size)
-        return pace.plan(loader, job.place.part).size
+        plan = pace.plan(loader, job.place.part)
+        return plan.size if job.place.is_divided else plan.length
 
     def _describe(self) -> AtLoop:
         script = self._script
@@ -378,7 +396,7 @@ class Requests:
         with script.long_loaders.unchanged():
             self._examples = count_examples(loop.data)
             self._batches = (count_batches(loop.data) if loop.unit == "epoch" else 0) or 1
-        script.long_loaders.require_named(self._examples)
+        length_places = self._find_training_loaders()
         self._state = LoopState(loop, script.numbers, script.model, script.ranks.rank)
         self._test = HeldOutData(script, self._words)
         self._model = ModelDescription(script)
@@ -389,6 +407,7 @@ class Requests:
         script.own_model.watch(script.model, is_trainer=loop.frame is None)
         if loop.frame is not None:  # a trainer says itself when it has trained
             script.loops.watch(loop.data, self._examples, script.torchrun.training_ranks)
+            script.schedule.watch(self._state.schedulers(), len(script.numbers))
         script.findings.add(*script.values.warnings(), *self._warnings())
 
         dataset = first_dataset(loop.data)
@@ -404,20 +423,44 @@ class Requests:
             traits=self._traits(),
             is_idle=script.torchrun.is_idle,
             plan=plan.as_tuple() if plan else script.command.plan,
-            fits_plan=fits_plan,
+            length_places=tuple(length_places),
+            fits_plan=fits_plan and not (self._has_wrong_length and script.long_loaders.pace),
             values=str(script.values),
             has_other_draws=script.first_weights.has_other_draws,
             arguments=script.arguments.values,
         )
 
+    def _find_training_loaders(self) -> LengthPlaces:
+        """Return where the script has read their lengths. All its processes decide together whether it starts again."""
+        script = self._script
+        if script.loop.frame is None:  # a trainer has named its own
+            self._has_read_length = True
+            return LengthPlaces()
+        if script.command.max_examples:
+            return script.command.length_places
+
+        found = script.long_loaders.name_at_loop(script.loop.data, self._examples)
+        places_by_rank, are_wrong = zip(*gather(found, script.torchrun.training_ranks), strict=True)
+        places = sorted({place for places in places_by_rank for place in places})
+        self._has_read_length = bool(places)
+        self._has_wrong_length = any(are_wrong)
+        return LengthPlaces(tuple(places), are_common=all(each == places_by_rank[0] for each in places_by_rank))
+
+    @property
+    def _is_repeated(self) -> bool:
+        """Whether a plain loop has one training loader, or may yet create one."""
+        named = self._script.long_loaders.named
+        return named is not None and (named.loader is not None or "DataLoader" in self._words)
+
     def _traits(self) -> dict[str, Any]:
         loop = self._script.loop
-        shape = shape_of_loop(loop.frame, loop.data, self._examples) if loop.frame else LoopShape(loop.whole_epochs)
-        if self._script.long_loaders.named:
-            shape = shape._replace(is_repeated=True)
-        if not self._state.has_optimizer():  # only its steps show where a round may end
-            shape = shape._replace(whole_epochs=True)
-        return shape._asdict() | {
+        is_repeated = loop.frame is None or self._is_repeated
+        can_pause = is_repeated and self._state.has_optimizer()  # only its steps show where a round may end
+        return {
+            "whole_epochs": loop.whole_epochs or not can_pause or has_opacus(),
+            "is_repeated": is_repeated,
+            "place": "" if loop.frame is None or is_repeated else _place_of(loop.frame),
+            "has_opacus": has_opacus(),
             "has_only_sgd": self._state.has_only_sgd(),
             "examples_per_step": loop.examples_per_step,
             "is_trainer": loop.frame is None,
@@ -448,7 +491,7 @@ class Requests:
             yield from self._return_to_epoch(place, state)
         length = script.long_loaders.length()
         if script.loop.frame is not None and length and state.get("length", length) != length:
-            problem = f"the restarted script has {length:,} batches, and its schedule is for {state['length']:,}"
+            problem = f"the restarted script has {length:,} batches, and its schedule is for another number"
             script.findings.add(yellow("training", problem, "start a new run, if the model should end as planned"))
         script.files.are_replaced = not (self._has_ended or script.command.is_rehearsal)
         self._state.load_state_dict(fill_state(state, self._state.state_dict()))
@@ -456,7 +499,7 @@ class Requests:
     def _return_to_epoch(self, place: int, state: Mapping[str, Any]) -> Running[None]:
         """Run the script up to its pause, and discard that training. With `auto`, one step may be enough."""
         script = self._script
-        script.repeats.return_to(state, is_trainer=script.loop.frame is None)
+        script.long_epochs.return_to(state, is_trainer=script.loop.frame is None)
         script.load_shared_weights()
         script.files.are_replaced = False
         script.course.begin_round([self._state.numbers[place]], first_place=place)
@@ -465,8 +508,8 @@ class Requests:
         script.reported = {}
         if script.long_loaders.pace:  # it may have ended between two steps
             script.model.zero_grad(set_to_none=False)
-        script.repeats.load_state_dict(state)
-        script.repeats.end_round()
+        script.long_epochs.load_state_dict(state)
+        script.long_epochs.end_round()
 
     def _metrics(self) -> Mapping[Any, Any]:
         """Return the metrics of the script's `evaluate`, or else those of its test data."""
@@ -491,7 +534,12 @@ class Requests:
         script = self._script
         if weights:
             script.tensors.follow(weights)
-        with script.tensors.replaced_by(weights or {}), script.tensors.modes.evaluating(), torch.no_grad():
+        with (
+            script.tensors.replaced_by(weights or {}),
+            script.tensors.modes.evaluating(),
+            script.long_loaders.unchanged(),
+            torch.no_grad(),
+        ):
             yield
 
     @contextmanager
@@ -513,6 +561,11 @@ class Requests:
 
     def _fixed_seed(self) -> AbstractContextManager[None]:
         return seeded(0, self._script.ranks.device)
+
+
+def _place_of(frame: FrameType) -> str:
+    file = re.sub(r"[^\w .-]", "_", Path(frame.f_code.co_filename).name)[-100:]
+    return f"{file}, line {frame.f_lineno}"
 
 
 def _weights_of(job: Job) -> TensorFile:

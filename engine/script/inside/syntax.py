@@ -34,37 +34,6 @@ def functions_in(trees: Iterable[ast.Module]) -> Mapping[str, Sequence[ast.Funct
     return functions
 
 
-def with_called_functions(
-    statements: Iterable[ast.AST], functions: Mapping[str, Sequence[ast.FunctionDef]]
-) -> list[ast.AST]:
-    """Return the statements, and all functions with the name of one that they call, directly or not."""
-    blocks = [*statements]
-    for block in blocks:  # the list grows
-        called = (name_of(node.func) for node in ast.walk(block) if isinstance(node, ast.Call))
-        blocks += dict.fromkeys(each for name in called for each in functions.get(name, ()) if each not in blocks)
-    return blocks
-
-
-def names_in(node: ast.AST) -> set[str]:
-    """Return the names in an expression: `step`, `.step` for an attribute, and `rate()` for a function.
-
-    `step % 10` only repeats itself, so it doesn't count.
-    """
-    match node:
-        case ast.BinOp(op=ast.Mod()):
-            return set()
-        case ast.Call(func=function, args=arguments, keywords=keywords):
-            parts = (*ast.iter_child_nodes(function), *arguments, *keywords)
-            return {f"{name_of(function)}()"}.union(*map(names_in, parts))
-        case _:
-            return ({key_of(node)} - {""}).union(*map(names_in, ast.iter_child_nodes(node)))
-
-
-def key_of(node: ast.AST) -> str:
-    """Return a variable or an attribute as `names_in` writes it."""
-    return f".{node.attr}" if isinstance(node, ast.Attribute) else name_of(node)
-
-
 def name_of(node: ast.AST) -> str:
     """Return "step" for both `step` and `self.step`, and "" for any other expression."""
     match node:

@@ -2,20 +2,18 @@
 
 import warnings
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from copy import deepcopy
 from typing import Any
 
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler
 
 from murmur.protocol.errors import OperatorError
 
 from ...task.check_result import Report, yellow
-from .own_rates import learning_rates, rates_of, set_rates
 from .patches import Patch
-
-NEAR = 0.02  # of a number of steps, or of the highest rate
-MOST_TRIED_STEPS = 2_000_000
+from .rates import rates_of, set_rates
+from .schedule_ends import MOST_TRIED_STEPS, NEAR, end_of, ends_with_own_steps, follows_steps, stretch_warning
 
 
 class TrainerSchedule:
@@ -29,7 +27,7 @@ class TrainerSchedule:
 
     def __init__(self, schedulers: Iterable[Any]) -> None:
         """Take the schedulers at the start of their training."""
-        self._schedulers = [scheduler for scheduler in schedulers if _follows_steps(scheduler)]
+        self._schedulers = [scheduler for scheduler in schedulers if follows_steps(scheduler)]
         self._first = [(deepcopy(each.state_dict()), rates_of(each.optimizer)) for each in self._schedulers]
         self._patches = ExitStack()
         self._stretched: list[LRScheduler] = []
@@ -56,17 +54,15 @@ class TrainerSchedule:
         Raises:
             OperatorError: One would leave half of the training without a rate.
         """
-        rounding = epochs + NEAR * own_steps
-        ends = [_end_of(scheduler, min(steps, MOST_TRIED_STEPS)) for scheduler in self._schedulers]
-        self.go_to(0)
-
-        for scheduler, (end, is_zero) in zip(self._schedulers, ends, strict=True):
-            name = type(scheduler).__name__
-            if abs(end - own_steps) <= rounding < steps - own_steps:
+        for scheduler in self._schedulers:
+            descent = end_of(scheduler, steps)
+            end = descent.end
+            ends_near_zero = descent.last <= NEAR * descent.highest
+            if ends_with_own_steps(end, own_steps, steps, epochs):
                 self._stretch(scheduler, own_steps / steps)
-                problem = f"the script has planned its {name} for this site's data alone, so auto stretches it"
-                findings.add(yellow("training", problem, remedy))
-            elif is_sure and is_zero and own_steps < end < (1 - 5 * NEAR) * min(steps, MOST_TRIED_STEPS):
+                findings.add(stretch_warning(scheduler, remedy))
+            elif is_sure and ends_near_zero and own_steps < end < (1 - 5 * NEAR) * min(steps, MOST_TRIED_STEPS):
+                name = type(scheduler).__name__
                 problem = f"the schedule of {name} ends after {end / steps:.0%} of the steps that auto trains"
                 if 2 * end < steps:
                     raise OperatorError(
@@ -120,22 +116,3 @@ class KeptSteps:
         else:
             setattr(self._counter, self.attribute, state[self.attribute])
             self._schedule.calls = [*state.get("calls", ())]
-
-
-def _follows_steps(scheduler: object) -> bool:
-    return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
-
-
-def _end_of(scheduler: LRScheduler, steps: int) -> tuple[int, bool]:
-    """Return when a scheduler first has its lowest rate after its highest, and whether it then stays near 0."""
-    rates = [sum(learning_rates(scheduler.optimizer))]
-    with warnings.catch_warnings(action="ignore"), suppress(Exception):  # OneCycleLR refuses a step after its last
-        for _ in range(steps):
-            scheduler.step()
-            rates.append(sum(learning_rates(scheduler.optimizer)))
-
-    highest = max(rates)
-    peak = rates.index(highest)
-    lowest = min(rates[peak:])
-    end = next(step for step in range(peak, len(rates)) if rates[step] <= lowest + 1e-9 * highest)
-    return (end if lowest < highest else 0), rates[-1] <= NEAR * highest

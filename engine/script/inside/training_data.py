@@ -69,6 +69,12 @@ def count_examples(data: Any) -> int:
         ).without_data() from None
 
 
+def has_examples(loader: object, examples: int) -> bool:
+    """Return whether it is a DataLoader that draws from so many rows."""
+    is_countable = isinstance(loader, DataLoader) and is_map_style(getattr(loader, "dataset", None))
+    return is_countable and count_examples(loader) == examples
+
+
 def count_batches(data: Any) -> int:
     """Return the batches of an epoch, or 0 if they are unknown."""
     first = parts_of(data)[0]

@@ -56,17 +56,6 @@ class Variables:
             if name in state["generators"]:
                 write_state(generator, state["generators"][name])
 
-    def names_of_training_objects(self) -> set[str]:
-        """Return the last part of the name of each variable with a module, an optimizer, a scheduler or a scaler."""
-        variables = self._variables().items()
-        trained = (
-            name for name, value in variables if issubclass(type(value), nn.Module) or _is_training_object(value)
-        )
-        return {name.rpartition(".")[2] for name in trained}
-
-    def integers(self) -> dict[str, int]:
-        return {name: value for name, value in self._numbers().items() if type(value) is int}
-
     def results(self, model: nn.Module) -> dict[str, tuple[str, Any]]:
         """Return what the code after the loop needs of earlier epochs: copies of the model, and lists of losses."""
         tensors = model.state_dict()

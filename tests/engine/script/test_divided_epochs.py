@@ -10,7 +10,7 @@ import murmur
 from murmur import Script, simulate
 from murmur.protocol.errors import OperatorError
 from murmur.simulation.rounds import Simulation
-from tests.scripts import largest_difference, write
+from tests.scripts import in_release_but, largest_difference, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # other libraries' own warnings
 
@@ -57,6 +57,7 @@ PLAIN = """
 model = Model()
 sampler = DistributedSampler(dataset, 1, 0)
 loader = DataLoader(dataset, 50, sampler=sampler)
+steps = len(loader)
 optimizer = torch.optim.Adam(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
 
@@ -83,11 +84,6 @@ SET_BY_INDEX = """\
             optimizer.step()
 """
 BY_INDEX = PLAIN.replace("scheduler.step()", "pass").replace("            optimizer.step()\n", SET_BY_INDEX)
-LONG = PLAIN.replace(
-    "DataLoader(dataset, 50, sampler=sampler)", "murmur.loader(DataLoader(dataset, 50, sampler=sampler))"
-)
-LONG = LONG.replace("optimizer = torch", "steps = len(loader)\noptimizer = torch")
-LONG_BY_INDEX = LONG.replace("scheduler.step()", "pass").replace("            optimizer.step()\n", SET_BY_INDEX)
 TRAINER = """
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
@@ -142,15 +138,12 @@ scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: max(0, 1 -
 trainer = Trainer(model,""",
 ).replace("callbacks=", "optimizers=(optimizer, scheduler), callbacks=")
 
-TWO_LINES = {"plain": PLAIN, "by index": BY_INDEX}
-TRUE_LENGTH = {"long": LONG, "long by index": LONG_BY_INDEX, "Trainer": TRAINER, "Lightning": LIGHTNING}
-STRETCHED = {"own Trainer": OWN_TRAINER, "own Lightning": OWN_LIGHTNING}
-LOOPS = TWO_LINES | TRUE_LENGTH | STRETCHED
-KINDS = ("plain", "long", "Trainer", "Lightning")
+OWN_PLAIN = PLAIN.replace("0.0, steps)", "0.0, 2 * len(dataset) // 100)")
 
-
-def in_release_but(name: str, names) -> list:
-    return [other if other == name else pytest.param(other, marks=pytest.mark.release) for other in names]
+TRUE_LENGTH = {"plain": PLAIN, "by index": BY_INDEX, "Trainer": TRAINER, "Lightning": LIGHTNING}
+STRETCHED = {"own plain": OWN_PLAIN, "own Trainer": OWN_TRAINER, "own Lightning": OWN_LIGHTNING}
+LOOPS = TRUE_LENGTH | STRETCHED
+KINDS = ("plain", "Trainer", "Lightning")
 
 
 @pytest.fixture(autouse=True)
@@ -191,7 +184,7 @@ def check_rows(rounds: list[list[dict]], size: int) -> None:
     assert len(set(batches)) == len(batches)
 
 
-@pytest.mark.parametrize("name", in_release_but("long", TRUE_LENGTH))
+@pytest.mark.parametrize("name", in_release_but("plain", TRUE_LENGTH))
 def test_a_loader_with_its_true_length_gives_each_site_the_steps_and_rates_of_pooled_training(name: str, caplog):
     assert run(LOOPS[name]).recipe.rounds == 10
     assert not [record for record in caplog.records if record.name.startswith("murmur")]
@@ -206,7 +199,7 @@ def test_a_loader_with_its_true_length_gives_each_site_the_steps_and_rates_of_po
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", STRETCHED)
-def test_a_trainers_schedule_for_its_own_data_is_stretched_and_named(name: str, caplog):
+def test_a_schedule_for_the_sites_own_data_is_stretched_and_named(name: str, caplog):
     run(LOOPS[name])
     assert "for this site's data alone, so auto stretches it" in caplog.text
     rates = [entry["rate"] for entry in take_log(2) if "rate" in entry]
@@ -217,23 +210,6 @@ def test_a_trainers_schedule_for_its_own_data_is_stretched_and_named(name: str, 
 def test_a_trainers_schedule_that_would_end_in_the_first_half_is_refused():
     with pytest.raises(OperatorError, match=r"LinearLR ends after 12% .*estimated_stepping_batches"):
         run(OWN_LIGHTNING.replace("0.0, steps)", "0.0, 2 * steps)"))
-
-
-@pytest.mark.parametrize("name", in_release_but("plain", TWO_LINES))
-def test_a_script_with_two_lines_takes_the_pooled_steps_and_sees_its_own_epochs_and_schedule(name: str):
-    assert run(LOOPS[name]).recipe.rounds == 10
-
-    for site, size in enumerate(SIZES):
-        log = take_log(site)
-        own_steps = size // ROWS_PER_STEP
-        assert epochs_in(log) == [(0, own_steps), (1, 2 * own_steps)]
-
-        rounds = rounds_in(log)
-        check_rows(rounds, size)
-        assert 0 <= sum(map(len, rounds)) - 2 * POOLED_STEPS <= 4  # a round ends with a step
-        for number, steps in enumerate(rounds):
-            if number and site:  # a schedule of four steps is coarse
-                assert steps[0]["rate"] == pytest.approx(0.01 * (1 - number / 10), abs=0.0006)
 
 
 @pytest.mark.release
@@ -259,7 +235,7 @@ def test_restarts_within_an_epoch_and_at_its_end_change_no_step(name: str):
         for site, log in enumerate(logs):
             entries = take_log(site)
             discarded = [*takewhile(lambda entry: "rows" in entry, entries)]
-            assert len(discarded) <= 1 or name in ("by index", "long", "long by index")
+            assert len(discarded) <= 1 or name in ("plain", "by index", "own plain")
             log += entries[len(discarded) :]
 
     assert [*map(steps_and_epochs, logs)] == expected
@@ -296,8 +272,10 @@ def test_a_site_that_misses_the_end_of_an_epoch_continues_in_the_next(name: str,
     assert [len(round.cohort) for round in run(LOOPS[name], recipe=recipe).rounds].count(2) == 3
     log = take_log(2)
     assert [epoch for epoch, _ in epochs_in(log)] == [0, 1]
-    assert ("has skipped batches" in caplog.text) == (name == "long")  # only it has a schedule that Murmur leaves alone
-    assert rounds_in(log)[-1][-1]["rate"] < 0.001 or name == "long"
+    assert ("has skipped batches" in caplog.text) == (
+        name == "plain"
+    )  # only it has a schedule that Murmur leaves alone
+    assert rounds_in(log)[-1][-1]["rate"] < 0.001 or name == "plain"
 
 
 @pytest.mark.release
@@ -311,7 +289,7 @@ def test_a_site_that_is_out_of_time_trains_less_and_keeps_up_with_the_epochs(nam
     assert [epoch for epoch, _ in epochs_in(log)] == [0, 1]
     assert sum(map(len, rounds)) < 1.2 * POOLED_STEPS  # in two epochs
     assert [len({row for step in steps for row in step["rows"]}) for steps in rounds] == [SIZES[0]] * 10
-    assert ("has skipped batches" in caplog.text) == (name == "long")
+    assert ("has skipped batches" in caplog.text) == (name == "plain")
     if name in ("Trainer", "Lightning"):
         assert rounds[-1][-1]["rate"] == pytest.approx(0.01 / (2 * POOLED_STEPS))
 
@@ -328,11 +306,10 @@ def test_a_report_only_leaves_at_the_end_of_its_epoch_where_all_sites_have_one()
 
 
 @pytest.mark.release
-def test_a_site_sends_nothing_if_its_epoch_ends_before_its_rounds_and_whole_epochs_help():
-    loop = PLAIN.replace("if step >= steps:", "if batch['row'][0] >= 0 and not rows:")
-    with pytest.raises(OperatorError, match=r"set train\.epochs = 1"):
-        run(loop)
-    assert len(run(loop, train={"epochs": 1}).rounds) == 2
+@pytest.mark.parametrize(("steps", "rounds"), [(1, 2), (30, 3), (100, 7)])
+def test_a_run_has_whole_epochs_from_the_round_that_the_script_cannot_fill(steps: int, rounds: int):
+    history = run(PLAIN.replace("if step >= steps:", f"if step >= {steps}:"))
+    assert len(history.rounds) == history.recipe.rounds == rounds
 
 
 @pytest.mark.release
@@ -367,8 +344,7 @@ def test_a_trainer_that_stops_within_an_epoch_does_so_at_its_end(name: str, capl
 
 
 @pytest.mark.release
-def test_a_loop_that_accumulates_more_than_its_rounds_have_is_refused_and_whole_epochs_help():
-    loop = LONG.replace("if i % 2:", "if i % 45 == 44:")
-    with pytest.raises(OperatorError, match=r"accumulate fewer batches, or set train\.epochs = 1"):
-        run(loop)
-    assert len(run(loop, train={"epochs": 1}).rounds) == 2
+def test_a_loop_that_accumulates_more_than_its_rounds_have_gets_whole_epochs(caplog):
+    history = run(PLAIN.replace("if i % 2:", "if i % 45 == 44:"))
+    assert history.recipe.run_timetable.divided_rounds
+    assert "each further round is a whole epoch" in caplog.text

@@ -1,7 +1,5 @@
-"""With `auto`, a script repeats its data, and keeps its schedule and its counters."""
+"""With `auto`, a script repeats its data, and corrects its gradients."""
 
-import json
-from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -10,7 +8,7 @@ from murmur import Script, simulate
 from murmur.protocol.controls import controls
 from murmur.protocol.task_references import FOLDER_OPTION
 from murmur.protocol.tensors import read_layout
-from tests.auto import PASSES, SCRIPT, plain_auto
+from tests.auto import SCRIPT, plain_auto
 from tests.scripts import EXAMPLES, largest_difference, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # other libraries' own warnings
@@ -27,31 +25,6 @@ def record(optimizer, *_):
         print(optimizer.param_groups[0]["lr"], file=file)
 
 register_optimizer_step_post_hook(record)
-"""
-SCHEDULED_LOOP = """
-scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=3 * len(loader))
-global_step = 0
-log = []
-
-def train(step):
-    rates = []
-    for x, y in loader:
-        optimizer.zero_grad()
-        model(x).sum().backward()
-        optimizer.step()
-        scheduler.step()
-        rates.append(optimizer.param_groups[0]["lr"])
-        step += 1
-    return step, rates
-
-for epoch in murmur.epochs(range(3), model, loader):
-    global_step, rates = train(global_step)
-    model.eval()
-    murmur.report(ones=len(rates) / len(loader), counted=(len(rates), len(rates)))
-    measured = sum(1 for _ in loader)
-    log.append([rates[-1], global_step, measured, len(loader)])
-import json, pathlib
-pathlib.Path(f"log-{site}").write_text(json.dumps(log))
 """
 
 
@@ -94,68 +67,7 @@ def test_a_script_in_another_folder_finds_the_files_of_a_relative_store():
 def test_a_loop_without_a_loader_is_only_corrected_and_says_so(caplog):
     source = SCRIPT.replace(LOOP, "    for x, y in zip(*(tensor.split(4) for tensor in dataset.tensors)):")
     assert largest_difference(run(source).state_dict(), plain_auto(ONE_PASS)) < 1e-5
-    assert "can't repeat the loop in train.py, line 18" in caplog.records[0].message
-
-
-@pytest.mark.release
-def test_a_script_ends_each_epoch_with_its_own_rate_and_a_plain_counter_counts_all(caplog):
-    source = SCRIPT.partition("for epoch")[0] + SCHEDULED_LOOP
-    run(source, "fedavg")
-    epochs = json.loads(Path("log-1").read_text())
-    steps = accumulate(4 * passes[1] for passes in PASSES)
-    expected = [[rate, step, *rest] for (rate, _, *rest), step in zip(epochs, steps, strict=True)]
-
-    assert run(source).final["local_ones"] == 1
-    assert json.loads(Path("log-1").read_text()) == expected
-    assert "so ones is too high if" in caplog.text
-
-
-BY_HAND = """
-table = [0.1 / (1 + step) for step in range(3 * len(loader))]
-batches = 0
-for epoch in murmur.epochs(range(3), model, loader):
-    for i, (x, y) in enumerate(loader):
-        optimizer.param_groups[0]["lr"] = table[epoch * len(loader) + i % len(loader)]
-        model(x).sum().backward()
-        batches += 1
-        if batches % 8 == 0:
-            optimizer.step()
-assert batches == 48
-"""
-
-
-@pytest.mark.release
-def test_a_schedule_by_hand_sees_one_pass_and_accumulation_continues_over_passes(caplog):
-    source = SCRIPT.partition("for epoch")[0] + BY_HAND
-    run(source)
-    assert "after the script's loop has failed" not in caplog.text
-    with pytest.raises(Exception, match="index by `i % len"):
-        run(source.replace("batches += 1", "batches += [1][i // len(loader)]").replace("batches % 8 == 0", "True"))
-
-
-SCHEDULE_BY_COUNTER = """
-def set_rate(optimizer, step):
-    optimizer.param_groups[0]["lr"] = [0.1 / (1 + n) for n in range(3 * len(loader))][step]
-
-step = batches = 0
-for epoch in murmur.epochs(range(3), model, loader):
-    for x, y in loader:
-        set_rate(optimizer, step)
-        model(x).sum().backward()
-        optimizer.step()
-        step += 1
-        batches += 1
-        print(batches, optimizer.param_groups[0]["lr"])
-open(f"counters-{site}", "w").write(f"{step} {batches}")
-"""
-
-
-@pytest.mark.release
-def test_only_a_counter_on_which_the_training_depends_is_set_back_and_it_is_named(caplog):
-    run(SCRIPT.partition("for epoch")[0] + SCHEDULE_BY_COUNTER)
-    assert Path("counters-1").read_text() == "12 48"
-    assert "depends on the counter step," in caplog.text
-    assert "counter batches" not in caplog.text
+    assert "can't repeat this script's data" in caplog.text
 
 
 @pytest.mark.release
