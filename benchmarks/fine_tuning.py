@@ -102,7 +102,7 @@ def federated(folder: Path, script: Path, base: Path, examples: int) -> Usage:
                 time.sleep(0.2)
 
             recipe = folder / "recipe.toml"
-            recipe.write_text('name = "lora"\ntask = "lora"\nstrategy.name = "auto"')
+            recipe.write_text('name = "lora"\ntask = "lora"')
             start = [sys.executable, "-m", "murmur", "run", "start", str(recipe), "--watch"]
             with Usage(agents[0].pid) as usage:
                 subprocess.run([*start, "--data", str(coordinator.data)], check=True, stdout=sys.stderr)

@@ -55,7 +55,7 @@ def _arguments(part: str, *, quick: bool) -> list[str]:
         return [*MURMUR, "--help"]
     if part == "demo":
         return [*MURMUR, "demo", "--exit", *(["--rounds", "1"] if quick else [])]
-    up_options = ["--sites", "4", "--strategy", "auto", "--port", str(free_port()), "--exit"]
+    up_options = ["--sites", "4", "--port", str(free_port()), "--exit"]
     return [*MURMUR, "up", str(DIGITS), *up_options, "--", "--epochs", "1" if quick else "5"]
 
 

@@ -107,7 +107,9 @@ def figures_of(rule: str, curve: list[Point]) -> list[report.Figure]:
 def train(coordinator: Coordinator, cohort: dict[str, Any], *, seed: int, seconds: float) -> list[Point]:
     """Run rounds for this long, but at least one, and measure their versions."""
     settings = {"name": "late", "task": "bench", "rounds": 10_000, "seed": seed, "metrics": [], "cohort": cohort}
-    recipe = parse_recipe(settings | {"train": {"steps": 30, "batch_size": 32, "lr": 0.05}})
+    recipe = parse_recipe(
+        settings | {"strategy": {"name": "fedavg"}, "train": {"steps": 30, "batch_size": 32, "lr": 0.05}}
+    )
     model_file = coordinator.data.parent / "model.safetensors"
     initial_model(Site(), seed, model_file)
 

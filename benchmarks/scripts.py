@@ -59,7 +59,7 @@ def main() -> None:
         file = Path(folder, "train.py")
         file.write_text(SCRIPT)
         for width in WIDTHS:
-            simulate([Script(file, [width])], train={"epochs": 50}, progress=False)
+            simulate([Script(file, [width])], strategy={"name": "fedavg"}, train={"epochs": 50}, progress=False)
             pairs = json.loads(file.with_suffix(".json").read_text())
             step_ms = 1000 * statistics.median(plain_s for plain_s, _ in pairs)
             ratio = statistics.median(federated / plain_s for plain_s, federated in pairs)

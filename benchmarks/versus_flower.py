@@ -108,7 +108,7 @@ def murmur_run(
 ) -> Generator[tuple[Coordinator, str]]:
     """Start a federation and a run of the workload, and yield the coordinator and the run's id."""
     save_file(first, folder / "first.safetensors")
-    recipe = {"name": "bench", "task": "bench", "rounds": rounds, "metrics": []}
+    recipe = {"name": "bench", "task": "bench", "rounds": rounds, "metrics": [], "strategy": {"name": "fedavg"}}
     recipe |= {
         "secure": {"on": os.environ["BENCH_MASKED"] == "1", "auto_bits": auto_bits},
         "cohort": {"min": CLIENTS, "patience_s": PATIENCE_S},

@@ -222,7 +222,8 @@ def _any_name(field: FieldInfo) -> str:
 def _default(field: FieldInfo) -> str:
     if field.is_required():
         return "required"
-    value: Any = field.get_default(call_default_factory=True)
+    in_schema = field.json_schema_extra if isinstance(field.json_schema_extra, dict) else {}
+    value: Any = in_schema.get("default", field.get_default(call_default_factory=True))
     if value is None:
         return ""
     return f"`{toml.value(str(value) if hasattr(value, 'parts') else value)}`"

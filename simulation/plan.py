@@ -92,6 +92,7 @@ def make_plan(
     first_model: Path | None,
     has_world: bool,
     is_resumed: bool,
+    prefers_auto: bool,
     prints: bool,
 ) -> Plan:
     """Prepare the clients, apply the overrides to the `base` recipe, and find the algorithm."""
@@ -114,6 +115,7 @@ def make_plan(
         dp=overrides.dp,
         has_world=has_world,
         is_resumed=is_resumed,
+        prefers_auto=prefers_auto,
     )
     provenance = provenance.model_copy(update={"notes": (*participants.shared.notes, *provenance.notes)})
     report_provenance(provenance, prints=prints)

@@ -103,6 +103,7 @@ def resolve_recipe(
     dp: Dp | None = None,
     has_world: bool = False,
     is_resumed: bool = False,
+    prefers_auto: bool = True,
 ) -> Resolved:
     """Return the settings of a simulation, with a cohort that fits the federation.
 
@@ -140,7 +141,10 @@ def resolve_recipe(
     profile = TaskProfile(is_loaded=True, has_read_data=True) if is_resumed else _profile_of(federation, choices)
     if has_world:
         profile.kind.require(Feature.WORLD)
-    resolved, provenance = resolve(choices, profile, sites=len(base.cohort.among(federation.ids)), fit=fit)
+    sites = len(base.cohort.among(federation.ids))
+    resolved, provenance = resolve(
+        choices, profile, sites=sites, fit=fit, prefers_auto=prefers_auto and federation.prefers_auto
+    )
 
     # The caller's own Flower strategy is an object and no setting, so it is attached again.
     with_given = resolved.strategy.with_given((strategy or base.strategy).given)

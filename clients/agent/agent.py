@@ -368,6 +368,7 @@ class Agent:
             compare_metrics=settings.compare_metrics,
             create_models=bool(settings.policy.create_models),
             require_waiting=settings.policy.require_waiting,
+            runs_auto=settings.runs_auto,
             totals_agreed=settings.policy.totals_agreed,
         )
         fields = {"tasks": tuple(sorted(settings.tasks)), "code": installed_codes(settings), "policy": policy}

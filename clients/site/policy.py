@@ -1,7 +1,6 @@
 """The site's local policy: checks an assignment before downloading anything. The coordinator can't change it."""
 
 from collections.abc import Collection, Mapping
-from fnmatch import fnmatchcase
 
 from murmur.aggregation.algorithm.installed import digest, installed, mismatch
 from murmur.engine.task.job import Result
@@ -118,7 +117,7 @@ def _check_algorithm(assignment: Assignment, policy: SitePolicy, files: Mapping[
         name = "fedprox"
     else:
         name = method.name
-    if not any(fnmatchcase(name, pattern) for pattern in policy.algorithms):
+    if not policy.allows_algorithm(name):
         allowed = ", ".join(policy.algorithms) or "none"
         raise NotAllowed(f"this site does not run the algorithm {name!r} (allowed: {allowed})").without_data()
 

@@ -57,11 +57,6 @@ def rule_for(
     return Proximal(parameters.values(), job.mu) if job.mu else LocalRule()
 
 
-def has_common_steps(job: Job) -> bool:
-    """Return whether each process has the whole gradient of each step. A site's own [parallel] may rule that out."""
-    return job.parallel.model == 1 and not job.parallel.local
-
-
 def _check_scaffold(job: Job, has_local_parts: bool) -> None:
     if job.parallel.local:  # with local SGD or gossip, each rank takes its own steps
         raise OperatorError(
@@ -81,7 +76,7 @@ def _scaffold_of_task(job: Job, layout: Layout, parameters: Mapping[str, nn.Para
 
 
 def _correction(job: Job, parameters: Mapping[str, nn.Parameter]) -> Correction:
-    if has_common_steps(job):
+    if job.parallel.has_common_steps:
         return Correction(job, parameters)
     if job.clip_value:  # the sum of the control variates would lack only this site
         raise OperatorError(

@@ -81,13 +81,13 @@ def report(**metrics: Any) -> None:
 
 
 def join[T](trainer: T) -> T:
-    """Let a trainer of Lightning or Hugging Face train in the rounds of a federated run, and return it.
+    """Let a trainer of Lightning, Hugging Face, Ignite or MONAI train in the rounds of a federated run, and return it.
 
-    Call it before `fit` or `train`. The trainer's own validation measures each shared model. Without Murmur, it does
-    nothing.
+    Call it before `fit`, `train` or `run`. The trainer's own validation has each shared model. Without Murmur, it
+    does nothing.
 
     Raises:
-        TypeError: The trainer is from neither library.
+        TypeError: The trainer is from none of these libraries.
     """
     script_host = host.get()
     if script_host is None:
@@ -98,10 +98,12 @@ def join[T](trainer: T) -> T:
         from .inside.hugging_face import join_trainer
     elif libraries & {"lightning", "pytorch_lightning"}:
         from .inside.lightning import join_trainer
+    elif "ignite" in libraries:
+        from .inside.ignite import join_trainer
     else:
         raise TypeError(
-            f"murmur.join takes a Trainer of Lightning or Hugging Face, not a {type(trainer).__name__}. Instead of "
-            "the fit() of sentence-transformers, use its SentenceTransformerTrainer"
+            f"murmur.join takes a trainer of Lightning, Hugging Face, Ignite or MONAI, not a {type(trainer).__name__}. "
+            "Instead of the fit() of sentence-transformers, use its SentenceTransformerTrainer"
         )
     join_trainer(cast("Any", trainer), script_host)
     return trainer

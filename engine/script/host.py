@@ -20,9 +20,10 @@ class Loop:
     """A script's training loop: the arguments of `epochs`.
 
     Attributes:
-        frame: The function or file that has the loop; None for a library's trainer.
+        frame: The function or file that has the loop; None for a trainer of Lightning or Hugging Face.
         unit: What the numbers count.
         whole_epochs: Whether no round can end within a trainer's epoch.
+        synchronizes: Whether an engine says itself when an epoch has trained.
         examples_per_step: Those of a trainer that counts steps, in all its processes.
         sums_losses: As in `Progress`.
         processor: A trainer's tokenizer or image processor.
@@ -38,6 +39,7 @@ class Loop:
     frame: FrameType | None = None
     unit: str = "epoch"
     whole_epochs: bool = False
+    synchronizes: bool = False
     examples_per_step: int = 0
     sums_losses: bool = False
     processor: Any = None

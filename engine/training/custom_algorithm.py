@@ -62,7 +62,7 @@ def custom_algorithm(job: Job, task: Task) -> Algorithm | None:
         raise OperatorError(
             f"{algorithm_name} needs Murmur's own training loop, and the task trains by itself"
         ).without_data()
-    if job.parallel.model > 1 or job.parallel.local:
+    if not job.parallel.has_common_steps:
         raise OperatorError(
             f"{algorithm_name} needs the whole model on each process: leave parallel.shard, tensor and pipeline at 1, "
             'and parallel.reduce at "allreduce"'

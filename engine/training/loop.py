@@ -30,7 +30,6 @@ from ..compute.ranks import Ranks, out_of_memory
 from ..data.batches import PoissonSchedule, Schedule
 from ..data.omitted import read_omitted
 from ..data.sources import example_count
-from ..local.choose import has_common_steps
 from ..local.drift import drift_totals
 from ..local.outputs import write_outputs
 from ..local.passes import count_batches_once, pace_of
@@ -384,7 +383,7 @@ def _paced_schedule(session: Session, job: Job, dataset: Dataset[Any], examples:
     batches = schedule.steps_per_pass
     loader = Loader(examples=examples, batches=batches, batch_size=train.batch_size, drops_last=train.drop_last)
     plan = pace.plan(loader, job.place.part)
-    if not has_common_steps(job):  # without the correction, more steps would only drift further
+    if not job.parallel.has_common_steps:  # without the correction, more steps would only drift further
         session.findings.add(NOT_CORRECTED)
         return replace(schedule, repeated_steps=min(plan.size, loader.batches), skipped=plan.skipped_batches())
     if job.train.steps:

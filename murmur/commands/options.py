@@ -30,8 +30,7 @@ StrategyName = Annotated[
     str,
     typer.Option(
         "--strategy",
-        help="auto (recommended), fedavg, fedprox, scaffold or another algorithm "
-        "\\[default: from the recipe, or fedavg]",
+        help="auto, fedavg, fedprox, scaffold or another algorithm \\[default: from the recipe, or auto]",
     ),
 ]
 Plain = Annotated[bool, typer.Option("--plain", help="without masks, like --set secure.on=false")]

@@ -12,7 +12,7 @@ from ..evaluation.baseline_values import BaselineValues
 from ..metrics import lower_is_better
 from .choices import DEFAULTS
 from .inputs import InputKind
-from .pace import LEAST_ROWS, MAX_PASSES, Loader, Pace
+from .pace import LEAST_ROWS, Loader, Pace
 from .recipe import Recipe
 from .timetable import FEWEST_ROUNDS, Timetable
 
@@ -23,15 +23,6 @@ DRIFT_WARNING = (
     "most sites' own training fits their data much better than the shared model. Their data differ so much that it "
     "may end below pooled training. More epochs help"
 )
-_PURPOSE = "auto: each site repeats its data and corrects its gradients, to learn as if the data were pooled."
-
-
-def describe_auto(recipe: Recipe) -> list[str]:
-    """Return what a run says about `auto` when it starts."""
-    cost = f"Cost: a site computes about as much as pooled training, at most {MAX_PASSES} passes per epoch"
-    if recipe.method.sends_controls:
-        cost += ". Unless it trains with SGD, it sends twice the values"
-    return [_PURPOSE, f"{cost}."]
 
 
 def describe_rounds(recipe: Recipe) -> list[str]:
@@ -116,7 +107,7 @@ def why_not_auto(recipe: Recipe, kind: InputKind, sites: int) -> str:
         "equal weights hide the number of examples": strategy.weight_cap == 1,
         "secure.ring_bits is too small for gradients": has_small_ring,
         "train.standardize rescales the steps of SGD": recipe.train.standardize and recipe.train.optimizer == "SGD",
-        "[parallel] gives processes different weights": recipe.parallel.model > 1 or recipe.parallel.local,
+        "[parallel] gives processes different weights": not recipe.parallel.has_common_steps,
     }
     return next((why for why, applies in obstacles.items() if applies), "")
 

@@ -58,11 +58,11 @@ def values_to_repeat(original: RunView, kind: InputKind) -> dict[str, Any]:
     recipe = original.recipe.without_timetable()
     settings = settings_of(recipe) | original.model_dump(mode="json", include={"description", "tags"})
     if kind is InputKind.BUILT_IN:
-        open_keys = ("rounds", "metrics", "train.", "secure.clip_value")
+        open_keys = ("rounds", "metrics", "strategy.name", "train.", "secure.clip_value")
     elif kind is InputKind.FLOWER:
         open_keys = ("rounds", "metrics", "cohort.", "strategy.", "train.lr", "train.epochs", "train.batch_size")
     else:
-        open_keys = ("rounds", "metrics", "train.epochs")
+        open_keys = ("rounds", "metrics", "strategy.name", "train.epochs")
 
     # A default is only named if the code's value would replace it otherwise, or if the user has chosen it.
     overrides = {f"train.{name}" for name in recipe.train.overrides}
@@ -122,11 +122,16 @@ def _chosen_values(original: RunView) -> dict[str, Any] | None:
     if provenance is None or not is_real_training or provenance.profile.kind is InputKind.FLOWER:
         return None
     if provenance.request:
-        return deepcopy(provenance.request)
+        return _with_strategy_of(original, deepcopy(provenance.request))
 
     settings: Mapping[str, Any] = flattened(original.recipe.without_timetable().model_dump(mode="json"))
     chosen_keys = {*_IDENTITY, *(key for key, source in provenance.sources.items() if source is Source.USER)}
-    return nested({key: value for key, value in settings.items() if key in chosen_keys})
+    return _with_strategy_of(original, nested({key: value for key, value in settings.items() if key in chosen_keys}))
+
+
+def _with_strategy_of(original: RunView, values: dict[str, Any]) -> dict[str, Any]:
+    """Name the strategy that a run has got by default, which depends on the release and on the sites."""
+    return values | {"strategy": {"name": original.recipe.strategy.name} | values.get("strategy", {})}
 
 
 def _whole_recipe(original: RunView, changes: Mapping[str, Any]) -> dict[str, Any]:

@@ -8,7 +8,6 @@ from ..errors import OperatorError
 from ..flower_apps import TRAIN_SETTINGS, AppRun
 from ..run_kinds import RunKind
 from .adoption import Adoption
-from .auto import describe_auto
 from .built_in import HEAD_CLIP_VALUE, adopt_defaults, usable_defaults
 from .choices import DEFAULTS, SET_BY_MURMUR, Choices, nested
 from .flower import adopt, adopt_from_sites
@@ -47,6 +46,7 @@ def resolve(
     sites: int = 0,
     site_apps: Mapping[str, AppRun] | None = None,
     fit: Callable[[dict[str, Any]], None] | None = None,
+    prefers_auto: bool = True,
 ) -> Resolved:
     """Return a run's recipe. Each setting is the user's, or else that of the run's code, or else the default.
 
@@ -58,6 +58,7 @@ def resolve(
         sites: The number of sites that may take part, of which a Flower app may draw a share.
         site_apps: The Flower apps that these sites have installed, by site.
         fit: Changes the nested values before they are checked. A simulation fits the cohort to its clients with it.
+        prefers_auto: Whether a training that names no strategy gets `auto`, where that applies. Otherwise it is FedAvg.
 
     Raises:
         OperatorError: The settings are invalid together, or the code does not support them.
@@ -69,6 +70,8 @@ def resolve(
     if ignores_total_epochs(choices, profile):
         ignored.append("train.total_epochs")
         choices = choices.without("train.total_epochs")
+    if prefers_auto and "strategy.name" not in choices.decided and profile.kind is not InputKind.FLOWER:
+        choices = replace(choices, presets={"strategy.name": AUTO, **choices.presets})
     named = choices
     choices = with_a_round_for_each_epoch(choices)
     if profile.kind is InputKind.FLOWER and choices.value("strategy.name") == AUTO:
@@ -86,7 +89,7 @@ def resolve(
     has_chosen_auto = recipe.strategy.is_auto
     if has_chosen_auto:
         recipe, why = decide_auto(recipe, named, profile, sites)
-        notes = [f"auto is FedAvg in this run, because {why}."] if why and recipe.rounds else []
+        notes = [f"The run uses FedAvg instead of auto, because {why}."] if why and recipe.rounds else []
     require_supported(recipe, profile.kind)
     if recipe.args and profile.is_loaded and profile.kind is not InputKind.SCRIPT:
         raise OperatorError(
@@ -117,8 +120,6 @@ def resolve(
     has_only_sgd = _has_only_sgd(completed, profile, sources)
     variant = choose_variant(completed, profile.kind, has_only_sgd=has_only_sgd)
     completed = completed.model_copy(update={"strategy": completed.strategy.model_copy(update={"variant": variant})})
-    if completed.strategy.is_auto:
-        notes = describe_auto(completed)
     if has_chosen_auto and trains:
         warnings += limits_of_auto(completed, profile, sites)
 

@@ -94,7 +94,9 @@ class Strategy(Section):
     """
 
     name: Name = Field(
-        default="fedavg", description="Algorithm: auto, fedavg, fedprox, scaffold, fednova, or an installed one"
+        default="fedavg",
+        description="Algorithm: auto, fedavg, fedprox, scaffold, fednova, or an installed one",
+        json_schema_extra={"default": AUTO},  # `resolve` chooses it. An empty `Strategy` means FedAvg.
     )
     options: dict[str, bool | int | float | str] = Field(
         default={}, description="Options of an installed algorithm, for example {alpha = 0.1}"

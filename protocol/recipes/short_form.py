@@ -21,6 +21,7 @@ _ALWAYS_WRITTEN = {
     "Stop": "patience metric",
     "Strategy": "name mu population server server_lr server_options weighting max_weight combine trim byzantine "
     "selected",
+    "Timetable": "rounds_per_epoch is_final own_statistics_rounds",
     "Train": "epochs batch_size micro_batch optimizer lr optimizer_options clip_norm precision",
 }
 

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from ..errors import OperatorError
 from ..flower_apps import UNKNOWN_STRATEGY, AppRun
+from ..messages import AnnouncedPolicy
 from ..run_kinds import RunKind
 from ..site_code import is_same_code
 from ..task_references import BUILT_IN, SCRIPT
@@ -34,11 +35,13 @@ def resolve_for_sites(
     choices = choices or Choices.of(recipe)
     sites = sites_with_task(recipe, clients)
     if recipe.run_kind is not RunKind.TRAINING:
-        return resolve(choices, TaskProfile())
+        return resolve(choices, TaskProfile(), prefers_auto=False)
     if profile is None or (profile.kind is InputKind.BUILT_IN and not profile.defaults):
         profile = profile_at_sites(recipe, sites)
 
-    resolved = resolve(choices, profile, sites=len(sites), site_apps=_credible_apps(sites, recipe.task))
+    all_run_auto = all(AnnouncedPolicy.in_info(site.info).runs_auto for site in sites)
+    apps = _credible_apps(sites, recipe.task)
+    resolved = resolve(choices, profile, sites=len(sites), site_apps=apps, prefers_auto=all_run_auto)
     return Resolved(_with_checked_noise(resolved.recipe, choices, sites), resolved.provenance)
 
 

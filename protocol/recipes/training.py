@@ -314,6 +314,11 @@ class Parallel(Section):
         return self.reduce in ("local-sgd", "gossip", "gossip-pairs")
 
     @property
+    def has_common_steps(self) -> bool:
+        """Whether each process has the whole gradient of each step."""
+        return self.model == 1 and not self.local
+
+    @property
     def model(self) -> int:
         """Number of processes that share one replica; 1: only the data is distributed."""
         return self.shard * self.tensor * self.pipeline

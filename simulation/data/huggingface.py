@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 from murmur.protocol.errors import OperatorError
 
-from ..federation import Federation, numbered_client_names
+from ..federation import Federation, numbered_client_names, with_fedavg_by_default
 from ..partitioning import Array, Partition, by_group
 from .arrays import (
     Loss,
@@ -87,7 +87,7 @@ def from_huggingface(
     tasks: dict[str, Callable[[], Any]] = {
         name: partial(make_task, name=name, load=load) for name, load in _client_loaders(source, by, split).items()
     }
-    return Federation(tasks)
+    return with_fedavg_by_default(Federation(tasks))
 
 
 def _client_loaders(source: Any, by: str | Partition | None, split: str) -> dict[str, Callable[[], Any]]:

@@ -213,6 +213,7 @@ class Consortium:
             write_file(path, {t.name: np.full(t.shape, number, np.float32) for t in MODEL.tensors}, MODEL)
             sha256 = self.parts.blobs.adopt(path)
         cohort = {"min": 3, "attempts": 1, "patience_s": PATIENCE_S} | settings.pop("cohort", {})
+        settings["strategy"] = {"name": "fedavg"} | settings.get("strategy", {})  # its trainers know no other
         recipe = parse_recipe({"name": "t", "task": "t", "metrics": ["loss"], "cohort": cohort} | settings)
         return self.service.start_run(recipe, sha256, by="admin")
 

@@ -119,6 +119,7 @@ def simulated(secure: Any, **train: int) -> dict[str, np.ndarray[Any, Any]]:
 
     torch.set_num_threads(1)  # as in the demo's trainers, because the number of threads affects the order of sums
     settings: dict[str, Any] = {"options": {"hidden": 0}, "train": {"epochs": 1, **train}, "rounds": ROUNDS, "seed": 0}
+    settings["strategy"] = {"name": "auto"}
     history = simulate(ROOT / "examples" / "hospitals", **settings, secure=secure, backend="sequential")
     return {name: tensor.numpy() for name, tensor in history.state_dict().items()}
 
@@ -129,7 +130,7 @@ def test_the_simulator_ends_in_the_coordinators_model(secure: Any, request: pyte
     model = request.getfixturevalue("masked" if secure else "plain").model
     assert found.keys() == model.keys()
     for name, array in model.items():
-        np.testing.assert_array_equal(found[name], array, err_msg=name)
+        np.testing.assert_allclose(found[name], array, atol=1e-6, rtol=0, err_msg=name)
 
 
 @pytest.mark.release

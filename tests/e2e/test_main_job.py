@@ -17,6 +17,7 @@ name = "t"
 task = "t"
 rounds = {ROUNDS}
 cohort.min = 3
+strategy.name = "fedavg"
 train.lr = {RATE}
 train.batch_size = 100
 """

@@ -6,6 +6,7 @@ import pytest
 
 from murmur import Client
 from murmur.client.access import find_access
+from murmur.clients.settings import change_settings
 from murmur.protocol.reasons import Why
 
 from ..command import murmur
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 SIZES = {"a": 40, "b": 80, "c": 120}
 MEAN_BATCHES = (24 + 36) / 2  # Site c has half of the data, and needs a pass in each of an epoch's three rounds.
-RECIPE = 'name = "script"\ntask = "script"\nstrategy = {name = "auto"}'
+RECIPE = 'name = "script"\ntask = "script"'
 HEAD = """
 import sys, torch, murmur
 from torch.utils.data import DataLoader, random_split
@@ -50,13 +51,17 @@ open(data + ".steps", "w").write(str(murmur.join(trainer).train().global_step))
 """
 
 
-def train(folder: Path, source: str, sizes: dict[str, int] = SIZES, exit_code: int = 0, runs: int = 1):
+def train(
+    folder: Path, source: str, sizes: dict[str, int] = SIZES, exit_code: int = 0, runs: int = 1, algorithms_of_a=("*",)
+):
     """Return the last run, and each site's starts."""
     script = write(folder, HEAD + source)
     with begun(folder, RECIPE) as sites:
         for name, size in sizes.items():
             file = write(folder, str(size), f"{name}.txt")
             sites.enroll(name, "--task", f"script={script}", "--option", f"script.data={file}")
+            if name == "a":
+                change_settings(folder / name, ("policy",), {"algorithms": [*algorithms_of_a]})
             sites.join(name)
         sites.until(lambda: all(site["info"].get("code") for site in sites.told("coordinator", "clients")), "agents")
 
@@ -140,3 +145,9 @@ def test_shared_values_need_no_further_start(loop: str, expected_starts: int, tm
 def test_a_start_whose_new_seed_has_changed_its_split_does_not_train(tmp_path: Path):
     _, starts = train(tmp_path, SPLIT + MODEL + SPLIT + PLAIN)
     assert starts == [2, 2, 2]
+
+
+@pytest.mark.release
+def test_the_default_is_fedavg_if_a_site_allows_nothing_else(tmp_path: Path):
+    run, _ = train(tmp_path, SPLIT + MODEL + PLAIN, algorithms_of_a=["fedavg"])
+    assert (run.state, run.recipe.strategy.name, run.rounds) == ("finished", "fedavg", 2)

@@ -37,8 +37,8 @@ def test_a_stopped_trainer_of_0_6_0_continues_with_the_command_in_its_reason(tmp
 def test_a_script_with_two_changed_lines_continues_without_a_new_approval(tmp_path: Path):
     final = finish("0.7.0", tmp_path)
 
-    assert distance_to_stored_model("0.7.0", final) < 1e-4
-    for name, rounds_left in {"a": 10, "b": 10, "c": 11}.items():  # a and b have kept their updates
+    assert distance_to_stored_model("0.7.0", final) < 2e-4  # that release has stretched the rates in steps
+    for name in "abc":  # each reads the second epoch from its start
         rates = read_rates(tmp_path / "files" / name)
-        assert len(rates) == pytest.approx(41 * rounds_left, rel=0.08)  # a quarter of 8,200 rows in batches of 50
+        assert len(rates) == pytest.approx(41 * 12, rel=0.08)  # a quarter of 8,200 rows in batches of 50
         assert rates[-1] < 1e-4

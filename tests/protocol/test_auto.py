@@ -4,14 +4,14 @@ import pytest
 
 from murmur.protocol.evaluation.baseline_values import BaselineValues
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipes.auto import advice_after_baselines, fitted_to_data
+from murmur.protocol.recipes.auto import advice_after_baselines, fitted_to_data, with_whole_epochs_from
 from murmur.protocol.recipes.choices import Choices
 from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import OwnLoop, TaskProfile
 from murmur.protocol.recipes.resolve import resolve
 from murmur.protocol.recipes.rounds import Strategy
 
-FEDAVG = {"name": "run", "task": "task"}
+FEDAVG = {"name": "run", "task": "task"}  # until it is resolved
 AUTO = FEDAVG | {"strategy": {"name": "auto"}}
 
 
@@ -19,6 +19,35 @@ def resolved(settings: dict, sites: int = 4, **loop):
     """Resolve a script with this loop, or else a task."""
     profile = TaskProfile(kind=InputKind.SCRIPT, loop=OwnLoop(**loop), is_loaded=True) if loop else TaskProfile()
     return resolve(Choices.of(parse_recipe(AUTO | settings)), profile, sites=sites)
+
+
+@pytest.mark.parametrize(
+    ("settings", "kind", "name"),
+    [
+        ({}, InputKind.TASK, "auto"),
+        ({}, InputKind.SCRIPT, "auto"),
+        ({"strategy": {"max_weight": 1000}}, InputKind.TASK, "auto"),
+        ({"strategy": {"name": "fedavg"}}, InputKind.TASK, "fedavg"),
+        ({"strategy": {"server": "Adam"}}, InputKind.TASK, "fedavg"),
+        ({}, InputKind.CUSTOM_LOOP, "fedavg"),
+        ({}, InputKind.FLOWER, "fedavg"),
+    ],
+)
+def test_auto_is_the_default_where_it_applies(settings: dict, kind: InputKind, name: str):
+    recipe = resolve(Choices.of(parse_recipe(FEDAVG | settings)), TaskProfile(kind=kind)).recipe
+    assert recipe.strategy.name == name
+
+
+def test_a_stored_recipe_keeps_fedavg():
+    stored = parse_recipe(parse_recipe(FEDAVG).model_dump(mode="json"))
+    assert resolve(Choices.of(stored), TaskProfile()).recipe.strategy.is_fedavg
+
+
+@pytest.mark.parametrize(("round", "rounds", "epoch"), [(1, 4, 0), (3, 5, 1), (5, 7, 1), (15, 14, 4)])
+def test_whole_epochs_begin_with_the_next_epoch(round: int, rounds: int, epoch: int):
+    recipe = with_whole_epochs_from(fitted_to_data(resolved({}, length=4).recipe, 10**6, sites=4), round)
+    assert (recipe.rounds, recipe.run_timetable.epochs_in(recipe.rounds)) == (rounds, 4)
+    assert recipe.run_timetable.place(round) == (epoch, 0, True)
 
 
 @pytest.mark.parametrize(("epochs", "rounds"), [(1, 16), (2, 16), (3, 15), (7, 14), (10, 20), (11, 11), (300, 100)])
@@ -103,12 +132,12 @@ def test_little_data_gives_fewer_rounds(epochs: int, examples: int, rounds: int)
 
 
 @pytest.mark.parametrize(
-    ("loop", "warning"), [({"is_repeated": False}, "can't repeat the loop in"), ({}, "end a round within the loop in")]
+    ("loop", "warning"), [({"is_repeated": False}, "the loop in train.py, line 7"), ({"has_opacus": True}, "Opacus")]
 )
-def test_a_loop_that_cannot_pause_keeps_its_epochs_and_is_named_at_the_start(loop: dict, warning: str):
+def test_a_loop_that_is_not_repeated_keeps_its_epochs_and_is_named_at_the_start(loop: dict, warning: str):
     recipe, provenance = resolved({}, length=1, whole_epochs=True, place="train.py, line 7", **loop)
     assert recipe.rounds == 1
-    assert f"{warning} train.py, line 7" in provenance.warnings[0]
+    assert warning in provenance.warnings[0]
 
 
 @pytest.mark.parametrize(("steps", "per_round"), [(30, 30), (100, 34), (128, 32), (10_000, 100)])

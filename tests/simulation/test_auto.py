@@ -54,8 +54,8 @@ class Mean(Line):
 def test_a_large_site_does_not_count_twice(world: World | None, tolerance: float):
     """Counting twice gives -0.6. Sites that drop out move the result by 0.1 on average, and by up to 0.27."""
     settings = {"train": {"batch_size": 8, "lr": 0.02}, "rounds": 16, "world": world}
-    assert simulate(sites(Mean), **settings).state_dict()["bias"] < -0.4
-    assert abs(simulate(sites(Mean), strategy={"name": "auto"}, **settings).state_dict()["bias"]) < tolerance
+    assert simulate(sites(Mean), strategy={"name": "fedavg"}, **settings).state_dict()["bias"] < -0.4
+    assert abs(simulate(sites(Mean), **settings).state_dict()["bias"]) < tolerance
 
 
 class Normalized(Line):
@@ -65,7 +65,9 @@ class Normalized(Line):
 
 def test_counts_are_those_of_one_pass_so_that_they_show_no_sites_size():
     history = simulate(sites(Normalized), **SETTINGS)
-    fedavg = simulate(sites(Normalized), **SETTINGS | {"strategy": None, "rounds": 2})  # auto freezes in round 3
+    fedavg = simulate(
+        sites(Normalized), **SETTINGS | {"strategy": {"name": "fedavg"}, "rounds": 2}
+    )  # auto freezes in round 3
     assert [round.trained for round in history.rounds] == [sum(SIZES)] * ROUNDS
     assert torch.equal(history.state_dict()["num_batches_tracked"], fedavg.state_dict()["num_batches_tracked"])
 

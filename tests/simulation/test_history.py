@@ -75,7 +75,7 @@ def test_a_history_is_short_in_print_and_has_the_values_of_a_run() -> None:
     assert history.values()["loss"] == [*enumerate(losses)]
     assert history.values()["train_loss"] == [(n, history.rounds[n - 1].train_loss) for n in (1, 2)]
     assert [version for version, _ in history.values()["test loss"]] == [0, 1, 2]
-    assert str(history).startswith("simulation: fedavg, plain, 3 clients, 2 rounds, vectorized; accuracy ")
+    assert str(history).startswith("simulation: auto, plain, 3 clients, 2 rounds, sequential; accuracy ")
     assert len(str(history)) < 200 and "<svg" in history._repr_html_()
 
 

@@ -27,7 +27,7 @@ def work_of(history: History) -> list[tuple[bool, int, int]]:
 @pytest.mark.parametrize(
     "settings",
     [
-        {"train": {"wire": "bf16"}},
+        {"train": {"wire": "bf16"}, "strategy": {"name": "fedavg"}},
         pytest.param({"secure": {"on": True}, "strategy": {"name": "scaffold"}}, marks=pytest.mark.slow),
     ],
 )

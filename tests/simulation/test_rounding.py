@@ -67,7 +67,7 @@ class Faint(nn.Module):
 def run(model: Callable[[], nn.Module], train: dict[str, Any], *, secure: Any = "ideal", **masks: Any) -> History:
     train = {"lr": 0.1, "batch_size": 8} | train
     recipe = parse_recipe({"name": "t", "task": "t", "rounds": 2, "train": train, "secure": masks})
-    return simulate([Site(k, model) for k in range(3)], recipe, secure=secure)
+    return simulate([Site(k, model) for k in range(3)], recipe, strategy={"name": "fedavg"}, secure=secure)
 
 
 def test_a_slow_layer_is_named_and_a_lower_clip_value_helps(caplog: pytest.LogCaptureFixture) -> None:

@@ -47,6 +47,7 @@ class Jumps(Site):
 
 
 def recipe(**settings: Any) -> Recipe:
+    settings["strategy"] = {"name": "fedavg"} | settings.get("strategy", {})
     return parse_recipe({"name": "t", "task": "t", "rounds": 3, "train": {"lr": 0.002, "batch_size": 32}} | settings)
 
 

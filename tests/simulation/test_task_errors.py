@@ -78,7 +78,7 @@ def test_the_first_line_has_the_error(
     task: Callable[[], Any], beginning: str, code: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(Exit), exit_on_error():
-        simulate({"a": task()}, rounds=1)
+        simulate({"a": task()}, rounds=1, strategy={"name": "fedavg"})
 
     first_line, *others = capsys.readouterr().err.splitlines()
     assert first_line.startswith(f"error: the task failed: {beginning}") and code in first_line

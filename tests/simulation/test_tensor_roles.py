@@ -45,7 +45,7 @@ class Tuned(tasks.Line):
 def recipe(**values: Any) -> Any:
     train = {"epochs": 3, "batch_size": 64, "lr": 0.1}
     plain = {"name": "test", "task": "line", "rounds": 4, "train": train, "secure": {"on": False}}
-    return parse_recipe(plain | {"strategy": {"max_weight": 8}} | values)
+    return parse_recipe(plain | {"strategy": {"name": "fedavg", "max_weight": 8}} | values)
 
 
 def by_hand(start: Path) -> tuple[np.ndarray[Any, Any], dict[str, float]]:

@@ -73,6 +73,7 @@ def shortcuts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def simulated(case: Case, tasks: list[Any], **how: Any) -> History:
+    how = {"strategy": Strategy()} | how  # the plain loop is FedAvg
     return simulate(tasks, rounds=ROUNDS, seed=0, train={"lr": LR, "epochs": EPOCHS} | case.train, **how)
 
 

@@ -255,6 +255,7 @@ class Execution:
         self.at_loop.close()
         self.arguments.require(self.command.expected)
         self.loop = loop
+        self._calls_synchronize |= loop.synchronizes
         self.model = as_module(loop.model)
         refuse_sharding(self.model, (*loop.keep, *Variables(loop.frame).training_objects().values()))
         look_for_second_loop([*script_frames()], self.findings, is_trainer=loop.frame is None)

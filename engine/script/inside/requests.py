@@ -253,7 +253,8 @@ class Requests:
         passes = script.long_epochs.of_round
         script.long_epochs.end_round()
         mean_loss, losses = script.progress.mean_loss()
-        outcome = rule.finish(script.progress.steps)
+        with script.tensors.modes.as_sent():  # it compares the weights with the version
+            outcome = rule.finish(script.progress.steps)
         self._write_outputs(job, outcome, passes)
         unsent = script.tensors.unsent_buffers(read_layout(job.model).update())
         rows = (script.progress.backward_passes - earlier_batches) * self._short_steps.batch_size
@@ -363,7 +364,8 @@ class Requests:
         if cursor and cursor.take_skipped():  # a trainer takes its own
             return [SKIPPED_BATCHES]
         used_batches = cursor.used if cursor else 0
-        is_expected = script.loop.frame is not None and self._is_repeated and planned_batches > self._batches
+        is_plain = script.loop.frame is not None and not script.loop.whole_epochs
+        is_expected = is_plain and self._is_repeated and planned_batches > self._batches
         return (
             [NOT_REPEATED] if is_expected and used_batches <= self._batches and script.progress.steps > epochs else []
         )

@@ -68,19 +68,20 @@ class TrainingLoops:
         if not self._is_for_training(loader):
             return iterate(loader)
 
-        is_within_training_loop = any(self._progress.training > before for before in self._open_loops.values())
-        is_training = self._course.position is Position.TRAINING and not is_within_training_loop
         with self._fetching:
             batches = iterate(loader)
-        if not is_training:
-            return batches
+        return SizedBatches(batches, self._loop(loader, self._fetching.each(lambda: batches)))
+
+    def _loop(self, loader: object, batches: Generator[object]) -> Iterator[object]:
+        """Yield the batches. The first one shows where the loop is, because an engine may begin it before an epoch."""
+        is_within_training_loop = any(self._progress.training > before for before in self._open_loops.values())
+        if self._course.position is not Position.TRAINING or is_within_training_loop:
+            yield from batches
+            return
 
         self.last_loader = loader
         loop = object()
         self._open_loops[loop] = self._progress.training
-        return SizedBatches(batches, self._loop(loop, self._fetching.each(lambda: batches)))
-
-    def _loop(self, loop: object, batches: Generator[object]) -> Iterator[object]:
         try:
             with closing(batches):
                 for batch in batches:

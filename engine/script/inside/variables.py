@@ -17,7 +17,7 @@ from ...compute.snapshot import read_state, write_state
 from ...data.stream_reader import is_stateful
 
 MAX_MEMBERS = 16  # a longer list or dict has data, not optimizers
-_PATIENCE = re.compile(r"(patience|stop|improv|bad|wait|trigger|stale|\.counter)\w*$")  # the usual names
+_PATIENCE = re.compile(r"(patience|stop|terminate|improv|bad|wait|trigger|stale|\.counter)\w*$")  # the usual names
 _GLOBAL = "global"
 _LOCAL = "local"
 

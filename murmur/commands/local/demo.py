@@ -36,11 +36,17 @@ FORMULA = "ill ~ age + sex + rate + angina + st"  # columns that all hospitals m
 # The example's model without its hidden layer is a logistic regression, for which one epoch in a round is enough.
 MODEL_OPTIONS = {"hidden": 0}
 EPOCHS = 1
+# The changes to the example's recipe, which has FedProx with equal weights.
+STRATEGIES: dict[str, dict[str, Any]] = {
+    "auto": {"strategy": {"name": "auto"}},
+    "fedprox": {},
+    "fedavg": {"strategy__name": "fedavg", "strategy__mu": 0.0},
+}
 
 
 def demo(
     rounds: Annotated[int, typer.Option(min=1, max=1000, help="rounds of training")] = 25,
-    strategy: Annotated[str, typer.Option(help="fedprox or fedavg")] = "fedprox",
+    strategy: Annotated[str, typer.Option(help="auto, fedprox or fedavg")] = "auto",
     processes: Annotated[int, typer.Option(min=1, max=16, help="training processes per hospital")] = 1,
     plain: Annotated[bool, typer.Option("--plain", help="turn off secure aggregation")] = False,
     seed: Annotated[int, typer.Option(help="seed of the model and of the split into training and test rows")] = 0,
@@ -52,8 +58,8 @@ def demo(
     ] = Path("murmur-demo"),
 ) -> None:
     """See four hospitals train one model on this machine, with a dashboard."""
-    if strategy not in ("fedavg", "fedprox"):
-        raise typer.BadParameter("fedavg or fedprox", param_hint="--strategy")
+    if strategy not in STRATEGIES:
+        raise typer.BadParameter("auto, fedprox or fedavg", param_hint="--strategy")
 
     with exit_on_error():
         demonstration = Demo(
@@ -223,9 +229,7 @@ class Demo:
             "secure__on": self.secure,
             "train__epochs": EPOCHS,
         }
-        if self.strategy == "fedavg":
-            changes |= {"strategy__name": "fedavg", "strategy__mu": 0.0}
-        return load_recipe(example_folder() / "recipe.toml", **changes)
+        return load_recipe(example_folder() / "recipe.toml", **changes, **STRATEGIES[self.strategy])
 
     def _fit_regression(self, federation: LocalFederation) -> RegressionResult:
         """Publish the example's study, fit a regression, and save its table and forest plot."""
@@ -273,9 +277,7 @@ class Demo:
             steps["Describe the patients"] = _command("study", "stats", STUDY_NAME, "--data", data)
         else:
             steps["Simulate a neural network"] = _command("simulate", example, "--baselines")
-        steps["Train your own PyTorch script; docs/scripts.md shows how"] = _command(
-            "up", "train.py", "--sites", "4", "--strategy", "auto"
-        )
+        steps["Train your own PyTorch script; docs/scripts.md shows how"] = _command("up", "train.py", "--sites", "4")
 
         self._say("\n[bold]Try next[/], in another terminal:" if stay else "\n[bold]Try next:[/]")
         for purpose, command in steps.items():

@@ -413,13 +413,10 @@ def _install(
 def _start_run_command(site_folder: Path, sites: int) -> Iterator[str]:
     """Yield the words of the command that starts a run of a site's first task."""
     from murmur.clients.settings import load_settings
-    from murmur.protocol.recipes.inputs import InputKind
     from murmur.protocol.recipes.privacy import SMALLEST_SUM
 
     (name, entry), *_ = load_settings(site_folder).tasks.items()
     yield from ("murmur", "run", "start", entry.reference, "--watch")
-    if InputKind.of(entry.reference) is InputKind.SCRIPT:
-        yield from ("--strategy", "auto")
     for key, value in entry.options.items():
         yield from ("--option", format_pair(key, value))
     yield from ("--set", f"task={name}")

@@ -38,6 +38,7 @@ DEMANDING = "c"  # the site that demands that runs wait for it
 MAX_ROWS = 400
 MODEL = Layout((TensorSpec("w", "F32", (MAX_ROWS,)),))
 RECIPE = {"name": "t", "task": "t", "rounds": 9, "train": {"batch_size": 16}, "cohort": {"min": 3, "attempts": 1}}
+RECIPE |= {"strategy": {"name": "fedavg"}}
 CHANGES: list[dict[str, Any]] = [
     {},
     {"train__lr": 0.02},

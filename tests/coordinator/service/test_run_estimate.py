@@ -90,7 +90,7 @@ def test_the_api_estimates_and_starts_nothing(app: FastAPI) -> None:
     sha256 = vera.get("/v1/admin/models").json()[0]["sha256"]
     wanted = {"recipe": {"name": "t", "task": "t"}, "model": sha256}
     answer = vera.post("/v1/admin/runs/estimate", json=wanted).json()
-    assert (answer["rounds"], answer["needed"], answer["online"]) == (10, 3, 0)
+    assert (answer["rounds"], answer["needed"], answer["online"]) == (20, 3, 0)
     assert len(vera.get("/v1/admin/runs").json()) == 1
     assert vera.post("/v1/admin/runs/estimate", json=wanted | {"model": "0" * 64}).status_code == 404
 

@@ -21,6 +21,7 @@ from ..harness import SQLITE_IN_CI, World, service
 
 pytestmark = [pytest.mark.slow, SQLITE_IN_CI]
 ADAMW = OwnOptimizer(name="AdamW", is_in_recipes=True, lr=3e-4)
+FEDAVG = {"name": "fedavg"}
 FALLBACK = {"optimizer": "Adam", "lr": 0.001}
 
 
@@ -45,10 +46,17 @@ def steps(run: RunView) -> tuple[str, float]:
 
 
 def test_a_run_and_its_clone_say_where_each_setting_came_from(world: World):
-    run = reported(world, TaskReport(optimizer=ADAMW, has_read_data=True), train={"lr": 0.01})
+    run = reported(world, TaskReport(optimizer=ADAMW, has_read_data=True), train={"lr": 0.01}, strategy=FEDAVG)
     expected = "rounds 10, epochs per round 1, batch_size 32 (default); "
     expected += "optimizer AdamW (the task's own); lr 0.01 (chosen)"
     assert RunSettings.of(run).summary() == RunSettings.of(clone(world, run)).summary() == expected
+
+
+def test_a_clone_keeps_the_strategy_that_its_original_has_got_by_default(world: World):
+    private = start(world, dp={"mode": "local", "noise_multiplier": 1.0})
+    assert private.recipe.strategy.is_fedavg
+    assert clone(world, private, dp__mode="off").recipe.strategy.is_fedavg
+    assert clone(world, start(world)).recipe.strategy.is_auto
 
 
 def test_a_new_recipe_chooses_nothing_and_names_its_fallback(world: World):
@@ -91,7 +99,7 @@ def test_a_clone_keeps_a_chosen_range_of_masks(world: World):
 @pytest.mark.parametrize("kind", [InputKind.TASK, InputKind.SCRIPT])
 def test_one_site_cannot_turn_a_task_into_a_long_script(world: World, kind: InputKind):
     run = reported(world, TaskReport(kind=kind, loop=OwnLoop(length=10**6)))
-    assert (run.rounds, run.recipe.train.epochs) == (10, 1)
+    assert (run.recipe.divided_epochs, run.recipe.train.epochs) == (10, 1)
 
 
 def test_a_run_from_a_file_says_what_it_cannot_know(world: World):

@@ -109,7 +109,7 @@ def test_only_a_freeze_makes_a_site_forget_its_large_gradients(task: type[Line],
 
 
 def test_fedavg_keeps_each_batchs_statistics():
-    history = simulate(tasks(), train=TRAIN, rounds=4)
+    history = simulate(tasks(), train=TRAIN, rounds=4, strategy={"name": "fedavg"})
     assert statistics_of(history) == pytest.approx(POOLED | {"0.running_var": 0.0})
 
 

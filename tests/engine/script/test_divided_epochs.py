@@ -127,6 +127,26 @@ trainer = lightning.Trainer(
 loader = DataLoader(dataset, 50, sampler=DistributedSampler(dataset, 1, 0))
 murmur.join(trainer).fit(Module(), loader, DataLoader(dataset[:1]))
 """
+IGNITE = """
+from ignite.engine import Engine, Events
+
+model = Model()
+sampler = DistributedSampler(dataset, 1, 0)
+loader = DataLoader(dataset, 100, sampler=sampler)
+optimizer = torch.optim.Adam(model.parameters(), 0.01)
+scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, 2 * len(loader))
+
+def train(engine, batch):
+    optimizer.zero_grad()
+    model(**batch)["loss"].backward()
+    optimizer.step()
+    scheduler.step()
+
+trainer = murmur.join(Engine(train))
+trainer.add_event_handler(Events.EPOCH_STARTED, lambda: sampler.set_epoch(trainer.state.epoch))
+trainer.add_event_handler(Events.EPOCH_COMPLETED, lambda: log(epoch=trainer.state.epoch - 1, step=scheduler.last_epoch))
+trainer.run(loader, max_epochs=2)
+"""
 # These have planned their schedules for the site's own data.
 OWN_LIGHTNING = LIGHTNING.replace("self.trainer.estimated_stepping_batches", "steps")
 OWN_TRAINER = TRAINER.replace(
@@ -195,6 +215,26 @@ def test_a_loader_with_its_true_length_gives_each_site_the_steps_and_rates_of_po
         assert epochs_in(log) == [(0, POOLED_STEPS), (1, 2 * POOLED_STEPS)]
         assert [entry["rate"] for entry in log if "rate" in entry] == pytest.approx(pooled_rates)
         check_rows(rounds_in(log), size)
+
+
+@pytest.mark.release
+def test_an_ignite_engine_has_the_pooled_steps_and_the_same_model_after_restarts():
+    uninterrupted = run(IGNITE)
+    log = take_log(0)
+    assert epochs_in(log) == [(0, POOLED_STEPS), (1, 2 * POOLED_STEPS)]
+
+    def interrupt(finished) -> None:
+        if finished.n in (2, 5, 7):
+            raise KeyboardInterrupt
+
+    resume = ""
+    for _ in range(3):
+        with pytest.raises(KeyboardInterrupt):
+            run(IGNITE, store="store", resume=resume, on_round=interrupt)
+        resume = murmur.interrupted_history().run
+    history = run(IGNITE, store="store", resume=resume)
+    assert epochs_in(take_log(0)) == epochs_in(log)
+    assert largest_difference(history.state_dict(), uninterrupted.state_dict()) < 1e-6
 
 
 @pytest.mark.release

@@ -55,6 +55,7 @@ def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 def final_weight(source: str, **settings) -> float:
     file = write(Path(), SET_UP + source)
+    settings = {"strategy": {"name": "fedavg"}} | settings
     return float(simulate({site: Script(file, site) for site in "13"}, **settings).state_dict()["weight"])
 
 
@@ -260,7 +261,8 @@ def test_each_start_has_its_own_libraries_and_a_divided_script_starts_once_for_e
 def test_test_data_gives_the_shared_models_metrics(loss: str, targets: list[int], expected: dict):
     test = f"torch.nn.{loss}\ntest = (torch.tensor([[1.0], [-1.0]]), torch.tensor({targets}))\n"
     file = write(Path(), SET_UP + test + LOOP.replace("loader", "loader, test=test"))
-    assert simulate({site: Script(file, site) for site in "13"}).final == pytest.approx(expected, abs=1e-3)
+    history = simulate({site: Script(file, site) for site in "13"}, strategy={"name": "fedavg"})
+    assert history.final == pytest.approx(expected, abs=1e-3)
 
 
 @pytest.mark.matrix(at_most=1)

@@ -50,7 +50,7 @@ def sites(file: Path) -> dict[str, Script]:
 
 
 def alone(folder: Path, source: str, **settings):
-    return simulate({"a": Script(write(folder, source))}, **settings)
+    return simulate({"a": Script(write(folder, source))}, **{"strategy": murmur.fedavg()} | settings)
 
 
 def test_without_murmur_the_calls_change_nothing():
@@ -68,7 +68,7 @@ def test_sites_equal_a_plain_loop_and_leave_nothing_behind(mu: float, tmp_path: 
     capsys.readouterr()
     before = (threading.active_count(), sys.argv, [*sys.path], sys.modules["__main__"], torch.autograd.backward)
 
-    history = simulate(sites(file), strategy=murmur.fedprox(mu) if mu else None)
+    history = simulate(sites(file), strategy=murmur.fedprox(mu) if mu else murmur.fedavg())
     assert largest_difference(history.state_dict(), expected) < 1e-5
     assert len(history.rounds) == 4
     assert history.final["accuracy"] > 0.7

@@ -57,7 +57,7 @@ def test_a_restarted_script_does_not_train_with_edited_code_under_the_old_hash(t
 def test_the_table_has_every_patch():
     sources = {path.name: path.read_text() for path in (ROOT / "engine/script").rglob("*.py")}
     assert [name for name, source in sources.items() if "replacing(" in source] == ["patches.py"]
-    used = set(re.findall(r"Patch\.([A-Z_]+)\.", "".join(sources.values())))
+    used = set(re.findall(r"Patch\.([A-Z_]+)", "".join(sources.values())))
     assert used == {patch.name for patch in Patch} - {"FIT"}
 
 

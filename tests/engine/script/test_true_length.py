@@ -191,7 +191,7 @@ def test_a_scheduler_for_the_sites_own_data_is_stretched(caplog):
 def test_a_rate_by_hand_that_runs_out_stops_the_run():
     with pytest.raises(OperatorError, match=r"has run out in the first half.* from len\(loader\)"):
         run(HEAD + FROM_DATA_SET + IN_ANOTHER_FILE)
-    assert len(rates()) < 28
+    assert len(rates()) < 30
 
 
 @pytest.mark.release

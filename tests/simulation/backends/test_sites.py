@@ -32,6 +32,7 @@ def shortcuts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def trained(tasks: Any, rounds: int = zoo.ROUNDS, **how: Any) -> dict[str, Tensor]:
+    how = {"strategy": {"name": "fedavg"}} | how
     return simulate(tasks, rounds=rounds, seed=0, train={"lr": zoo.LR, "epochs": zoo.EPOCHS}, **how).state_dict()
 
 

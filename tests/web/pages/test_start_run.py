@@ -94,9 +94,11 @@ def test_a_field_is_read_as_toml_and_else_as_text(typed: str, value: object) -> 
 
 def test_an_estimate_comes_before_the_start(admin: TestClient, console: Service, federation: Federation) -> None:
     assert "Start this run" not in admin.get("/runs/new").text
-    page = admin.post("/runs/new", data=sent(rounds="4")).text
+    page = admin.post("/runs/new", data=sent(rounds="4") | {"strategy.name": "fedavg"}).text
     assert "Start this run" in page and started(federation) == []
-    upload = console.estimate(Recipe(name="pilot", task="heart-disease"), MODEL).upload_bytes
+    upload = console.estimate(
+        Recipe(name="pilot", task="heart-disease", strategy={"name": "fedavg"}), MODEL
+    ).upload_bytes
     assert upload > 18_432  # the masked model, and the masked metrics
     for size in (18_432, upload, 4 * (18_432 + upload) + 18_432):
         assert f"{size / 1000:.1f} kB" in page
