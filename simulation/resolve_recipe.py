@@ -23,7 +23,6 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.methods import method_named
 from murmur.protocol.mistakes import mistakes
 from murmur.protocol.recipe import Recipe, apply_changes, load_recipe
-from murmur.protocol.recipes.auto import describe_rounds
 from murmur.protocol.recipes.base import Section
 from murmur.protocol.recipes.choices import Choices, flattened, named_settings, parse_choices
 from murmur.protocol.recipes.inputs import Feature
@@ -153,7 +152,6 @@ def resolve_recipe(
         provenance = provenance.model_copy(update={"warnings": ()})  # it gave them at its start, when it knew its task
     else:
         resolved = with_final_timetable(resolved, federation)
-        provenance = Resolved(resolved, provenance).with_notes(*describe_rounds(resolved)).provenance
     return Resolved(resolved.model_copy(update={"strategy": with_given}), provenance)
 
 

@@ -14,7 +14,7 @@ from murmur.protocol.errors import OperatorError, PeerError
 from murmur.protocol.preparation import MAX_RUNS_OF_VALUES, PreparationAnswer, run_of_values
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
-from murmur.protocol.recipes.auto import describe_rounds, fitted_to_data
+from murmur.protocol.recipes.auto import fitted_to_data
 from murmur.protocol.shared_values import describe_values, warnings_about_budget
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views import RunView
@@ -122,7 +122,7 @@ class Preparer:
         if counted := attempt.counted:
             recipe = fitted_to_data(recipe, counted.count.examples, len(counted.sites))
 
-        if notes := [*describe_rounds(recipe), *traffic_notes(recipe, read_layout(self._blobs.path(model)))]:
+        if notes := traffic_notes(recipe, read_layout(self._blobs.path(model))):
             self._store.rounds.store_progress(attempt.key, self._store.preparations.of(attempt.key.run), notes)
         return recipe
 

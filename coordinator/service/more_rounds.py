@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from copy import deepcopy
 
 from murmur.protocol.recipe import Recipe, apply_changes
-from murmur.protocol.recipes.auto import describe_rounds
 from murmur.protocol.recipes.own_settings import extended_length
 from murmur.protocol.recipes.provenance import Provenance, Source
 from murmur.protocol.recipes.site_arguments import open_at_site
@@ -40,9 +39,7 @@ def with_more_rounds(run: RunView, recipe: Recipe, clients: Sequence[ClientView]
         request["rounds"] = recipe.rounds
         request.get("train", {}).pop("total_epochs", None)
 
-    outdated = describe_rounds(run.recipe)
-    still_true = [note for note in provenance.preparation if note not in outdated]
-    changes: dict[str, object] = {"epochs_argument": name, "preparation": (*still_true, *describe_rounds(recipe))}
+    changes: dict[str, object] = {"epochs_argument": name}
     if provenance.request:  # without one, a clone would take the sources for the user's request
         changes |= {"request": request, "sources": provenance.sources | {"rounds": Source.USER}}
     return recipe, provenance.model_copy(update=changes)

@@ -18,7 +18,6 @@ def print_training(optimizer: str, recipe: Recipe, provenance: Provenance | None
 
     train = recipe.train
     precision = resolve_precision(train.precision, default_device())
-    out.print(f"Optimizer: {plain(optimizer)}. Precision: {precision}.", soft_wrap=True)
 
     settings = ["train.lr=RATE"] if train.sets("optimizer") else ["train.optimizer=Adam", "train.lr=0.001"]
     if train.precision != "auto":
@@ -26,4 +25,5 @@ def print_training(optimizer: str, recipe: Recipe, provenance: Provenance | None
     elif precision != "fp32":  # otherwise the hardware has nothing faster
         settings.append("train.precision=fp32")
     options = " ".join(f"--set {setting}" for setting in settings)
-    out.print(f"[dim]Change them with {options}, or in the task's optimizer(model).[/]", soft_wrap=True)
+    hint = f"Change them with {options}, or in the task's optimizer(model)."
+    out.print(f"Optimizer: {plain(optimizer)}. Precision: {precision}. [dim]{hint}[/]", soft_wrap=True)

@@ -25,14 +25,6 @@ DRIFT_WARNING = (
 )
 
 
-def describe_rounds(recipe: Recipe) -> list[str]:
-    """Return what a run says about its divided epochs, once its sites have counted."""
-    epochs = recipe.divided_epochs
-    if not epochs or recipe.run_timetable.divided_rounds:
-        return []
-    return [f"Rounds: {recipe.rounds}, with {recipe.rounds_per_epoch} in each epoch."]
-
-
 def wanted_rounds_per_epoch(epochs: int) -> int:
     return max(1, round(WANTED_ROUNDS / epochs))
 

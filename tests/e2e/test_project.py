@@ -187,7 +187,6 @@ def test_more_rounds_raise_the_epochs_and_continue_on_the_longer_schedule(strate
     project.client.resume_run(run.id, rounds=2 * run.rounds)
     longer = project.finished(run.id)
     assert longer.arguments["epochs"] == 4
-    assert not any(note.startswith(f"Rounds: {run.rounds},") for note in longer.provenance.preparation)
     # The rates are 0.5 and 0.25, and then the third and fourth of a cosine over four epochs: 0.25 and 0.073.
     assert project.sum_of_rates(run.id) / before == pytest.approx((0.75 + 0.3232) / 0.75, abs=1e-3)
     assert project.client.lineage(run.id, run.rounds).run.arguments["epochs"] == 2

@@ -18,6 +18,7 @@ from .zoo import EPOCHS, LR, ROUNDS, SIZES, Case, sites
 
 
 def run(case: Case, **how: Any) -> Any:
+    how = {"strategy": {"name": "fedavg"}} | how
     return simulate(sites(case), rounds=ROUNDS, train={"lr": LR, "epochs": EPOCHS} | case.train, **how)
 
 

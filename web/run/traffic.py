@@ -17,5 +17,7 @@ def traffic_notes(recipe: Recipe, model: Layout) -> tuple[str, ...]:
     changing = without_resting(first_mask(model), model.without_notes())
     uploaded = recipe.rounds * sent_layout(method, changing).update(wire).file_bytes
     downloaded = recipe.rounds * download_bytes(method, changing) + model.file_bytes - changing.file_bytes
-    line = f"Traffic for {recipe.rounds} rounds: a site uploads {size(uploaded)}, and downloads {size(downloaded)}"
+    divided = f", {recipe.rounds_per_epoch} in each epoch" if recipe.divided_epochs else ""
+    sizes = f"a site uploads {size(uploaded)}, and downloads {size(downloaded)}"
+    line = f"Traffic for {recipe.rounds} rounds{divided}: {sizes}"
     return (f"{line}, unless it unfreezes weights." if first_mask(model) else f"{line}.",)

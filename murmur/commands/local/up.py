@@ -8,6 +8,7 @@ import operator
 import re
 import shutil
 from collections.abc import Iterator
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -163,7 +164,7 @@ def _train(
             baselines = prepare_baselines(shares, entry, recipe)
         run_id = _start_run(federation, entry, recipe, shares, init)
         link = federation.link(f"/runs/{run_id}")
-        out.print(f"Watch it live (the link signs in once):\n[bold]{plain(link)}[/]", soft_wrap=True)
+        out.print(f"Watch it live (the link signs in once): [bold]{plain(link)}[/]", soft_wrap=True)
         if stay:
             open_in_browser(link)
 
@@ -246,9 +247,9 @@ def _start_run(
         require_public_sample(own_values, recipe.dp)
         return announce_values(own_values, "" if recipe.dp.mode == "off" else NOT_IN_BUDGET)
 
-    if is_script:
-        out.print(f"Starting {plain(Path(entry.reference).name)}, to find its model and its epochs.", soft_wrap=True)
-    with prepare_first_model(entry.reference, options, recipe, init, share=share) as first:
+    with ExitStack() as model_file:
+        with out.status(f"Starting {plain(Path(entry.reference).name)}") if is_script else nullcontext():
+            first = model_file.enter_context(prepare_first_model(entry.reference, options, recipe, init, share=share))
         assert first.profile is not None
         resolved, provenance = resolve(Choices.of(recipe), first.profile, sites=len(names))
         optimizer = ""
@@ -266,10 +267,10 @@ def _start_run(
         data = (
             f"Divided {divided} among {len(names)} sites" if is_divided else f"{len(names)} sites have their own data"
         )
-        out.print(f"{data}; {names[0]} has {examples:,} training examples.")
         epochs = resolved.divided_epochs  # their rounds follow once the sites have counted
         length = many(epochs, "epoch") if epochs else many(resolved.rounds, "round")
-        out.print(f"Training {length}. Updates are {masking}.")
+        training = f"Training {length}. Updates are {masking}."
+        out.print(f"{data}; {names[0]} has {examples:,} training examples. {training}", soft_wrap=True)
         print_training(optimizer, resolved, provenance)
 
         federation.wait_for_sites()

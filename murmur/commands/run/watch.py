@@ -31,7 +31,7 @@ from murmur.web.run.summary import describe_preparation
 from murmur.web.run.wait_log import outlook_lines
 from murmur.web.text.events import describe_event
 from murmur.web.text.reasons import translate_reason
-from murmur.web.text.refusals import client_reason_text, names
+from murmur.web.text.refusals import client_reason_text
 
 REFRESH_INTERVAL_S = (
     1.0  # between two updates of the clients' progress, and between two attempts to reach the coordinator
@@ -196,9 +196,7 @@ def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
             round_name = f"round {round_n}"
         else:
             round_name = "preparing"
-        if data["state"] == "collecting" and not round_n:
-            yield f"preparing: waiting for {plain(names(data.get('cohort', ())))} to load the code and its data"
-        elif data["state"] in ("selecting", "revealing") and data.get("reason"):
+        if data["state"] in ("selecting", "revealing") and data.get("reason"):
             yield f"{round_name} waits: {plain(translate_reason(event.why))}"
         elif data["state"] == "keys" and data.get("reason"):
             yield f"{round_name}: {plain(translate_reason(event.why))}"

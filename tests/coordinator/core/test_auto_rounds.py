@@ -57,8 +57,7 @@ def test_the_rounds_are_final_before_the_first_and_one_approval_holds(world: Wor
     counting = sites[0].assignment
     view = world.store.runs.view(run)
     assert (view.known_rounds, view.round) == (6, 0)
-    assert view.provenance.preparation[0] == "Rounds: 6, with 3 in each epoch."
-    assert view.provenance.preparation[1].startswith("Traffic for 6 rounds: a site uploads")
+    assert view.provenance.preparation[0].startswith("Traffic for 6 rounds, 3 in each epoch: a site uploads")
     assert service(world).lineage(run, 0).creator == ""
 
     play(world, sites, 1.0)

@@ -98,7 +98,7 @@ def test_equal_models_give_the_run_its_model_and_the_scripts_settings_across_res
         play(world, sites)
     view = world.store.runs.view(run)
     assert view.has_model and (view.rounds, view.recipe.metrics) == (16, ("loss", "f1"))
-    assert "Traffic for 16 rounds" in view.provenance.preparation[1]
+    assert "Traffic for 16 rounds" in view.provenance.preparation[0]
     assert service(world).lineage(run, 0).creator == "a"
 
 
