@@ -169,6 +169,7 @@ class Why(Enum):
         "the script doesn't train on all batches of its loader, or can't pause between them. So each further round is "
         "a whole epoch, and the model may learn less than on pooled data"
     )
+    SCRIPT_HAS_STOPPED = "the script has stopped training, as at a limit of its steps, so the run has no further round"
     VALUES_FAILED = "the sites could not compute the shared values in run {run}: {why}"
     MODELS_DIFFER = (
         "the sites' first models differ in {what}, so none may leave its site. Compute it from values of "
@@ -399,11 +400,14 @@ class Why(Enum):
         return self.value if values else WITHOUT_VALUES.get(self, self.value)
 
 
+# A script can't fill a round for one of these reasons. Its run then goes on with fewer rounds.
+SCRIPT_LIMITS = frozenset({Why.EPOCH_NOT_DIVISIBLE, Why.SCRIPT_HAS_STOPPED})
 # A client that leaves a round for one of these reasons has not failed, and the attempt does not count.
 EXCUSES = frozenset(
     {Why.AWAITS_APPROVAL, Why.DENIED_AT_SITE, Why.STOPPED_BY_STAFF, Why.AGENT_SHUT_DOWN, Why.SUSPENDED}
     | {Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING, Why.SITE_BEHIND, Why.KEY_TO_CONFIRM}
-    | {Why.AWAITS_CODE, Why.CODE_DENIED, Why.LATE_UPDATE_LOST, Why.EPOCH_NOT_DIVISIBLE}
+    | {Why.AWAITS_CODE, Why.CODE_DENIED, Why.LATE_UPDATE_LOST}
+    | SCRIPT_LIMITS
 )
 # A client that leaves a round for one of these reasons may come back with its training.
 INTERRUPTIONS = frozenset({Why.NO_CONTACT, Why.AGENT_RESTARTED, Why.AGENT_SHUT_DOWN})

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.metrics import Totals
-from murmur.protocol.reasons import Why, as_reason
+from murmur.protocol.reasons import SCRIPT_LIMITS, Reason, as_reason
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.run_kinds import RunKind
 
@@ -93,9 +93,10 @@ class RoundLoop:
         try:
             rounds.append(simulation.run_round(self._next_round))
         except OperatorError as error:
-            if as_reason(error.detail).code is not Why.EPOCH_NOT_DIVISIBLE:
+            why = as_reason(error.detail)
+            if why.code not in SCRIPT_LIMITS:
                 raise
-            self._end_division()
+            self._shorten_run(why)
             return
 
         with with_all_threads():  # the backend may have limited torch to one thread
@@ -106,11 +107,11 @@ class RoundLoop:
             for callback in callbacks:
                 callback(rounds[-1])
 
-    def _end_division(self) -> None:
-        log.warning(Why.EPOCH_NOT_DIVISIBLE())
-        self._recipe = self._simulation.end_division(self._next_round)
+    def _shorten_run(self, why: Reason) -> None:
+        log.warning(why)
+        self._recipe = self._simulation.shorten_run(self._next_round, why)
         if self._store:
-            self._store.end_division(self._next_round, self._recipe)
+            self._store.shorten_run(self._next_round, self._recipe, why)
 
     def _why_stop_early(self) -> str:
         """Return why the central test or the recipe's early stopping ends the run now, or "" if neither does."""

@@ -1,13 +1,13 @@
 """Explains the refusals that only a site can decide, from its rows or its script. No further attempt helps."""
 
-from murmur.protocol.reasons import Reason, Why, as_reason
+from murmur.protocol.reasons import SCRIPT_LIMITS, Reason, Why, as_reason
 
 from ..store import Store
 from ..store.attempts import Attempt
 from .cohort_draw import listed
 from .earlier_sums import EarlierSums
 
-_OF_SCRIPT = (Why.SCHEDULE_ENDS, Why.ENDLESS_ROUND, Why.EPOCH_NOT_DIVISIBLE)
+_OF_SCRIPT = (Why.SCHEDULE_ENDS, Why.ENDLESS_ROUND, *SCRIPT_LIMITS)
 
 
 def why_script_cannot_train(attempt: Attempt) -> Reason | None:

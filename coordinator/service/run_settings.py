@@ -62,13 +62,15 @@ def of_new_run(
 def asks_sites(resolved: Resolved, clients: Sequence[ClientView], original: RunView | None) -> bool:
     """Return whether a run from a stored model first asks its sites for the settings of their code.
 
-    A script's run does, and a clone whose original knew them for other code.
+    A script's run does, and a clone whose original knew them for other code. So does a run of `auto`, which a task
+    with its own loop can't follow.
     """
     recipe, provenance = resolved
     if provenance.profile.is_loaded or not _can_describe(recipe, clients):
         return False
     was_known = original is not None and original.provenance is not None and original.provenance.profile.is_loaded
-    return provenance.profile.kind is InputKind.SCRIPT or (was_known and provenance.profile.kind is InputKind.TASK)
+    kind = provenance.profile.kind
+    return kind is InputKind.SCRIPT or (kind is InputKind.TASK and (was_known or recipe.strategy.is_auto))
 
 
 def _can_describe(recipe: Recipe, clients: Sequence[ClientView]) -> bool:

@@ -129,12 +129,12 @@ def begin_training(transaction: Transaction, run_id: str, recipe: Recipe, plan: 
     return sha256_hex(canonical_json(settings))
 
 
-def end_division(transaction: Transaction, run_id: str, n: int, recipe: Recipe, *, by: str) -> None:
-    """Store the rounds and the timetable of a run that has whole epochs from its open round `n` on, and say why."""
+def shorten_run(transaction: Transaction, run_id: str, n: int, recipe: Recipe, why: str, *, by: str) -> None:
+    """Store the new rounds and timetable of a run whose script can't fill its open round `n`, and say why."""
     stored = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
     settings = stored | recipe.model_dump(mode="json", include={"rounds", "timetable"})
     transaction.execute(update(run).where(run.c.id == run_id).values(recipe=settings))
-    add_remarks(transaction, run_id, notes=(), warnings=[Why.EPOCH_NOT_DIVISIBLE()])
+    add_remarks(transaction, run_id, notes=(), warnings=[why])
     if n > recipe.rounds:
         transaction.execute(update(round_).where(round_.c.run == run_id, round_.c.n == n).values(kind="evaluate"))
     append_audit_entry(transaction, "recipe completed", run_id, by=by, recipe=sha256_hex(canonical_json(settings)))

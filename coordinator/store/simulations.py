@@ -21,7 +21,7 @@ from .attempts import Key
 from .earlier_rules import require_current_rules
 from .privacy import Spent, spend
 from .results import add_metrics, add_version
-from .run_steps import end_division, end_run, record_provenance, start_run
+from .run_steps import end_run, record_provenance, shorten_run, start_run
 from .sql.database import Database, Transaction
 from .tables import alias, attempt, round_, run, version
 
@@ -174,11 +174,11 @@ class Simulations:
             kind = "train" if key.round < recipe.total_rounds else "evaluate"
             _open_round(transaction, key.run, key.round + 1, kind, clip_norm)
 
-    def end_division(self, key: Key, fence: int, recipe: Recipe) -> None:
-        """Let a run have whole epochs from this round on."""
+    def shorten_run(self, key: Key, fence: int, recipe: Recipe, why: str) -> None:
+        """Give a run fewer rounds from this round on."""
         with self._db.write() as transaction:
             _check_fence(transaction, key.run, fence)
-            end_division(transaction, key.run, key.round, recipe, by="simulation")
+            shorten_run(transaction, key.run, key.round, recipe, why, by="simulation")
 
     def finish(
         self,

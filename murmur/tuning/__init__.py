@@ -14,7 +14,7 @@ from murmur.protocol.messages import OF_TRAINING
 from murmur.protocol.metrics import default_metric, parse_metric
 from murmur.protocol.open_metrics import OPEN_METRICS, stands_for
 from murmur.protocol.recipe import Recipe, parse_recipe
-from murmur.protocol.recipes.choices import settings_of
+from murmur.protocol.recipes.choices import Choices, settings_of
 from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.recipes.provenance import Source
@@ -131,6 +131,7 @@ def tune(
     awaits_metrics = resolved.provenance.profile.kind is InputKind.SCRIPT and not resolved.provenance.profile.is_loaded
     if coordinator is not None and "metrics" not in search_space and not awaits_metrics:  # before sites work in vain
         _require_measured(searched_metric, base_recipe)
+    names_strategy = "strategy.name" in (*Choices.of(parse_recipe(dict(base_values))).decided, *search_space)
     result = search(
         base_values,
         search_space,
@@ -141,6 +142,7 @@ def tune(
         seed=choose_setting("seed", seed, base_recipe.seed),
         pruner=choose_setting("pruner", pruner, "median"),
         budget=choose_setting("budget", budget, base_recipe.dp.budget),
+        has_default_strategy=not names_strategy and resolved.provenance.profile.kind is not InputKind.FLOWER,
         on_start=on_start,
         on_trial=on_trial,
     )

@@ -10,6 +10,7 @@ import math
 
 from ..evaluation.baseline_values import BaselineValues
 from ..metrics import lower_is_better
+from ..reasons import Reason, Why
 from .choices import DEFAULTS
 from .inputs import InputKind
 from .pace import LEAST_ROWS, Loader, Pace
@@ -59,11 +60,15 @@ def fitted_to_data(recipe: Recipe, pooled_examples: int, sites: int) -> Recipe:
     return recipe.with_patience_of_script(pooled_examples)
 
 
-def with_whole_epochs_from(recipe: Recipe, round: int) -> Recipe:
-    """Return a run's recipe in which this round and all later ones are whole epochs. A begun epoch has no rest.
+def with_fewer_rounds(recipe: Recipe, round: int, why: Reason) -> Recipe:
+    """Return the recipe of a run whose script can't fill this round, for one of the `SCRIPT_LIMITS`.
 
-    For example, 4 epochs of 4 rounds have 5 rounds if round 3 can't be a part of an epoch.
+    Unless the script has stopped, this round and all later ones are whole epochs. A begun epoch has no rest. For
+    example, 4 epochs of 4 rounds have 5 rounds if round 3 can't be a part of an epoch.
     """
+    if why.code is Why.SCRIPT_HAS_STOPPED:
+        return recipe.model_copy(update={"rounds": round - 1})
+
     timetable = recipe.run_timetable
     ended_rounds = round - 1
     rounds = ended_rounds + timetable.epochs_in(recipe.rounds) - timetable.epochs_in(ended_rounds)

@@ -30,7 +30,7 @@ class Loader:
         accumulated: With more than 1, it counts a trainer's optimizer steps as its batches.
         drops_last: Whether a pass leaves out its last batch if that is not full.
         shuffles: Whether each pass has its own order.
-        continues: Whether, without that, an epoch can begin with the row at which the one before has ended.
+        continues: Whether, without that, an epoch's further passes can begin where those of the one before have ended.
     """
 
     examples: int
@@ -110,8 +110,11 @@ class EpochPlan:
         """Return the pass that follows so many batches of an epoch: its number, and the range of its unread batches."""
         whole = self.loader.batches
         if not self.loader.shuffles:
-            number, first = divmod(epoch * self.length % whole + position, whole)
-            return number, first, min(whole, first + self.length - position)
+            if position < whole:
+                return 0, position, min(whole, self.length)
+            further = self.length - whole
+            number, first = divmod(epoch * further % whole + position - whole, whole)
+            return 1 + number, first, min(whole, first + self.length - position)
 
         round_ends = [*accumulate(self.sizes)]
         number = 0
@@ -161,10 +164,8 @@ class Pace:
         whole = loader.batches
         fewest = max(whole, rounds * loader.least_batches)
         length = max(fewest, min(loader.batches_of(self.pooled_examples), MAX_PASSES * whole))
-        if loader.shuffles:
+        if loader.shuffles or loader.continues:
             return EpochPlan(loader, _with_whole_first_pass(_parts(length, rounds), loader), part)
-        if loader.continues:
-            return EpochPlan(loader, tuple(_parts(length, rounds)), part)
 
         # A partial pass would always favor the first rows.
         passes = max(round(length / whole), math.ceil(fewest / whole))

@@ -49,6 +49,10 @@ class Timetable(Section):
         ended_epochs, part = divmod(round - 1, self.rounds_per_epoch)
         return Place(ended_epochs, part, ends_epoch=part + 1 == self.rounds_per_epoch)
 
+    def needs_full_round(self, round: int) -> bool:
+        """Return whether a site must train on enough rows, which a script that counts its steps may not do."""
+        return self.place(round).is_divided or self.divided_rounds > 0
+
     def shares_statistics(self, round: int) -> bool:
         """Return whether BatchNorm trains with the shared statistics. Further rounds of a finished run do."""
         return 0 < self.own_statistics_rounds < round

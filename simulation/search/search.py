@@ -35,6 +35,8 @@ log = logging.getLogger(__name__)
 
 FILE = "search.sqlite"
 DEFAULT_TRIALS = 20  # if neither the caller nor a grid sets the number
+# Some values of these settings rule out `auto`.
+_DECIDE_STRATEGY = ("strategy.", "dp.", "cohort.", "secure.", "parallel.", "train.standardize")
 _FAILED = "failed: "  # the prefix of a stored reason that tells a failed trial from a pruned one
 
 Pruner = Literal["median", "halving", "none"]
@@ -170,6 +172,7 @@ def search(
     seed: int = 0,
     pruner: Pruner = "median",
     budget: float = 0.0,
+    has_default_strategy: bool = False,
     on_start: Callable[[int, Mapping[str, Value]], None] | None = None,
     on_trial: Callable[[Trial], None] | None = None,
 ) -> Search:
@@ -188,6 +191,7 @@ def search(
         pruner: The rule that ends unpromising trials early.
         budget: The epsilon that all trials together may spend; 0 for no limit. A trial that could exceed it is not
             started, and the search stops.
+        has_default_strategy: Whether neither the recipe, the space nor the code names one.
         on_start: Called with the number and the values of each trial before it runs.
         on_trial: Called with each finished trial.
 
@@ -218,7 +222,11 @@ def search(
         )
         dimensions = {name: repr(dimension) for name, dimension in space.items()}
         definition = {"recipe": base, "space": dimensions, "metric": metric, "seed": seed, "pruner": pruner}
+        if "search" not in study.user_attrs:
+            study.set_user_attr("allows_auto", not any(name.startswith(_DECIDE_STRATEGY) for name in space))
         _check_same_search(study, folder, json.loads(json.dumps(definition)))
+        if has_default_strategy and not study.user_attrs.get("allows_auto"):  # all trials need the same one
+            base = with_changes(base, {"strategy.name": "fedavg"})
 
         direction = "minimize" if study.direction.name == "MINIMIZE" else "maximize"  # a stored search keeps its own
         if direction != requested_direction:

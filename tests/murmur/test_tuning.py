@@ -74,6 +74,13 @@ def test_without_pruning_every_trial_ends_in_the_loss_that_its_rate_leaves(tmp_p
 
 
 @pytest.mark.release
+def test_all_trials_have_fedavg_if_some_cannot_have_auto(tmp_path: Path):
+    unnamed = {name: value for name, value in BASE.items() if name not in ("strategy", "rounds")}
+    found = tune(unnamed, PLANTED, space={"strategy.server_lr": [1.0, 0.5]}, pruner="none", folder=tmp_path)
+    assert [trial.version for trial in found.trials] == [10, 10]
+
+
+@pytest.mark.release
 def test_a_range_is_searched_by_seed_and_continues_with_more_trials(tmp_path: Path):
     given = {"space": {"train.lr": "1e-3..1:log", "train.epochs": "1..3"}, "pruner": "median"}
     whole = look(tmp_path / "whole", trials=14, **given)

@@ -3,8 +3,9 @@
 import pytest
 
 from murmur.protocol.evaluation.baseline_values import BaselineValues
+from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import parse_recipe
-from murmur.protocol.recipes.auto import advice_after_baselines, fitted_to_data, with_whole_epochs_from
+from murmur.protocol.recipes.auto import advice_after_baselines, fitted_to_data, with_fewer_rounds
 from murmur.protocol.recipes.choices import Choices
 from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import OwnLoop, TaskProfile
@@ -45,7 +46,9 @@ def test_a_stored_recipe_keeps_fedavg():
 
 @pytest.mark.parametrize(("round", "rounds", "epoch"), [(1, 4, 0), (3, 5, 1), (5, 7, 1), (15, 14, 4)])
 def test_whole_epochs_begin_with_the_next_epoch(round: int, rounds: int, epoch: int):
-    recipe = with_whole_epochs_from(fitted_to_data(resolved({}, length=4).recipe, 10**6, sites=4), round)
+    recipe = with_fewer_rounds(
+        fitted_to_data(resolved({}, length=4).recipe, 10**6, sites=4), round, Why.EPOCH_NOT_DIVISIBLE()
+    )
     assert (recipe.rounds, recipe.run_timetable.epochs_in(recipe.rounds)) == (rounds, 4)
     assert recipe.run_timetable.place(round) == (epoch, 0, True)
 

@@ -42,17 +42,22 @@ class Places:
 
 
 @contextmanager
-def noting_new_loaders(note: Callable[[Any], None]) -> Generator[None]:
-    """Pass on each DataLoader that the block begins to create, and each loader of the script's own classes."""
+def noting_new_objects(on_loader: Callable[[Any], None], on_module: Callable[[], None]) -> Generator[None]:
+    """Pass on each DataLoader that the block begins to create, and each loader of the script's own classes.
+
+    `on_module` is called for each new module or optimizer.
+    """
     monitoring = sys.monitoring
 
     def on_call(code: CodeType, _offset: int) -> object:
+        if code.co_qualname in ("Module.__init__", "Optimizer.__init__"):
+            return on_module()
         is_init = code.co_name == "__init__" and code.co_argcount > 0
         if not is_init or not (code.co_qualname == "DataLoader.__init__" or is_script_file(code.co_filename)):
             return monitoring.DISABLE
         created = sys._getframe(1).f_locals[code.co_varnames[0]]  # pyright: ignore[reportPrivateUsage]: documented
         if _is_loader_class(type(created)):
-            note(created)
+            on_loader(created)
         return None
 
     monitoring.use_tool_id(_MONITOR, "murmur")

@@ -159,6 +159,7 @@ class LongEpochs:
             cursor.begin_round(place)
         else:  # the site has missed the epoch's other rounds
             cursor.pause_at = None
+            cursor.taken = cursor.used = 0
             cursor.jump_to_last_step()
 
     def end_round(self) -> None:

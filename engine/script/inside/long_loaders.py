@@ -4,7 +4,8 @@ The loader stays the same object. Its class answers `len` and `iter` differently
 library builds around its sampler, as `accelerator.prepare` does.
 
 Only a loop that trains gets the repeated batches. One that measures gets a single pass, and the rest of its function
-gets that length. So `total / len(loader)` and `correct / len(dataset)` are both right after it.
+gets that length. So `total / len(loader)` and `correct / len(dataset)` are both right after it. Before the loop, that
+ends when the script creates a module or an optimizer, because it then plans its training.
 """
 
 import math
@@ -22,7 +23,7 @@ from torch.utils.data import DataLoader
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.pace import EpochPlan, Pace
 
-from .early_lengths import EarlyLength, Places, noting_new_loaders
+from .early_lengths import EarlyLength, Places, noting_new_objects
 from .frames import script_frames
 from .loader_classes import Fetching, SizedBatches, loader_classes
 from .long_epochs import LongEpochs
@@ -91,7 +92,7 @@ class LongLoaders:
 
         self._before_first_length = before_first_length
         until.callback(setattr, self, "_before_first_length", None)
-        until.enter_context(noting_new_loaders(self._note_new_loader))
+        until.enter_context(noting_new_objects(self._note_new_loader, on_module=self.forget_measurement))
 
     def lengthen(self, named: TrainingLoader) -> None:
         self.named = replace(named, loader=unwrapped(named.loader))

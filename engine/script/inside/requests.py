@@ -337,12 +337,13 @@ class Requests:
         script.schedule.epochs = needed
 
     def _require_filled_round(self, job: Job) -> None:
-        """Send no part of an epoch that has too few rows. The run then goes on with whole epochs."""
+        """Send no round of a run with divided epochs that has too few rows. The run then changes its rounds."""
         script = self._script
-        if not job.place.is_divided or script.command.max_examples:
+        if not job.timetable.needs_full_round(job.round) or script.command.max_examples:
             return
         if self._holds_in_any_process(not script.long_epochs.has_filled_round()):
-            raise OperatorError(Why.EPOCH_NOT_DIVISIBLE()).without_data()
+            why = Why.EPOCH_NOT_DIVISIBLE if job.place.is_divided else Why.SCRIPT_HAS_STOPPED
+            raise OperatorError(why()).without_data()
 
     def _is_past(self, deadline: float | None) -> bool:
         if deadline is None or self._script.loops.uneven_inputs.is_in_join:

@@ -20,7 +20,7 @@ from murmur.commands.run.other_start import instead_of_waiting
 from murmur.commands.run.remarks import NewRemarks
 from murmur.commands.run.round_lines import RoundLines
 from murmur.protocol.errors import MurmurError, Unavailable
-from murmur.protocol.reasons import Why
+from murmur.protocol.reasons import SCRIPT_LIMITS
 from murmur.protocol.recipes.auto import DRIFT_WARNING
 from murmur.protocol.recipes.privacy import CLIPPED, clipped_tensors, coarse_tensors
 from murmur.protocol.run_length import describe_progress, expected_rounds, remaining_s
@@ -106,7 +106,7 @@ def _may_bring_remarks(event: EventView) -> bool:
     """Return whether the run may have learned something about itself. After round 1, only its rounds change."""
     if event.kind == "phase":
         begins_training = event.data.get("round") == 1 and event.data["state"] == "collecting"
-        return begins_training or event.why.code is Why.EPOCH_NOT_DIVISIBLE
+        return begins_training or event.why.code in SCRIPT_LIMITS
     return event.kind == "model" and event.data["version"] <= 1
 
 
@@ -201,7 +201,7 @@ def _event_lines(event: EventView, rounds: int, *, live: bool) -> Iterator[str]:
         elif data["state"] == "keys" and data.get("reason"):
             yield f"{round_name}: {plain(translate_reason(event.why))}"
     elif event.kind == "client" and data.get("state") in ("failed", "dropped"):
-        if event.why.code is not Why.EPOCH_NOT_DIVISIBLE:  # the run says that once
+        if event.why.code not in SCRIPT_LIMITS:  # the run says that once
             yield f"[yellow]{plain(data['client'])}[/]: {plain(client_reason_text(event.why))}"
     elif event.kind == "model" and (remark := _new_version_line(data)):
         yield remark

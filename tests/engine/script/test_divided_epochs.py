@@ -346,7 +346,7 @@ def test_a_report_only_leaves_at_the_end_of_its_epoch_where_all_sites_have_one()
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(("steps", "rounds"), [(1, 2), (30, 3), (100, 7)])
+@pytest.mark.parametrize(("steps", "rounds"), [(1, 2), (30, 2), (100, 7)])
 def test_a_run_has_whole_epochs_from_the_round_that_the_script_cannot_fill(steps: int, rounds: int):
     history = run(PLAIN.replace("if step >= steps:", f"if step >= {steps}:"))
     assert len(history.rounds) == history.recipe.rounds == rounds

@@ -151,6 +151,15 @@ from accelerate import Accelerator
 loader = Accelerator(cpu=True).prepare(loader)
 assert steps == 3 * len(loader)
 """
+AFTER_PASS = (
+    """
+for x in loader:
+    pass
+optimizer = torch.optim.Adam(model.parameters(), 1.0)
+steps = 3 * len(loader)
+"""
+    + IN_ANOTHER_FILE
+)
 LOOPS = {
     "in another file": IN_ANOTHER_FILE,
     "by length": BY_LENGTH,
@@ -160,6 +169,7 @@ LOOPS = {
     "with next": DRAWS_WITH_NEXT,
     "fixed number": "steps = 48\n" + IN_ANOTHER_FILE,
     "after a look at a batch": "next(iter(loader))\nsteps = 3 * len(loader)\n" + IN_ANOTHER_FILE,
+    "after a pass": "mean = sum(x.mean() for x in loader) / len(loader)\nassert mean == site + 1\n" + AFTER_PASS,
     "data set is named": IN_ANOTHER_FILE.replace("model, loader)", "model, loader.dataset)"),
     "own class": OWN_CLASS + IN_ANOTHER_FILE,
     "prefetcher": PREFETCHER + IN_ANOTHER_FILE,
@@ -229,6 +239,21 @@ def test_a_loop_that_only_measures_has_one_pass_and_its_length():
     assert run(HEAD + MEASURES).final["batches"] == 8
     assert rates() == pytest.approx(POOLED_RATES)
     assert Path("after-0").read_text() == "8"
+
+
+IN_ORDER = """
+loader = DataLoader(torch.arange(32.0 + 20 * site)[:, None], 4)
+for epoch in murmur.epochs(range(3), model, loader):
+    assert torch.cat([x for x in loader]).equal(loader.dataset)
+    for x in loader:
+        train(x)
+"""
+
+
+@pytest.mark.release
+def test_a_loop_that_measures_before_the_training_has_the_rows_in_their_order():
+    run(HEAD + IN_ORDER)
+    assert len(rates()) == 3 * 21
 
 
 LIMITED = """
