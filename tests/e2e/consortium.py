@@ -31,9 +31,9 @@ from murmur.coordinator.service.service import Service
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store.tables import site_memory
 from murmur.engine.task.job import Job, Result
-from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.tensors import map_file, read_layout, write_file
 from murmur.protocol.views import RunView
+from tests.recipes import fedavg_recipe
 
 from ..clients.conftest import FakeTrainer, examples_of, update_of
 from ..command import murmur
@@ -213,8 +213,7 @@ class Consortium:
             write_file(path, {t.name: np.full(t.shape, number, np.float32) for t in MODEL.tensors}, MODEL)
             sha256 = self.parts.blobs.adopt(path)
         cohort = {"min": 3, "attempts": 1, "patience_s": PATIENCE_S} | settings.pop("cohort", {})
-        settings["strategy"] = {"name": "fedavg"} | settings.get("strategy", {})  # its trainers know no other
-        recipe = parse_recipe({"name": "t", "task": "t", "metrics": ["loss"], "cohort": cohort} | settings)
+        recipe = fedavg_recipe({"name": "t", "task": "t", "metrics": ["loss"], "cohort": cohort} | settings)
         return self.service.start_run(recipe, sha256, by="admin")
 
     def view(self, run: str) -> RunView:

@@ -8,8 +8,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
-from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipe import Recipe
 from murmur.simulation import History, simulate
+from tests.recipes import fedavg_recipe
 
 SIZES = 12, 5, 8, 1, 11, 7  # with batches of 4: short batches, and clients with one, two and three steps per epoch
 
@@ -57,7 +58,7 @@ def recipe(train: dict[str, Any] | None = None, **values: Any) -> Recipe:
     plain["metrics"] = ["loss", "accuracy"]
     plain["cohort"] = {"size": 5, "min": 1}
     settings: dict[str, Any] = {"epochs": 2, "batch_size": 4, "lr": 0.1}
-    return parse_recipe(plain | {"train": settings | (train or {})} | values)
+    return fedavg_recipe(plain | {"train": settings | (train or {})} | values)
 
 
 def both(clients: Any, settled: Recipe, **how: Any) -> tuple[History, History]:

@@ -8,10 +8,11 @@ import pytest
 from torch import nn
 
 import tasks
-from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import RunDetail
 from murmur.simulation import rounds, simulate
 from murmur.simulation.run_store import RunStore
+from tests.recipes import fedavg_recipe
 
 
 class Cut(BaseException):
@@ -29,7 +30,7 @@ class Headed(tasks.Line):
 
 def recipe(**values: Any) -> Recipe:
     plain = {"name": "lines", "task": "line", "rounds": 4, "train": {"epochs": 2, "batch_size": 4, "lr": 0.05}}
-    return parse_recipe(plain | {"strategy": {"max_weight": 8}, "secure": {"on": False}} | values)
+    return fedavg_recipe(plain | {"strategy": {"max_weight": 8}, "secure": {"on": False}} | values)
 
 
 def stored_as(data: Path, run: str) -> RunDetail:

@@ -30,6 +30,7 @@ def shortcuts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def assert_equals_script(case: Case, rounds: int = zoo.ROUNDS, script: Case | None = None, **how: Any) -> None:
+    how["strategy"] = {"name": "fedavg"}
     actual = simulate(zoo.sites(case), rounds=rounds, train=TRAIN | case.train, **how).state_dict()
     expected = zoo.fedavg(script or case, rounds)[0]
     torch.testing.assert_close(actual, {name: expected[name] for name in actual}, rtol=1e-4, atol=1e-5)

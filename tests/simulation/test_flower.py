@@ -123,7 +123,7 @@ def test_a_murmur_task_gives_the_same_model_with_flowers_fedavg(tmp_path: Path, 
         return ours[names[int(context.node_config["partition-id"])]]()
 
     train = {"epochs": 3, "batch_size": 64, "lr": 0.1}
-    strategy = {"name": "fedprox", "mu": mu} if mu else {}
+    strategy = {"name": "fedprox", "mu": mu} if mu else {"name": "fedavg"}
     history = simulate(ours, recipe(train=train, strategy=strategy, metrics=("loss", "accuracy")), clients=len(ours))
     initial_model(ours["site-0"](), 0, tmp_path / "first")
     model, metrics, _ = flower_reference.fedavg(

@@ -104,7 +104,7 @@ def test_progress_is_shown_in_terminals_and_notebooks_only(monkeypatch: pytest.M
 
     def shown(**given: Any) -> str:
         monkeypatch.setattr(sys, "stderr", terminal := Terminal())
-        simulate(tasks.lines(tasks.Line, 3), rounds=2, train={"lr": 0.01}, **given)
+        simulate(tasks.lines(tasks.Line, 3), rounds=2, train={"lr": 0.01}, strategy={"name": "fedavg"}, **given)
         return terminal.getvalue()
 
     assert "2/2" in (said := shown()) and "accuracy " in said

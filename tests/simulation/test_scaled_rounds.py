@@ -11,8 +11,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from murmur import simulate
-from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipe import Recipe
 from murmur.simulation import History
+from tests.recipes import fedavg_recipe
 
 pytestmark = pytest.mark.slow
 
@@ -47,8 +48,7 @@ class Jumps(Site):
 
 
 def recipe(**settings: Any) -> Recipe:
-    settings["strategy"] = {"name": "fedavg"} | settings.get("strategy", {})
-    return parse_recipe({"name": "t", "task": "t", "rounds": 3, "train": {"lr": 0.002, "batch_size": 32}} | settings)
+    return fedavg_recipe({"name": "t", "task": "t", "rounds": 3, "train": {"lr": 0.002, "batch_size": 32}} | settings)
 
 
 def sites(kind: type[Site] = Site, count: int = 3) -> list[Site]:

@@ -117,7 +117,9 @@ class _Rounds:
 
         epoch = _next_number(self._numbers)
         if self._host.long_loaders.is_used:
-            self._skip_steps(trainer, (epoch - trainer.current_epoch) * _steps_per_epoch(trainer))
+            missed_steps = (epoch - trainer.current_epoch) * _steps_per_epoch(trainer)
+            counted_steps = _step_counter(trainer).completed // _optimizers(trainer)  # a restart has restored these
+            self._skip_steps(trainer, min(missed_steps, epoch * _steps_per_epoch(trainer) - counted_steps))
             trainer.fit_loop.min_epochs = max(self._min_epochs, epoch + 1)  # the epoch's further rounds need this site
         _go_to_epoch(trainer, epoch)
 
@@ -162,8 +164,7 @@ class _Rounds:
 
     def _skip_steps(self, trainer: Trainer, steps: int) -> None:
         if steps > 0:
-            optimizers = 1 if trainer.lightning_module.automatic_optimization else len(trainer.optimizers)
-            _step_counter(trainer).completed += steps * optimizers
+            _step_counter(trainer).completed += steps * _optimizers(trainer)
             self._schedule.skip(steps)
 
     def _describe(self, trainer: Trainer, module: LightningModule) -> Loop:
@@ -210,6 +211,11 @@ def _has_limit(trainer: Trainer) -> bool:
 
 def _steps_per_epoch(trainer: Trainer) -> int:
     return math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+
+
+def _optimizers(trainer: Trainer) -> int:
+    """Return how many steps the trainer counts for each of the module's."""
+    return 1 if trainer.lightning_module.automatic_optimization else max(1, len(trainer.optimizers))
 
 
 def _skip_batches(trainer: Trainer, batches: int) -> None:

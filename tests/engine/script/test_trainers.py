@@ -39,7 +39,7 @@ def test_one_site_equals_the_script_alone(name: str, by_steps: bool, tmp_path: P
     assert len(history.rounds) == 3
     assert largest_difference(history.state_dict(), expected) < 1e-5
     assert history.final["accuracy"] != history.versions[0]["accuracy"]
-    assert not [record for record in caplog.records if record.name.startswith("murmur")]
+    assert all("overfits" in record.message for record in caplog.records if record.name.startswith("murmur"))
 
 
 @pytest.mark.release

@@ -9,9 +9,9 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 import tasks
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe import parse_recipe
 from murmur.simulation import History, simulate
 from murmur.simulation.backends import sequential, sites
+from tests.recipes import fedavg_recipe
 
 pytestmark = pytest.mark.slow
 
@@ -106,7 +106,7 @@ def many_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def trained(kind: type[tasks.Line], strategy: dict[str, Any], train: dict[str, Any], **values: Any) -> History:
     given = {"name": "t", "task": "t", "rounds": 2, "secure": {"on": False}, "metrics": ("accuracy",)}
-    recipe = parse_recipe(given | {"train": {"batch_size": 4, "lr": 0.05, **train}, "strategy": strategy} | values)
+    recipe = fedavg_recipe(given | {"train": {"batch_size": 4, "lr": 0.05, **train}, "strategy": strategy} | values)
     return simulate(tasks.lines(kind), recipe, backend="sequential")
 
 

@@ -15,10 +15,11 @@ from murmur.aggregation.selection import select
 from murmur.aggregation.strategies import fedavg, fedavgm, fedprox
 from murmur.privacy.dp.accounting import PrivacyEvent, epsilon
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.recipe import Recipe, parse_recipe
+from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.rounds import Strategy
 from murmur.protocol.tensors import map_file, read_layout
 from murmur.simulation import History, Round, simulate
+from tests.recipes import fedavg_recipe
 
 pytestmark = pytest.mark.release
 
@@ -29,7 +30,7 @@ def recipe(**values: Any) -> Recipe:
     train = {"epochs": 3, "batch_size": 64, "lr": 0.1} | values.pop("train", {})  # one batch per epoch with every row
     # a bound near the largest weight, so that masked sums are precise to 1e-4
     plain = {"name": "test", "task": "line", "rounds": 3, "train": train, "secure": {"on": False}}
-    return parse_recipe(plain | {"strategy": {"max_weight": 8}} | values)
+    return fedavg_recipe(plain | {"strategy": {"max_weight": 8}} | values)
 
 
 def weights(history: History) -> np.ndarray[Any, Any]:
