@@ -82,7 +82,9 @@ class OwnLoop(Section):
     @property
     def how_to_measure(self) -> str:
         """The remedy for a script without test data."""
-        return "give the trainer validation data" if self.is_trainer else "give murmur.epochs `test` or `evaluate`"
+        if self.is_trainer:
+            return "give the trainer validation data"
+        return "give murmur.epochs `test` or `evaluate`, or call murmur.report"
 
 
 class TaskReport(Section):

@@ -30,7 +30,7 @@ class LoopState:
         if stateless := [kept for kept in self._named if not is_stateful(kept)]:
             raise OperatorError(
                 f"murmur.epochs can't keep a {type(stateless[0]).__name__}: give it state_dict() and "
-                "load_state_dict(state), or remove it from `keep`"
+                "load_state_dict(state), name the module in it instead, or remove it from `keep`"
             ).without_data()
         self._model = model
         self._variables = Variables(loop.frame)
