@@ -70,7 +70,8 @@ def resolve(
     if ignores_total_epochs(choices, profile):
         ignored.append("train.total_epochs")
         choices = choices.without("train.total_epochs")
-    if prefers_auto and "strategy.name" not in choices.decided and profile.kind is not InputKind.FLOWER:
+    names_strategy = "strategy.name" in choices.decided
+    if prefers_auto and not names_strategy and profile.kind is not InputKind.FLOWER:
         choices = replace(choices, presets={"strategy.name": AUTO, **choices.presets})
     named = choices
     choices = with_a_round_for_each_epoch(choices)
@@ -89,7 +90,8 @@ def resolve(
     has_chosen_auto = recipe.strategy.is_auto
     if has_chosen_auto:
         recipe, why = decide_auto(recipe, named, profile, sites)
-        notes = [f"The run uses FedAvg instead of auto, because {why}."] if why and recipe.rounds else []
+        is_worth_saying = recipe.rounds > (0 if names_strategy else 1)
+        notes = [f"The run uses FedAvg instead of auto, because {why}."] if why and is_worth_saying else []
     require_supported(recipe, profile.kind)
     if recipe.args and profile.is_loaded and profile.kind is not InputKind.SCRIPT:
         raise OperatorError(
@@ -121,7 +123,7 @@ def resolve(
     variant = choose_variant(completed, profile.kind, has_only_sgd=has_only_sgd)
     completed = completed.model_copy(update={"strategy": completed.strategy.model_copy(update={"variant": variant})})
     if has_chosen_auto and trains:
-        warnings += limits_of_auto(completed, profile, sites)
+        warnings += limits_of_auto(completed, profile, sites, is_named=names_strategy)
 
     provenance = Provenance(
         sources=sources,

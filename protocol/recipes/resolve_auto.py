@@ -87,11 +87,14 @@ def _can_end_within_epoch(profile: TaskProfile) -> bool:
     return loop is not None and loop.length is not None and loop.unit == "epoch" and not loop.whole_epochs
 
 
-def limits_of_auto(recipe: Recipe, profile: TaskProfile, sites: int) -> Iterator[str]:
-    """Yield a warning for each thing that keeps `auto` from its rounds or its passes."""
+def limits_of_auto(recipe: Recipe, profile: TaskProfile, sites: int, *, is_named: bool) -> Iterator[str]:
+    """Yield a warning for each thing that keeps `auto` from its rounds or its passes.
+
+    Few rounds only get one if `auto` `is_named`. Otherwise they are all that the user has asked for.
+    """
     loop = profile.loop
     is_short = 0 < recipe.rounds <= WANTED_ROUNDS / 2
-    if is_short and _has_rounds_of_user(recipe, profile, sites):
+    if is_named and is_short and _has_rounds_of_user(recipe, profile, sites):
         yield (
             f"auto has only {recipe.rounds} rounds, so the model may learn less than on pooled data: leave the rounds "
             "and the epochs per round unset. For a task or a clone, set train.total_epochs instead"

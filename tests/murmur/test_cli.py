@@ -117,7 +117,7 @@ def test_a_run_is_paused_resumed_and_stopped_while_it_is_watched(data: Path, run
         try:
             assert murmur("run", "pause", run, "--data", data).out == f"run {run} is paused by operator\n"
             assert (
-                f"{run}  fedavg, masked, round 0 of 2, paused by operator\n"
+                f"{run}  auto, masked, round 0 of 2, paused by operator\n"
                 in murmur("run", "show", run, "--data", data).out
             )
             assert json.loads(murmur("run", "pause", run, "--data", data, "--json").out)["state"] == "paused"

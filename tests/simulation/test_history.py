@@ -121,7 +121,8 @@ def test_progress_is_shown_in_terminals_and_notebooks_only(monkeypatch: pytest.M
     monkeypatch.setitem(sys.modules, "IPython", notebook)
     monkeypatch.setitem(sys.modules, "IPython.display", display)
     assert not shown() and [said[:13] for said in outputs] == ["1 of 2 rounds", "2 of 2 rounds", "2 of 2 rounds"]
-    final_loss = simulate(tasks.lines(tasks.Line, 3), rounds=2, train={"lr": 0.01}).versions[-1]["loss"]
+    fedavg = {"strategy": {"name": "fedavg"}, "train": {"lr": 0.01}}
+    final_loss = simulate(tasks.lines(tasks.Line, 3), rounds=2, **fedavg).versions[-1]["loss"]
     assert f" loss {final_loss:.4g}" in outputs[-1] and f" loss {final_loss:.4g}" not in outputs[-2]
     monkeypatch.undo()
     simulate(tasks.lines(tasks.Line, 3), rounds=1, train={"lr": 0.01})

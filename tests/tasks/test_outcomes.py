@@ -19,6 +19,7 @@ from murmur.protocol.recipe import parse_recipe
 from murmur.tasks.images import Images
 from murmur.tasks.texts import Texts
 from murmur.tasks.volumes import Volumes
+from tests.recipes import fedavg_recipe
 
 from .cards import card_predict
 from .scans import PLAN, dicom, picture, save, scan, tiny_base, write_table
@@ -195,7 +196,7 @@ def test_a_masked_model_learns_and_its_figures_and_its_export_agree_with_its_pre
     lr = 0.12 if (tune, outcome) == ("head", NUMBER) else 0.03  # a number's 16 features are divided by 4
     train = {"optimizer": "AdamW", "lr": lr, "batch_size": 8, "epochs": 3}
     train["precision"] = "fp32"  # as in predictions; the default is bf16 on some processors
-    recipe = parse_recipe({"name": "tiny", "task": kind, "rounds": 8, "metrics": ["loss", metric], "train": train})
+    recipe = fedavg_recipe({"name": "tiny", "task": kind, "rounds": 8, "metrics": ["loss", metric], "train": train})
     history = simulate(sites, recipe=recipe, secure=True, backend="sequential")
     history.save(version := tmp_path / "version.safetensors")
 

@@ -59,6 +59,15 @@ def test_a_clone_keeps_the_strategy_that_its_original_has_got_by_default(world: 
     assert clone(world, start(world)).recipe.strategy.is_auto
 
 
+def test_a_task_with_its_own_loop_is_asked_before_auto_divides_its_epochs(world: World):
+    world.agent("north").poll()
+    resolved = run_settings.of_new_run(world.store, parse_recipe({"name": "t", "task": "t"}), "0" * 64)
+    assert run_settings.asks_sites(resolved, world.store.clients.all(), None)
+
+    run = reported(world, TaskReport(kind=InputKind.CUSTOM_LOOP))
+    assert (run.recipe.strategy.name, run.rounds) == ("fedavg", 10)
+
+
 def test_a_new_recipe_chooses_nothing_and_names_its_fallback(world: World):
     run = start(world, **tomllib.loads(template("t", "t")))
     assert {key for key, source in run.provenance.sources.items() if source == "user"} == {

@@ -152,7 +152,7 @@ def test_a_simulation_trains_what_a_site_trains(weights, train, tmp_path):
     def final_weight(**options):
         members = {"sampling_weights": lambda split: weights} if weights else {}
         tasks = [Numbered(table(5), model=lambda: nn.Linear(2, 1), **members) for _ in range(8)]
-        return simulate(tasks, rounds=2, **options).state_dict()["weight"]
+        return simulate(tasks, rounds=2, strategy={"name": "fedavg"}, **options).state_dict()["weight"]
 
     train = train | {"batch_size": 2}
     by_engine = final_weight(train=train | {"micro_batch": "auto"}, backend="sequential")

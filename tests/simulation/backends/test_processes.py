@@ -16,6 +16,7 @@ import tasks
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.simulation import History, simulate
+from tests.recipes import fedavg_recipe
 
 from ...waiting import wait_until
 
@@ -26,7 +27,7 @@ CLIENTS = 7
 
 def trained(backend: Any, kind: type[tasks.Line] = tasks.Line, workers: int = 2, **values: Any) -> History:
     given: dict[str, Any] = {"name": "t", "task": "t", "rounds": 2, "secure": {"on": False}, "metrics": ("accuracy",)}
-    recipe = parse_recipe(given | {"train": {"batch_size": 4, "lr": 0.05, "epochs": 2}} | values)
+    recipe = fedavg_recipe(given | {"train": {"batch_size": 4, "lr": 0.05, "epochs": 2}} | values)
     return simulate(tasks.lines(kind, CLIENTS), recipe, backend=backend, workers=workers, secure=None)
 
 

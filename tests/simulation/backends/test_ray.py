@@ -19,6 +19,7 @@ from murmur.simulation import History, simulate
 from murmur.simulation.backends import ray as cluster
 from murmur.simulation.backends import ray_pool
 from murmur.simulation.backends.ray_actor import Actor
+from tests.recipes import fedavg_recipe
 
 pytestmark = pytest.mark.release
 
@@ -44,7 +45,7 @@ def local(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
 
 def trained(backend: Any, kind: Any = tasks.Line, workers: int = 2, on_round: Any = None, **values: Any) -> History:
     given: dict[str, Any] = {"name": "t", "task": "t", "rounds": 2, "secure": {"on": False}, "metrics": ("accuracy",)}
-    recipe = parse_recipe(given | {"train": {"batch_size": 4, "lr": 0.05, "epochs": 2}} | values)
+    recipe = fedavg_recipe(given | {"train": {"batch_size": 4, "lr": 0.05, "epochs": 2}} | values)
     return simulate(tasks.lines(kind, 7), recipe, backend=backend, workers=workers, secure=None, on_round=on_round)
 
 
