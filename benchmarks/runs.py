@@ -52,8 +52,8 @@ def _values(count: int) -> Iterator[memoryview]:
 def recipe(*, clients: int, rounds: int = 1, secure: bool = False) -> Recipe:
     """A recipe with all `clients` in each round."""
     values = {"name": "bench", "task": "bench", "rounds": rounds, "metrics": [], "secure": {"on": secure}}
-    values["strategy"] = {"name": "fedavg"}
-    return parse_recipe(values | {"cohort": {"min": clients, "patience_s": PATIENCE_S, "attempts": 1}})
+    cohort = {"min": clients, "patience_s": PATIENCE_S, "attempts": 1}
+    return parse_recipe(values | {"cohort": cohort, "strategy": {"name": "fedavg"}})
 
 
 def start_run(coordinator: Coordinator, model_bytes: int, **recipe_fields: Any) -> str:

@@ -246,8 +246,8 @@ def _bare(
 def _recipe(cohort: int, rounds: int) -> Recipe:
     train = {"epochs": 1, "batch_size": BATCH, "lr": RATE}
     plain_fields = {"name": "benchmark", "task": "benchmark", "secure": {"on": False}, "metrics": ()}
-    plain_fields["strategy"] = {"name": "fedavg"}
-    return parse_recipe(plain_fields | {"rounds": rounds, "cohort": {"size": cohort, "min": 1}, "train": train})
+    rounds_fields = {"rounds": rounds, "cohort": {"size": cohort, "min": 1}, "strategy": {"name": "fedavg"}}
+    return parse_recipe(plain_fields | rounds_fields | {"train": train})
 
 
 def _in_a_process(request: dict[str, Any], options: argparse.Namespace) -> dict[str, Any]:

@@ -20,6 +20,7 @@ BASE = {
     "task": "planted",
     "rounds": 4,
     "metrics": ["loss"],
+    "strategy": {"name": "fedavg"},
     "train": {"batch_size": 4, "epochs": 1},
     "secure": {"on": False},
 }

@@ -205,7 +205,8 @@ class LongLoaders:
         return self._plan(loader).length if self._is_long(loader) else length
 
     def _has_just_measured(self, loader: object) -> bool:
-        return self._measured is not None and self._measured[0] is loader and self._measured[1] in script_frames()
+        measured_loader, function = self._measured or (None, None)
+        return measured_loader is loader and any(frame is function for frame in script_frames())
 
     def _iterate(self, iterate: Callable[[Any], Iterator[object]], loader: Any) -> Iterator[object]:
         if self._is_left_alone(loader):

@@ -63,7 +63,7 @@ class LoopSchedule:
     def note_step(self, optimizer: Optimizer) -> None:
         """Stop the run if the rate has fallen step by step, and has run out in the first half."""
         cursor = self._repeating_cursor
-        rates = [group.get("lr") for group in optimizer.param_groups]
+        rates: list[Any] = [group.get("lr") for group in optimizer.param_groups]
         if cursor is None or self._long_epochs.is_returning or not all(isinstance(rate, Real) for rate in rates):
             return  # reading a tensor would wait for the GPU
 
