@@ -25,6 +25,7 @@ from .patches import Patch
 from .schedule_ends import NEAR, Descent, end_of, ends_with_own_steps, follows_steps, stretch_warning
 
 REMEDY = "compute its steps from len(train_loader)"
+LEAST_FALLING = 0.1  # of a schedule's steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,12 +38,17 @@ class _Batches:
 
 
 class LoopSchedule:
-    """Watches the learning rates while the loop repeats its data."""
+    """Watches the learning rates while the loop repeats its data.
+
+    Attributes:
+        is_behind: Whether the schedulers have counted the steps of epochs with another length.
+    """
 
     def __init__(
         self, course: Course, long_epochs: LongEpochs, findings: Report, fail: Callable[[OperatorError], NoReturn]
     ) -> None:
         self.epochs = 0
+        self.is_behind = False
         self._course = course
         self._long_epochs = long_epochs
         self._findings = findings
@@ -116,11 +122,14 @@ class LoopSchedule:
                 scheduler.step()
 
     def _early_end(self, scheduler: LRScheduler, batches: _Batches, batches_per_step: int) -> int | None:
-        """Return the step at which a scheduler ends, if it is planned for the site's own data."""
+        """Return the step at which a scheduler ends, if it must follow the batches instead of its calls."""
         own_steps = batches.own // batches_per_step
         steps = batches.total // batches_per_step
-        end = scheduler.last_epoch + end_of(scheduler, min(steps, 2 * own_steps) - scheduler.last_epoch).end
-        if not ends_with_own_steps(end, own_steps, steps, self.epochs):
-            return None
+        descent = end_of(scheduler, min(steps, 2 * own_steps) - scheduler.last_epoch, until_rise=True)
+        end = scheduler.last_epoch + descent.end
+        fades_out = descent.is_low and descent.falls > LEAST_FALLING * descent.end  # unlike a milestone or a restart
+        if not fades_out or not ends_with_own_steps(end, own_steps, steps, self.epochs):
+            counts_batches = scheduler.last_epoch > self._course.place + 1
+            return steps if self.is_behind and counts_batches else None
         self._findings.add(stretch_warning(scheduler, REMEDY))
         return end

@@ -494,6 +494,7 @@ class Requests:
             yield from self._return_to_epoch(place, state)
         length = script.long_loaders.length()
         if script.loop.frame is not None and length and state.get("length", length) != length:
+            script.schedule.is_behind = True
             problem = f"the restarted script has {length:,} batches, and its schedule is for another number"
             script.findings.add(yellow("training", problem, "start a new run, if the model should end as planned"))
         script.files.are_replaced = not (self._has_ended or script.command.is_rehearsal)

@@ -53,8 +53,8 @@ def follows_steps(scheduler: object) -> bool:
     return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
 
 
-def end_of(scheduler: LRScheduler, steps: int) -> Descent:
-    """Try so many further steps of a scheduler, and leave it as it was."""
+def end_of(scheduler: LRScheduler, steps: int, *, until_rise: bool = False) -> Descent:
+    """Try so many further steps of a scheduler, and leave it as it was. A cosine rises again after its end."""
     optimizer = scheduler.optimizer
     state = deepcopy(scheduler.state_dict())
     rates = rates_of(optimizer)
@@ -64,7 +64,11 @@ def end_of(scheduler: LRScheduler, steps: int) -> Descent:
     with warnings.catch_warnings(action="ignore"), suppress(Exception):  # OneCycleLR refuses a step after its last
         for step in range(1, min(steps, MOST_TRIED_STEPS) + 1):
             scheduler.step()
-            descent.add(step, sum(learning_rates(optimizer)))
+            rate = sum(learning_rates(optimizer))
+            if until_rise and descent.falls and rate > descent.last:
+                descent.last = rate
+                break
+            descent.add(step, rate)
 
     scheduler.load_state_dict(state)
     set_rates(optimizer, rates)

@@ -145,7 +145,7 @@ def test_a_round_that_outgrows_its_scales_is_repeated_without_using_an_attempt(
 
 
 def test_auto_repeats_a_round_whose_gradient_outgrows_its_scale(world: World, sites: list[Agent]) -> None:
-    begin(world, strategy={"name": "auto"})
+    begin(world, strategy={"name": "auto"}, train={"optimizer": "Adam"})
     count(world, sites)
     train(world, sites)
 

@@ -198,6 +198,25 @@ def test_a_scheduler_for_the_sites_own_data_is_stretched(caplog):
     assert "planned its LambdaLR for this site's data alone" in caplog.text
 
 
+@pytest.mark.release
+def test_a_stretched_cosine_stays_so_after_a_restart():
+    def interrupt(finished) -> None:
+        if finished.n == 3:
+            raise KeyboardInterrupt
+
+    source = f"{HEAD}{FROM_DATA_SET}schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps){LOOP}"
+    with pytest.raises(KeyboardInterrupt):
+        run(source, store="store", on_round=interrupt)
+    run(source, store="store", resume=murmur.interrupted_history().run)
+    assert rates()[-1] < 0.01
+
+
+@pytest.mark.release
+def test_a_milestone_at_the_sites_own_steps_stays():
+    run(f"{HEAD}schedule = torch.optim.lr_scheduler.MultiStepLR(optimizer, [steps // 2], 0.5){LOOP}")
+    assert rates() == [1.0] * 24 + [0.5] * 24
+
+
 def test_a_rate_by_hand_that_runs_out_stops_the_run():
     with pytest.raises(OperatorError, match=r"has run out in the first half.* from len\(loader\)"):
         run(HEAD + FROM_DATA_SET + IN_ANOTHER_FILE)

@@ -102,7 +102,7 @@ def test_an_estimate_comes_before_the_start(admin: TestClient, console: Service,
     assert upload > 18_432  # the masked model, and the masked metrics
     for size in (18_432, upload, 4 * (18_432 + upload) + 18_432):
         assert f"{size / 1000:.1f} kB" in page
-    answer = admin.post("/runs/new", data=sent(rounds="4", action="start"))
+    answer = admin.post("/runs/new", data=sent(rounds="4", action="start") | {"strategy.name": "fedavg"})
     (run,) = started(federation)
     assert (answer.status_code, answer.headers["location"]) == (303, f"/runs/{run.id}")
     assert run.recipe == Recipe(name="pilot", task="heart-disease", rounds=4)
