@@ -5,7 +5,7 @@ from typing import Literal
 
 from murmur.engine.task.error_text import headline, public_text, traceback_text
 from murmur.protocol.errors import MurmurError, PrivacyRefusal, without_markers
-from murmur.protocol.reasons import Reason
+from murmur.protocol.reasons import SCRIPT_LIMITS, Reason, as_reason
 
 from ..trainer.trainer import TrainerFailed
 
@@ -33,6 +33,8 @@ def describe(error: Exception, *, share: bool | Literal["place"]) -> tuple[str, 
         return f"{error.code}:{error.reason}", scrub(text)
 
     code = error.code if isinstance(error, MurmurError) else "client_error"
+    if isinstance(error, MurmurError) and as_reason(error.detail).code in SCRIPT_LIMITS:  # the run goes on if it knows
+        return code, error.detail
     if share is True:
         if isinstance(error, TrainerFailed):  # its traceback may end in a library
             return code, scrub(error.headline)

@@ -15,7 +15,7 @@ from ..command import Done, murmur
 from ..scripts import write
 from .sites import Sites, begun
 
-RECIPE = 'name = "risk"\ntask = "risk"\ncohort.attempts = 1'
+RECIPE = 'name = "risk"\ntask = "risk"\ncohort.attempts = 1\nstrategy.name = "fedavg"'
 # Each epoch has one step, which adds its learning rate to the parameter `rates`.
 SCRIPT = """
 import argparse

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 SIZES = {"a": 40, "b": 80, "c": 120}
 MEAN_BATCHES = (24 + 36) / 2  # Site c has half of the data, and needs a pass in each of an epoch's three rounds.
-RECIPE = 'name = "script"\ntask = "script"'
+RECIPE = 'name = "script"\ntask = "script"\ncohort.attempts = 1'
 HEAD = """
 import sys, torch, murmur
 from torch.utils.data import DataLoader, random_split
@@ -60,8 +60,8 @@ def train(
         for name, size in sizes.items():
             file = write(folder, str(size), f"{name}.txt")
             sites.enroll(name, "--task", f"script={script}", "--option", f"script.data={file}")
-            if name == "a":
-                change_settings(folder / name, ("policy",), {"algorithms": [*algorithms_of_a]})
+            if policy:
+                change_settings(folder / name, ("policy",), policy)
             sites.join(name)
         sites.until(lambda: all(site["info"].get("code") for site in sites.told("coordinator", "clients")), "agents")
 
@@ -128,7 +128,7 @@ def test_a_rate_that_runs_out_at_one_site_ends_the_run_and_names_the_remedy(tmp_
 @pytest.mark.parametrize(("epochs", "rounds"), [(2, 2), pytest.param(1, 1, marks=pytest.mark.release)])
 def test_a_run_goes_on_with_whole_epochs_if_a_script_limits_its_batches(epochs: int, rounds: int, tmp_path: Path):
     limited = PLAIN.replace("for x in loader:", "for _, x in zip(range(len(train) // 5), loader):")
-    run, _ = train(tmp_path, SPLIT + MODEL + limited.replace("range(2)", f"range({epochs})"))
+    run, _ = train(tmp_path, SPLIT + MODEL + limited.replace("range(2)", f"range({epochs})"), share_errors=False)
     assert (run.state, run.rounds, run.version) == ("finished", rounds, rounds)
     assert run.provenance.warnings == (Why.EPOCH_NOT_DIVISIBLE(),)
 
@@ -148,6 +148,6 @@ def test_a_start_whose_new_seed_has_changed_its_split_does_not_train(tmp_path: P
 
 
 @pytest.mark.release
-def test_the_default_is_fedavg_if_a_site_allows_nothing_else(tmp_path: Path):
-    run, _ = train(tmp_path, SPLIT + MODEL + PLAIN, algorithms_of_a=["fedavg"])
+def test_the_default_is_fedavg_if_sites_allow_nothing_else(tmp_path: Path):
+    run, _ = train(tmp_path, SPLIT + MODEL + PLAIN, algorithms=["fedavg"])
     assert (run.state, run.recipe.strategy.name, run.rounds) == ("finished", "fedavg", 2)

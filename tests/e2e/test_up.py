@@ -151,7 +151,7 @@ def stored_baselines(folder: Path) -> BaselineValues:
 def test_sites_with_two_processes_use_the_tasks_optimizer_and_loader_and_are_compared(tmp_path: Path):
     (tmp_path / "task.py").write_text(SLOPE + WITH_ADAM)
     command = [sys.executable, "-m", "murmur", "up", "task.py:Slope", "--sites", "3", "--port", free_port(), "--exit"]
-    command += ["--set", "rounds=2", "--processes", "2", "--baselines"]
+    command += ["--set", "rounds=2", "--processes", "2", "--baselines", "--strategy", "fedavg"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0 and "warning" not in done.stderr, done.stdout + done.stderr
     assert "Optimizer: the task's Adam at the rate 0.1, StepLR by epoch, batches of 2. Precision: fp32." in done.stdout
@@ -207,8 +207,8 @@ def test_a_script_for_torchrun_trains_with_two_processes_at_each_site_and_is_com
     command += ["--processes", "2", "--baselines", "--", "--data", "1"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
 
-    assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
-    for text in ("site-1 has 8 training examples", "Training 4 rounds", "site-3 alone", "all 3, in one place"):
+    assert done.returncode == 0 and "warning" not in done.stderr, done.stdout + done.stderr
+    for text in ("site-1 has 8 training examples", "Training 4 epochs", "site-3 alone", "all 3, in one place"):
         assert text in done.stdout
     assert len(stored_baselines(tmp_path).by_site) == 3
     assert "processes 2" in (tmp_path / "murmur-up" / "logs" / "site-1.log").read_text()

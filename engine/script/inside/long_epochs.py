@@ -169,6 +169,8 @@ class LongEpochs:
         self._stored_position: int | None = None
 
     def end_epoch(self) -> None:
+        if self.cursor is not None and self.is_open:  # a trainer doesn't ask for another batch
+            self._count_use(self.cursor)
         self.is_open = False
 
     def stop(self) -> None:
