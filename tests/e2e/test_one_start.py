@@ -51,9 +51,7 @@ open(data + ".steps", "w").write(str(murmur.join(trainer).train().global_step))
 """
 
 
-def train(
-    folder: Path, source: str, sizes: dict[str, int] = SIZES, exit_code: int = 0, runs: int = 1, algorithms_of_a=("*",)
-):
+def train(folder: Path, source: str, sizes: dict[str, int] = SIZES, exit_code: int = 0, runs: int = 1, **policy):
     """Return the last run, and each site's starts."""
     script = write(folder, HEAD + source)
     with begun(folder, RECIPE) as sites:

@@ -8,6 +8,7 @@ gets that length. So `total / len(loader)` and `correct / len(dataset)` are both
 ends when the script creates a module or an optimizer, because it then plans its training.
 """
 
+import inspect
 import math
 import sys
 from collections.abc import Callable, Collection, Iterator, Sized
@@ -244,7 +245,8 @@ class LongLoaders:
         self._note_measurement(loader)
 
     def _note_measurement(self, loader: object) -> None:
-        self._measured = (loader, next(script_frames(), None))
+        functions = (frame for frame in script_frames() if not frame.f_code.co_flags & inspect.CO_GENERATOR)
+        self._measured = (loader, next(functions, None))
 
     def _batches(self, iterate: Callable[[Any], Iterator[object]], loader: Any) -> Iterator[object]:
         """Yield those of one loop. Its first batch shows where it is, because a trainer may begin it before a round."""
