@@ -330,7 +330,8 @@ def test_a_search_tries_the_arguments_of_offered_code(project: Project):
     space = ("--metric", "loss", "--set", "args.lr=[0.0001, 0.5]")
     tuned = murmur("tune", "--offer", project.script, *where, *space, "--json")
     assert tuned.code == 0, tuned.err
-    assert sorted(project.sum_of_rates(trial["run"]) for trial in json.loads(tuned.out)["trials"]) == [0.0002, 1.0]
+    trials = json.loads(tuned.out)["trials"]
+    assert sorted(project.sum_of_rates(trial["run"]) for trial in trials) == [0.0006, 3.0]  # three passes, with auto
 
 
 @pytest.mark.release
