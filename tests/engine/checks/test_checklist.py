@@ -29,6 +29,7 @@ from murmur.engine.training.loop import run_job
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.simulation.federation import Federation
+from tests.recipes import fedavg_recipe
 
 from .. import warning_tasks
 from ..warning_tasks import FrozenNorm, Healthy, table
@@ -38,7 +39,7 @@ pytestmark = pytest.mark.slow
 
 def recipe_with(**train: Any) -> Recipe:
     settings = {"name": "a", "task": "b", "rounds": 2, "metrics": ["loss", "accuracy"], "secure": {"on": False}}
-    return parse_recipe(settings | {"train": {"batch_size": 8} | train})
+    return fedavg_recipe(settings | {"train": {"batch_size": 8} | train})
 
 
 def reference_of(name: str) -> str:

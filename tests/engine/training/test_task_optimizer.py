@@ -66,7 +66,7 @@ def script(create: Callable[[Any], Any], steps: int, scheduler: Any = None, ever
 
 
 def assert_trains_like(expected: dict[str, Any], task: Any, rounds: int = 3, **arguments: Any) -> Any:
-    history = simulate([task], rounds=rounds, **arguments)
+    history = simulate([task], rounds=rounds, **{"strategy": {"name": "fedavg"}} | arguments)
     torch.testing.assert_close(history.state_dict(), expected)
     return history
 
