@@ -81,6 +81,11 @@ class LongLoaders:
     def is_used(self) -> bool:
         return self.named is not None and self.pace is not None and not has_opacus()
 
+    @property
+    def is_after_repeated_loop(self) -> bool:
+        """Whether the script's own code runs, and its last loop over a training loader has had all passes."""
+        return not self._fetching.is_active and self._measured is None
+
     def watch(self, known_places: Collection[str], on_known: Callable[[Any], None], *, until: ExitStack) -> None:
         """Note which lengths the script reads. At a place of a training loader, first pass that to `on_known`."""
         places = Places()

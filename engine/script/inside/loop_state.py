@@ -48,6 +48,10 @@ class LoopState:
         trained = (weight for group in self._groups() for weight in group["params"] if weight.requires_grad)
         return any(weight not in known for weight in trained)
 
+    def has_integer(self, number: int) -> bool:
+        """Return whether one of the loop's variables has this value."""
+        return self._variables.has_integer(number)
+
     def has_optimizer(self) -> bool:
         return bool(self._groups())
 

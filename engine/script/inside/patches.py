@@ -43,6 +43,7 @@ class Patch(Enum):
 
     LOADER_ITER = Target("loader", "__iter__", "always", "ends a round, and repeats the data")
     LOADER_LEN = Target("loader", "__len__", "always", "follows the repeated data")
+    DATASET_LEN = Target("dataset", "__len__", "with auto", "shows a mean that the repeated data makes too high")
     JOIN_ENTER = Target("torch.distributed.algorithms.Join", "__enter__", "with DDP", "notices uneven inputs")
     JOIN_EXIT = Target("torch.distributed.algorithms.Join", "__exit__", "with DDP", "ends a round after them")
     SET_MODE = Target("torch.nn.Module", "train", "in a plain loop", "warns of a validation of the site's own model")

@@ -53,6 +53,7 @@ from .loop_state import LoopState
 from .model_use import describe_use
 from .own_loaders import has_batches
 from .own_steps import applying
+from .repeated_means import RepeatedMeans, may_be_of_training
 from .short_steps import ShortSteps
 from .training_data import (
     batch_size_of,
@@ -106,6 +107,7 @@ class Requests:
     _state: LoopState
     _test: HeldOutData
     _short_steps: ShortSteps
+    _means: RepeatedMeans
 
     def __init__(self, script: Execution, words: frozenset[str]) -> None:
         self._script = script
@@ -183,7 +185,7 @@ class Requests:
 
         if script.course.position is Position.AFTER_TRAINING:
             steps = script.progress.steps
-            with self._random_numbers(turn, "rest"):
+            with self._random_numbers(turn, "rest"), self._means.watching() if self._repeats else nullcontext():
                 yield
             # A prefetcher ends its loader one batch early, which the model can do without.
             if job.kind != "train" and script.late_steps.trained > max(1, steps // 10):
@@ -194,12 +196,12 @@ class Requests:
                 )
         # Within an epoch, the sites reach their reports in different rounds, so a sum could be one site's value.
         reported = script.reported if script.loop.evaluate is None and not script.long_epochs.is_open else {}
+        if self._repeats:
+            reported = self._means.without_wrong_means(reported, has_kept_size=self._state.has_integer(self._examples))
         totals = totals_of(reported, self._examples)
-        if script.long_epochs.has_repeated:
-            script.findings.add(*_sums_over_passes(reported))
         if script.long_loaders.pace:  # counts that change with the passes would show the sites' sizes
             means = {
-                name: total / count for name, (total, count) in totals.items() if count and _may_be_of_training(name)
+                name: total / count for name, (total, count) in totals.items() if count and may_be_of_training(name)
             }
             totals |= totals_of(means, self._examples)
         return script.course.position is Position.AFTER_LOOP, totals
@@ -414,6 +416,7 @@ class Requests:
         script.findings.add(*script.values.warnings(), *self._warnings())
 
         dataset = first_dataset(loop.data)
+        self._means = RepeatedMeans(dataset, script.long_loaders, script.findings)
         return AtLoop(
             length=len(script.numbers),
             unit=loop.unit,
@@ -454,6 +457,13 @@ class Requests:
         """Whether a plain loop has one training loader, or may yet create one."""
         named = self._script.long_loaders.named
         return named is not None and (named.loader is not None or "DataLoader" in self._words)
+
+    @property
+    def _repeats(self) -> bool:
+        """Whether the sites repeat a plain loop's data. The largest may not, but it must treat its reports alike."""
+        loaders = self._script.long_loaders
+        has_other_sites = loaders.pace is not None and loaders.pace.pooled_examples != self._examples
+        return self._script.loop.frame is not None and loaders.is_used and self._is_repeated and has_other_sites
 
     def _traits(self) -> dict[str, Any]:
         loop = self._script.loop
@@ -575,18 +585,3 @@ def _place_of(frame: FrameType) -> str:
 def _weights_of(job: Job) -> TensorFile:
     """Return the job's version, which the engine has compared with the script's model."""
     return TensorFile(job.model, read_layout(job.model))
-
-
-def _may_be_of_training(metric: str) -> bool:
-    return not any(word in metric.lower() for word in ("val", "test"))
-
-
-def _sums_over_passes(reported: Mapping[str, Any]) -> Iterator[CheckResult]:
-    """Yield a warning if a loop reports means that may be about its training batches."""
-    means = [name for name, value in reported.items() if not isinstance(value, tuple)]
-    if names := [*filter(_may_be_of_training, means)]:
-        problem = (
-            f"with auto, an epoch has several passes, so {', '.join(names)} is too high if the script divides a sum "
-            "over its training batches by the data set's length"
-        )
-        yield yellow("metrics", problem, "report a pair (sum, count), with the examples that the loop has counted")

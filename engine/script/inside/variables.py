@@ -56,6 +56,9 @@ class Variables:
             if name in state["generators"]:
                 write_state(generator, state["generators"][name])
 
+    def has_integer(self, number: int) -> bool:
+        return any(type(value) is int and value == number for _, value in self._values())
+
     def results(self, model: nn.Module) -> dict[str, tuple[str, Any]]:
         """Return what the code after the loop needs of earlier epochs: copies of the model, and lists of losses."""
         tensors = model.state_dict()

@@ -275,6 +275,33 @@ def test_a_loop_that_measures_before_the_training_has_the_rows_in_their_order():
     assert len(rates()) == 3 * 21
 
 
+MEANS = """
+loader = DataLoader(torch.utils.data.TensorDataset(loader.dataset), 4, shuffle=True)
+KEPT
+for epoch in murmur.epochs(range(3), model, loader):
+    rows = batches = 0
+    for (x,) in loader:
+        train(x)
+        rows += len(x)
+        batches += 1
+    murmur.report(train_ones=MEAN, val_ones=1, pair=(rows, rows))
+"""
+
+
+@pytest.mark.parametrize(
+    ("kept", "mean", "expected"),
+    [
+        ("", "rows / len(loader.dataset)", {}),
+        pytest.param("sizes = {'train': 32}", "rows / sizes['train']", {}, marks=pytest.mark.release),
+        pytest.param("", "batches / len(loader)", {"local_train_ones": 1}, marks=pytest.mark.release),
+    ],
+)
+def test_a_mean_over_the_data_sets_length_is_withheld(kept: str, mean: str, expected: dict, caplog):
+    history = run(HEAD + MEANS.replace("KEPT", kept).replace("MEAN", mean))
+    assert history.final == {"local_val_ones": 1, "local_pair": 1, **expected}
+    assert ("so the run doesn't show that" in caplog.text) == (not expected)
+
+
 LIMITED = """
 loader = DataLoader(torch.ones(200, 1), 4, shuffle=True)
 for epoch in murmur.epochs(range(3), model, loader):
