@@ -36,7 +36,7 @@ class RunFacts(TypedDict, total=False):
     model_is_random: bool
     model_is_from_code: bool
     why_model_replaced: Any  # from `reasons.to_json`
-    ends_with: int
+    ends_with: int | None
 
     has_earlier_rules: bool  # see `earlier_rules`
 

@@ -162,7 +162,7 @@ def note_other_seed(transaction: Transaction, run_id: str, why: str) -> None:
     change_facts(transaction, run_id, why_model_replaced=to_json(why))
 
 
-def note_result(transaction: Transaction, run_id: str, version: int) -> None:
+def note_result(transaction: Transaction, run_id: str, version: int | None) -> None:
     change_facts(transaction, run_id, ends_with=version)
 
 

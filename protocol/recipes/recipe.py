@@ -1,6 +1,7 @@
 """A recipe: the settings of a run. Users write it as TOML, the API accepts it as JSON, and the database stores it."""
 
 import secrets
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Literal
 
@@ -9,7 +10,7 @@ from pydantic import Field, ValidationError, field_validator, model_validator
 from ..arguments import MAX_ARGUMENTS, Arguments
 from ..errors import OperatorError
 from ..methods import Algorithm, Method
-from ..metrics import VALIDATION, Direction, parse_metric, selecting_metric, why_target_is_unclear
+from ..metrics import VALIDATION, Direction, is_clearly_worse, parse_metric, selecting_metric, why_target_is_unclear
 from ..mistakes import mistakes
 from ..open_metrics import OPEN_METRICS, stands_for
 from ..reasons import Why
@@ -204,6 +205,22 @@ class Recipe(Section):
         if self.selects_by:
             return VALIDATION + self.stop.metric.removeprefix(VALIDATION)
         return self.stop.metric
+
+    def main_metric(self, measured: Collection[str]) -> str:
+        """Return the one of these metrics that tells which version is best; empty if none does.
+
+        It is a validation metric; without one, that of early stopping; otherwise the accuracy, or the first one.
+        """
+        if self.selects_by:
+            return self.selects_by if self.selects_by in measured else ""
+        if (self.stop.on or self.stop.keep_best) and self.stop.metric in measured:
+            return self.stop.metric
+        return next((name for name in ("accuracy", *self.metrics, *sorted(measured)) if name in measured), "")
+
+    def overfits(self, metric: str, *, last: float, best: float) -> bool:
+        """Return whether a run of `auto` ends clearly worse than it was. Early stopping deals with that itself."""
+        is_watched = self.method.repeats_data and not self.stop.on and not self.stop.keep_best
+        return is_watched and is_clearly_worse(metric, last, best, self.directions)
 
     @property
     def assignment_fields(self) -> dict[str, Any]:

@@ -153,7 +153,8 @@ class RunView(Explained):
         model_is_random: Whether the first model is known to be drawn from the recipe's seed.
         model_is_from_code: Whether the starter's code has built it, without weights that the user has given.
         why_model_replaced: Why the run has another first model or seed than the user asked for; empty if it has not.
-        ends_with: The best trained version, once a run with `stop.keep_best` has given it to its scripts.
+        ends_with: The best trained version, once a run with `stop.keep_best` has given it to its scripts, or one of
+            `auto` has ended clearly worse.
         without_offer: The sites that the newest round could not ask to run its offered code or its arguments, each with
             the reason.
         arguments: The numbers and choices with which all sites have run the script; None if they don't show one.
@@ -215,17 +216,8 @@ class RunView(Explained):
 
     @property
     def metric(self) -> str:
-        """The metric that tells which version is best; empty if nothing is measured.
-
-        It is a validation metric; without one, that of early stopping; otherwise the accuracy, or the first one.
-        """
-        if validation_metric := self.recipe.selects_by:
-            return validation_metric if validation_metric in self.best else ""
-        stop = self.recipe.stop
-        if (stop.on or stop.keep_best) and stop.metric in self.best:
-            return self.recipe.stop.metric
-        candidates = ("accuracy", *self.recipe.metrics, *sorted(self.best))
-        return next((name for name in candidates if name in self.best), "")
+        """The metric that tells which version is best; empty if nothing is measured."""
+        return self.recipe.main_metric(self.best)
 
     @property
     def is_script(self) -> bool:
@@ -260,7 +252,7 @@ class RunView(Explained):
     def recommended_version(self) -> int:
         """The version to promote: the best one on validation data, or else the run's model; 0 if none qualifies.
 
-        Test data never choose, because the test metrics of the chosen version would then be too good.
+        Test data only choose after clear overfitting, because the test metrics of the chosen version are too good.
         """
         if self.recipe.selects_by:
             return self.best[self.metric].version if self.metric else 0

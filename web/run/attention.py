@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from urllib.parse import quote, urlencode
 
-from murmur.protocol.metrics import finds_almost_nothing, is_clearly_worse, is_no_better_than_majority
+from murmur.protocol.metrics import finds_almost_nothing, is_no_better_than_majority
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.views import AssignmentView, RoundView, RunView
@@ -192,11 +192,8 @@ def majority_warning(final_metrics: Mapping[str, float]) -> str:
 
 
 def overfitting_warning(recipe: Recipe, metric: str, last: float, best: float, best_version: str) -> str:
-    """Return the warning for a run of `auto` whose last model is clearly worse than an earlier one; otherwise "".
-
-    Early stopping names that version itself.
-    """
-    if not recipe.method.repeats_data or recipe.stop.on or not is_clearly_worse(metric, last, best, recipe.directions):
+    """Return the warning for a run of `auto` whose last model is clearly worse than an earlier one; otherwise ""."""
+    if not recipe.overfits(metric, last=last, best=best):
         return ""
     return _(
         "The last model is clearly worse than {version}: its {metric} is {last}, and was {best}. The training probably "

@@ -140,4 +140,16 @@ def _overfitting(run: RunView) -> str:
     best = run.best.get(run.metric)
     if best is None or run.metric not in run.latest:
         return ""
-    return overfitting_warning(run.recipe, run.metric, run.latest[run.metric], best.value, f"{run.id}@{best.version}")
+    warning = overfitting_warning(
+        run.recipe, run.metric, run.latest[run.metric], best.value, f"{run.id}@{best.version}"
+    )
+    if not warning or run.result_version == run.version:
+        return warning
+    return _(
+        "The training overfits, so the run's model is version {version}, and not the last. That has the best {metric}, "
+        "{best} against {last}. The same data has chosen it, so this figure is somewhat too good.",
+        version=run.result_version,
+        metric=run.metric,
+        best=f"{best.value:.4g}",
+        last=f"{run.latest[run.metric]:.4g}",
+    )

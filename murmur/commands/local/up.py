@@ -179,7 +179,11 @@ def _train(
         if baselines:
             from murmur.protocol.recipes.auto import advice_after_baselines
 
-            values = baselines.show(federation.client.run(run_id).run, model_file, folder.resolve())
+            run = federation.client.run(run_id).run
+            if run.result_version != run.version:  # the baselines don't choose their best version either
+                model_file = folder / "last.safetensors"
+                federation.client.pull(federation.client.version(f"{run_id}@{run.version}").sha256, model_file)
+            values = baselines.show(run, model_file, folder.resolve())
             federation.add_baselines(run_id, values)
             if advice := advice_after_baselines(recipe, values):
                 out.print(advice)

@@ -71,6 +71,7 @@ def test_the_rounds_are_final_before_the_first_and_one_approval_holds(world: Wor
     play(world, sites, 0.5, 0.4, 0.3, 0.3, 0.3, 0.3)
     detail = world.store.runs.detail(run)
     assert (detail.run.state, detail.run.round, detail.run.rounds) == ("finished", 6, 6)
+    assert detail.run.result_version == 6
     assert not [*site_warnings(detail)]
 
 
@@ -79,7 +80,8 @@ def test_a_finished_run_names_its_best_version_and_continues_by_whole_epochs(wor
     count(world, sites)
     play(world, sites, 1.0, 0.5, 0.4, 0.5, 0.5, 0.5, 0.6)
     (warning,) = site_warnings(world.store.runs.detail(run))
-    assert f"clearly worse than {run}@2: its loss is 0.6, and was 0.4" in warning
+    assert "the run's model is version 2, and not the last. That has the best loss, 0.4 against 0.6" in warning
+    assert world.store.runs.view(run).result_version == 2
 
     with pytest.raises(Conflict, match="name a multiple"):
         service(world).resume_run(run, "ada", 7)
