@@ -39,7 +39,7 @@ STOPPED_EARLY = yellow(
     "training",
     "the script has left its loop, as early stopping does, and has ended with the shared model of that round. One site "
     "can't end a run, so Murmur starts the script again for the other rounds",
-    "to stop all sites together, use the recipe's [stop] instead",
+    "to stop all sites together, set stop.metric and stop.patience instead",
 )
 ENDS_WITH_LAST = yellow(
     "training",

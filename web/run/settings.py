@@ -155,12 +155,15 @@ class RunSettings:
     def _awaits_count(self, key: str) -> bool:
         return key == "rounds" and self._recipe.run_timetable.may_get_fewer_rounds
 
+    def _groups_epochs(self, key: str) -> bool:
+        return key == "train.epochs" and self._profile.kind is InputKind.SCRIPT and self._values[key] > 1
+
     def _row(self, key: str) -> SettingRow:
         if not self._has_sources or self._is_left_to_code(key):
             source = ""
         elif self._sources.get(key) is Source.USER:
             source = _("chosen")
-        elif self._sources.get(key) is Source.TASK:
+        elif self._sources.get(key) is Source.TASK and not self._groups_epochs(key):
             source = self._own
         else:
             source = _("default") if self._values[key] == DEFAULTS[key] else _("set by Murmur")

@@ -26,6 +26,7 @@ from .schedule_ends import NEAR, Descent, end_of, ends_with_own_steps, follows_s
 
 REMEDY = "compute its steps from len(train_loader)"
 LEAST_FALLING = 0.1  # of a schedule's steps
+EARLIEST_FLOOR = 2 / 3  # of a schedule's steps: a cosine reaches a fifth of its height after 70 %
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +81,10 @@ class LoopSchedule:
         usual_rest = descent.end / max(1, descent.falls)  # a rate may fall only every 100 steps
         rests = descent.is_low and batches.done - descent.end >= 2 * max(usual_rest, NEAR * batches.own)
         is_early = 2 * descent.end <= (1 + NEAR) * batches.total + 2 * self.epochs
-        is_for_own_data = ends_with_own_steps(descent.end, batches.own, batches.total, self.epochs)
+        end = descent.end
+        if not descent.has_risen and EARLIEST_FLOOR * batches.own <= end < batches.own:  # it has reached a floor
+            end = batches.own
+        is_for_own_data = ends_with_own_steps(end, batches.own, batches.total, self.epochs)
         if is_gradual and rests and is_early and (is_for_own_data or descent.is_zero):
             self._fail(OperatorError(Why.SCHEDULE_ENDS()).without_data())
 

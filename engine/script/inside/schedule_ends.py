@@ -21,6 +21,7 @@ class Descent:
     Attributes:
         end: The first step with the lowest of them; 0 if they have not fallen.
         falls: How often a rate was lower than all before.
+        has_risen: Whether a rate since `end` was not low.
     """
 
     highest: float = 0.0
@@ -28,6 +29,7 @@ class Descent:
     last: float = 0.0
     end: int = 0
     falls: int = 0
+    has_risen: bool = False
 
     @property
     def is_low(self) -> bool:
@@ -47,6 +49,7 @@ class Descent:
             self.lowest = self.last
             self.end = step
             self.falls += 1
+        self.has_risen = step != self.end and (self.has_risen or not self.is_low)
 
 
 def follows_steps(scheduler: object) -> bool:

@@ -224,6 +224,13 @@ def test_a_rate_by_hand_that_runs_out_stops_the_run():
 
 
 @pytest.mark.release
+def test_so_does_one_that_rests_at_its_floor():
+    rate = "max(0.25, 1 - (epoch * len(loader) + i) / steps)"
+    with pytest.raises(OperatorError, match="has run out in the first half"):
+        run(HEAD + FROM_DATA_SET + FROM_TABLE.replace("table[epoch * len(loader) + i]", rate))
+
+
+@pytest.mark.release
 @pytest.mark.parametrize("rate", ["0.01 ** epoch", "1 - i / len(loader)", "0.5 ** (epoch * len(loader) + i)"])
 def test_a_rate_that_falls_fast_on_purpose_does_not_stop_it(rate: str):
     run(HEAD + FROM_TABLE.replace("table[epoch * len(loader) + i]", rate))
