@@ -29,6 +29,7 @@ from murmur.tables.study import Mapping, load_study, mapping_text
 from murmur.tables.suggest import propose
 
 TOLERANCE = 1e-6  # absolute, and relative for numbers above 1
+EXACT = 'differences = "log"\n'  # as in the papers
 MORE_COLUMNS = {
     "cgd": 'enum = { type = "whole" }',
     "ist": 'ID14 = { type = "yes/no" }',
@@ -91,7 +92,9 @@ class Between:
 
 def split(data: Path, name: str, folder: Path, *, merged: bool) -> dict[str, Path]:
     """Write a trial's study.toml, and a table and the proposed mapping for each site. Returns the mappings by site."""
-    (study := folder / "study.toml").write_text((data / f"{name}.toml").read_text() + MORE_COLUMNS.get(name, ""))
+    (study := folder / "study.toml").write_text(
+        EXACT + (data / f"{name}.toml").read_text() + MORE_COLUMNS.get(name, "")
+    )
     header, *rows = csv.reader((data / f"{name}.csv").read_text().splitlines())
     sites = defaultdict[str, list[list[str]]](list)
     maps = dict[str, Path]()

@@ -74,7 +74,7 @@ class StudyTable(Dataset[Any]):
         if self._require_padding:
             return True
         _, dictionary = self._load_files()
-        return dictionary.differences == "pad"
+        return dictionary.pads
 
     def rows(
         self, run_dictionary: Study, sha256: str = "", release: int = 1, *, renew: bool | None = None

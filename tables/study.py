@@ -37,8 +37,9 @@ class Study(BaseModel):
     time: str = Field(default="", description="Time until the event or the end of observation")
     event: str = Field(default="", description="Whether the event happened")
     person: str = Field(default="", description="A column that identifies people; it never leaves the site")
-    differences: Literal["pad", "log"] = Field(
-        default="log", description="If two results would differ by too few people: leave out more, or only log it"
+    # None pads too. It keeps the hash of a dictionary without the key apart from that of one with "pad".
+    differences: Literal["pad", "log"] | None = Field(
+        default=None, description="If two results would differ by too few people: leave out more, or only log it"
     )
     columns: dict[str, Column] = Field(min_length=1)
 
@@ -53,6 +54,10 @@ class Study(BaseModel):
             if name and name not in self.columns:
                 raise ValueError(f"{role} is {name!r}, which is not a column; the study has {', '.join(self.columns)}")
         return self
+
+    @property
+    def pads(self) -> bool:
+        return self.differences != "log"
 
     @property
     def values(self) -> dict[str, Any]:

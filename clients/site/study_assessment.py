@@ -50,7 +50,7 @@ def _describe_study(settings: Settings, name: str, mapping: Path) -> str:
     person_column = study.person
     columns = ", ".join(column for column in study.columns if column != person_column)
     counting = f"People are counted by {person_column}." if person_column else "Each row counts as a person."
-    if settings.policy.require_padding or study.differences == "pad":
+    if settings.policy.require_padding or study.pads:
         consequence = "the sites leave out a few more."
     else:
         consequence = "both are exact and may reveal these people's values; set require_padding = true to prevent that."

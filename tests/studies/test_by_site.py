@@ -28,6 +28,7 @@ pytestmark = pytest.mark.slow
 
 IN_R = json.loads(Path(__file__).with_name("by_site.json").read_text())
 DICTIONARY = """name = "trial"
+differences = "log"
 [columns]
 drug = { type = "yes/no" }
 ill = { type = "yes/no" }

@@ -30,7 +30,9 @@ def person(rng: random.Random) -> Row:
     return numbers | {"ill": rng.choice(("no", "yes"))}
 
 
-def made(folder: Path, head: str = "", missing: dict[str, list[int]] | None = None, **policies: Any) -> Federation:
+def made(
+    folder: Path, head: str = 'differences = "log"', missing: dict[str, list[int]] | None = None, **policies: Any
+) -> Federation:
     """Four sites with 50 people. missing: by column, the rows without a value, numbered across sites."""
     rng = random.Random(1)
     rows = [person(rng) for _ in range(200)]
@@ -226,3 +228,7 @@ def test_a_question_in_words_names_all_columns(tmp_path: Path):
         "Additive curves that predict ill from Age (age), weight",
     ]
     assert question_text("study.trees", {"dictionary": "[]"}) == "An analysis of ?"
+
+
+def test_a_dictionary_without_the_key_pads(tmp_path: Path):
+    assert made(tmp_path, "", {"weight": [7]}).fit("ill ~ weight").rows == 195

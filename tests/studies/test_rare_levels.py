@@ -24,6 +24,7 @@ pytestmark = pytest.mark.slow
 
 LEVELS = "abcdef"
 DICTIONARY = """name = "trial"
+differences = "log"
 outcome = "died"
 [columns]
 kind = { categories = ["a", "b", "c", "d", "e", "f"], labels = { b = "Second" }, ordered = true }

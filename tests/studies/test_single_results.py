@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 
 DICTIONARY = """
 name = "made"
+differences = "log"
 outcome = "ill"
 person = "id"
 [columns]

@@ -142,7 +142,7 @@ def test_a_category_that_a_site_lacks_is_yellow_only_there(studies: SiteStudies,
 def test_the_assessment_and_the_table_have_the_sites_own_limits(tmp_path: Path):
     about = {"name": "a", "coordinator": "https://c", "tasks": {"heart": {"study": "map.toml"}}}
     default = dict(assessment(parse_settings(about, tmp_path)))
-    assert "Columns: age, sex." in default["Study heart"] and "may reveal these people" in default["Study heart"]
+    assert "Columns: age, sex." in default["Study heart"] and "leave out a few more" in default["Study heart"]
     settings = parse_settings(about | {"policy": {"min_people": 11, "require_padding": True}}, tmp_path)
     strict, table = (
         dict(assessment(settings)),
