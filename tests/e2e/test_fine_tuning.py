@@ -137,7 +137,7 @@ def test_the_best_version_ends_each_script_and_loads_in_a_pipeline(federation: F
 @pytest.mark.release
 def test_more_rounds_follow_a_run_that_has_ended_with_its_best_version(federation: Federation):
     federation.install(TRAINER.replace("epochs=6", "epochs=2"))
-    assert federation.train().code == 0
+    assert federation.train("--strategy", "fedavg").code == 0
     federation.client.resume_run(run_id := federation.client.runs()[0].id, rounds=3)
     done = federation.murmur("run", "watch", run_id)
     run = federation.client.runs()[0]

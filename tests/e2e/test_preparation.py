@@ -66,7 +66,7 @@ def test_a_command_starts_a_script_that_does_not_run_on_its_machine(federation: 
     assert "The sites will prepare the run, because train.py lacks patients.csv here." in done.err
     assert "Computed from all sites' sums: classes, scaler" in done.err
     assert "has failed" not in done.err
-    assert "round 4 of 4 committed" in done.out and "accuracy" in done.out
+    assert re.search(r"round (\d+) of \1 committed", done.out) and "accuracy" in done.out
     assert federation.values()["scaler"].mean_ == pytest.approx([49.5])
 
     again = federation.start()

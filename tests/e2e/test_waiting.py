@@ -94,7 +94,7 @@ class Gated(Task):
             sites.enroll(site, "--task", f"t={task}:Gated", "--option", f"t.file={tmp_path / 'rows.txt'}")
             sites.join(site)
         gate.touch()
-        run = sites.run(f"{task}:Task")["run"]["id"]
+        run = sites.run(f"{task}:Task", "--strategy", "fedavg")["run"]["id"]  # auto would first count the rows
         sites.until(lambda: reached.exists() and bool(current_work(load_settings(tmp_path / name).workdir)), "work")
 
         stopped = pool.submit(stop_after_round, load_settings(tmp_path / name))
