@@ -21,7 +21,7 @@ from .data.collating import collate_for, collates_by_split
 from .data.contract_check import check_contract
 from .data.loaders import LoaderRows, LoaderSettings, loader_settings
 from .data.review import DataReview, review_data
-from .data.row_hashes import hash_dataset
+from .data.row_hashes import Workers, hash_dataset
 from .data.sampling import Sampler, sampler_for
 from .data.sampling_weights import read_sampling_weights
 from .data.sources import Sets, Stream, as_tensors, classes, example_count, read, target_of
@@ -34,7 +34,7 @@ from .model.side_effects import ModelState
 from .task.job import Job
 from .task.kind import TaskKind, is_script, kind_of
 from .task.script_members import collate_of
-from .task.task import Task
+from .task.task import Task, optional
 
 
 class LoadedTask:
@@ -106,14 +106,34 @@ class LoadedTask:
             self._splits[split] = self._without_further_keys(dataset)
         return self._splits[split]
 
-    def rows(self, split: str, key: str) -> Rows:
+    def rows(self, split: str, key: str, expected: Rows | None = None) -> Rows:
         """Return the hashes of a split's rows. A script has its own, because each start of it reads the data again."""
         if is_script(self.task):
-            return self.task.hash_rows(split, key)
+            return self.task.hash_rows(split, key, expected)
         if split not in self._rows:
             dataset = self.data(split)
-            self._rows[split] = hash_dataset(dataset, example_count(dataset), key)
+            workers = Workers(self._workers_for(dataset))
+            rows = hash_dataset(dataset, example_count(dataset), key, workers=workers, expected=expected)
+            self._rows[split] = rows._replace(owners=self._owners(split, rows.examples, key))
         return self._rows[split]
+
+    def held_out_splits(self, *, with_validation: bool) -> list[str]:
+        """Return the splits from which metrics may come."""
+        if is_script(self.task):
+            return self.task.held_out_splits()
+        return ["test", "validation"] if with_validation else ["test"]
+
+    def _owners(self, split: str, examples: int, key: str) -> bytes:
+        groups = optional(self.task, "groups")
+        with untraced(RandomState(self._device)), suppress(Exception):  # it may only know the test data's
+            if groups and examples and len(people := groups(split)) == examples:
+                names = people.tolist() if isinstance(people, Tensor) else people
+                return Rows.of((str(name).encode() for name in names), examples, bytes.fromhex(key)).content
+        return b""
+
+    def _workers_for(self, source: Dataset[Any] | None) -> int:
+        settings = loader_settings(source) or LoaderSettings()
+        return int(getattr(self.task, "workers", 0 if isinstance(source, Stream) else settings.workers))
 
     def data_if_read(self, split: str) -> Dataset[Any] | None:
         """Return the data set of a split, or None if there is none or it has not been read."""
@@ -204,12 +224,11 @@ class LoadedTask:
         """
         split = self.split_of(dataset)
         source = self._splits.get(split)  # `dataset` may be some copies of its examples, or a stream's reader
-        settings = loader_settings(source) or LoaderSettings()
         return load(
             dataset,
             micro_batch_rows,
             collate=collate_for(self.task, split, source),
-            workers=int(getattr(self.task, "workers", 0 if isinstance(source, Stream) else settings.workers)),
+            workers=self._workers_for(source),
             seed=seed,
             new_draws=split == "train",
             ragged=ragged,

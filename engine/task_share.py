@@ -160,13 +160,19 @@ class _WholeData:
 
     def dataset(self, split: str) -> Any:
         """Return a split with access by row number, or None."""
-        # With `examples`, a stream without a length also gets the message below.
-        whole_task = SimpleNamespace(data=self.source, mixed=getattr(self._task, "mixed", False), examples=lambda _: 1)
-        with task_imports(self._task):
-            dataset = read(cast(Task, whole_task), split)
+        dataset = self._as_dataset(split)
         if isinstance(dataset, Stream):
             raise OperatorError(f"the task's data({split!r}) is a stream, which Murmur can't divide: {_REMEDY}")
         return dataset
+
+    def is_stream(self, split: str) -> bool:
+        return isinstance(self._as_dataset(split), Stream)
+
+    def _as_dataset(self, split: str) -> Any:
+        # With `examples`, a stream needs no length.
+        whole_task = SimpleNamespace(data=self.source, mixed=getattr(self._task, "mixed", False), examples=lambda _: 1)
+        with task_imports(self._task):
+            return read(cast(Task, whole_task), split)
 
     def sample(self, split: str) -> dict[str, str]:
         """Return a split's size, and a hash of each part of some examples: of their inputs, their targets and so on."""

@@ -1,19 +1,50 @@
-"""Lets a site's training rows change by at least `min_people` at a time, by leaving some of them out.
+"""Lets a site's rows change by at least `min_people` at a time, by leaving some of them out.
 
 If one patient is added between two trainings, the difference between their sums is nearly that patient's gradient, from
-any model. So new rows wait until there are five. A withdrawn row goes at once, and takes four others with it.
+any model. So new rows wait until there are five. A withdrawn row goes at once, and takes four others with it. Where the
+people of the rows are known, all of these numbers count people.
 """
 
 from collections.abc import Sequence
 
 import numpy as np
 
-from murmur.protocol.row_hashes import Rows, surplus
+from murmur.protocol.row_hashes import Hashes, Rows, surplus
 
 
-def rows_to_leave_out(rows: Rows, earlier_sets: Sequence[Rows], min_people: int) -> list[int]:
-    """Return the places of the rows without which they equal an earlier set, or differ enough from all of them."""
-    distances = [_changed_rows(rows, earlier) for earlier in earlier_sets]
+def rows_to_leave_out(
+    rows: Rows, earlier_sets: Sequence[Rows], min_people: int, *, of_task: Sequence[Rows] = ()
+) -> list[int]:
+    """Return the places of the rows without which they equal an earlier set, or differ enough from all of them.
+
+    Args:
+        of_task: The earlier sets that may have the same people with other hashes.
+    """
+    if any(rows.digest == earlier.digest for earlier in (*earlier_sets, *of_task)):
+        return []
+
+    hashed_sets = [earlier for earlier in earlier_sets if earlier.content and rows.content]
+    if left_out := _to_hide_changes(rows, hashed_sets, min_people):
+        return left_out
+
+    left_out = _to_hide_other_size(rows, of_task, min_people)
+    if not left_out:
+        return []
+    remaining = np.delete(np.arange(rows.examples), left_out)
+    return sorted([*left_out, *remaining[_to_hide_changes(rows.without(left_out), hashed_sets, min_people)].tolist()])
+
+
+def may_hide_a_change(rows: Rows, of_task: Sequence[Rows]) -> bool:
+    """Return whether a few rows may have been corrected or replaced, although the hashes don't show that."""
+    if not rows.content:
+        return True
+    alike = [earlier for earlier in of_task if earlier.examples == rows.examples]
+    is_known = any(earlier.digest == rows.digest for earlier in alike)
+    return not is_known and any(earlier.content and surplus(rows.hashes, earlier.hashes).all() for earlier in alike)
+
+
+def _to_hide_changes(rows: Rows, earlier_sets: Sequence[Rows], min_people: int) -> list[int]:
+    distances = [max(_changed_people(rows, earlier)) for earlier in earlier_sets]
     if 0 in distances or min(distances, default=min_people) >= min_people:
         return []
 
@@ -30,18 +61,49 @@ def rows_to_leave_out(rows: Rows, earlier_sets: Sequence[Rows], min_people: int)
 
     # New rows go first. Then go those of the most sets, because each adds to the difference from all of these. The
     # hashes give a secret order among equals.
-    order: list[int] = np.lexsort((rows.hashes, is_lacking.sum(0), ~is_lacking.all(0))).tolist()
-    count = 0
-    for count in range(1, len(order)):
+    order = np.lexsort((rows.people if rows.owners else rows.hashes, is_lacking.sum(0), ~is_lacking.all(0)))
+    left_out: list[int] = []
+    for count, end in enumerate(_first_rows_of_people(rows.people[order])[1:], 1):
+        left_out = order[:end].tolist()
         candidates = (earlier for earlier, far in zip(earlier_sets, distances, strict=True) if far - count < min_people)
-        remaining = rows.without(order[:count])
-        if not 0 < min(_changed_rows(remaining, earlier) for earlier in candidates) < min_people:
-            break
-    return sorted(order[:count])  # if no choice differs enough, too few rows remain for a round
+        remaining = rows.without(left_out)
+        if not 0 < min(max(_changed_people(remaining, earlier)) for earlier in candidates) < min_people:
+            return sorted(left_out)
+    return sorted(left_out) or [*range(rows.examples)]  # no choice differs enough, so too few remain for a round
 
 
-def _changed_rows(rows: Rows, earlier: Rows) -> int:
-    """Return how many rows were added, removed or edited. An edit counts once."""
-    added = int(surplus(rows.hashes, earlier.hashes).sum())
-    removed = added + len(earlier.hashes) - len(rows.hashes)
-    return max(added, removed)
+def _to_hide_other_size(rows: Rows, earlier_sets: Sequence[Rows], min_people: int) -> list[int]:
+    """Return enough rows to hide a few new people that the hashes don't show.
+
+    A scaler that is not shared changes all rows with each new one, and some rows can only be counted. Then nobody knows
+    which are new, so the site leaves out that many more.
+    """
+    gaps = [
+        gap
+        for earlier in earlier_sets
+        if 0 < (gap := _gap_in_size(rows, earlier)) < min_people
+        and (not rows.content or not earlier.content or min(_changed_people(rows, earlier)) >= min_people)
+    ]
+    if not gaps:
+        return []
+    people = np.random.default_rng(int(rows.digest[-8:], 16) + rows.examples).permutation(np.unique(rows.people))
+    return np.flatnonzero(np.isin(rows.people, people[: min_people + max(gaps)])).tolist()
+
+
+def _gap_in_size(rows: Rows, earlier: Rows) -> int:
+    if rows.owners and earlier.owners:  # one person may bring any number of rows
+        return abs(rows.count_people() - earlier.count_people()) or int(rows.examples != earlier.examples)
+    return abs(rows.examples - earlier.examples)
+
+
+def _changed_people(rows: Rows, earlier: Rows) -> tuple[int, int]:
+    """Return how many people have rows that were added, and rows that were removed. An edit is both."""
+    added = rows.people[surplus(rows.hashes, earlier.hashes)]
+    if not rows.owners and not earlier.owners:
+        return len(added), len(added) + earlier.examples - rows.examples
+    removed = earlier.people[surplus(earlier.hashes, rows.hashes)]
+    return len(np.unique(added)), len(np.unique(removed))
+
+
+def _first_rows_of_people(people: Hashes) -> list[int]:
+    return [0, *(np.flatnonzero(people[1:] != people[:-1]) + 1).tolist()]

@@ -285,9 +285,13 @@ class Why(Enum):
         "this site doesn't know which columns it has summed before, as after an upgrade: first start a run with "
         "--renew-shared and only the earlier sites in cohort.clients"
     )
+    FEW_ROWS_CHANGED = (
+        "fewer than {n} of its rows have changed since an earlier run, which the difference would show, and Murmur "
+        "can't leave rows out of this data: change at least {n}, or give it a data set with an index"
+    )
     ROUND_TOO_SMALL = (
-        "its part of the round has fewer than {n} rows, which the sum would show: raise train.steps or the batch size, "
-        "or train.epochs for a script that counts steps. A site with fewer rows can't take part"
+        "its part of the round has fewer than {n} rows or people, which the sum would show: raise train.steps or the "
+        "batch size, or train.epochs for a script that counts steps. A site with fewer rows can't take part"
     )
     UPDATE_OF_ROUND = "this site's update of round {n}"
     UPDATE_TO_MODEL = "this site's update to this model"
@@ -379,6 +383,15 @@ class Why(Enum):
     CLIENTS_CLIP = "every client runs the agreed software, which clips its update"
     COORDINATOR_CHECKS = "the coordinator sees single updates; it refuses those above the bound"
     MODELS_ONLY = "epsilon covers the models, but not the cohort's metrics or who took part"
+    SCRIPT_NOISE = (
+        "The script has added noise with Opacus at {sites}. This is the highest epsilon of these sites, for all of the "
+        "run's versions, as their ledgers count it."
+    )
+    EACH_ROW = "each training row is covered by itself, so a person with several rows has less protection"
+    ONLY_TRAINING = (
+        "epsilon covers the training, but not metrics, shared values, the sites' sizes, other runs, or what the script "
+        "computes from its data in another way"
+    )
     NO_AMPLIFICATION = "epsilon assumes no amplification by sampling"
     ADD_OR_REMOVE = "neighbours differ in {what}: present or absent"
     REPLACE = "neighbours differ in {what}: replaced by another"

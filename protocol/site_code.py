@@ -19,20 +19,31 @@ class RanCode(Message):
     code: str = Field(pattern=r"^[0-9a-f]{64}:.{0,200}$")
 
 
+class ScriptEpsilon(Message):
+    """What a script's training with Opacus has spent at a site, in so many rounds. None is infinite."""
+
+    value: float | None = Field(ge=0, allow_inf_nan=False)
+    delta: float = Field(gt=0, lt=1)
+    rounds: int = Field(ge=0, le=10**9)
+
+
 class RanWith(Message):
     """What else a run should know about a site's job. An agent sends it before its first update, and after a change.
 
     Attributes:
         arguments: The numbers and choices of its script.
         has_shrunk: Whether its training data has less than half the examples that it had recently.
+        is_unprotected: Whether it can't compare all of its rows with those of earlier runs, although the run has masks.
         training_data: The name of its training rows; empty without masks, or if it can't read them. See `name_of_data`.
         test_rows: Whether an evaluation has left out training patients, or can't tell if it has any.
     """
 
     arguments: UsedArguments = Field(default={}, max_length=MAX_ARGUMENTS)
     has_shrunk: bool = False
+    is_unprotected: bool = False
     training_data: str = Field(default="", pattern=r"^[A-Za-z0-9_.:#-]{0,210}$")
     test_rows: Literal["", "left_out", "unknown"] = ""
+    epsilon: ScriptEpsilon | None = None
 
 
 def name_of_data(first_run: str, number: int) -> str:

@@ -21,6 +21,7 @@ from murmur.protocol.errors import PeerError
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.system.commands import command_line
 
+from ..site.script_noise import may_add_noise
 from ..site.stop_switch import OUT_OF_DATE
 from .agent_state import AgentState
 from .coordinator_api import Link
@@ -117,8 +118,11 @@ class CatchingUp:
         if assignment.id != entry.id:
             raise PeerError(f"the coordinator answered with {assignment.id} instead of {entry.id}")
 
-        if _spends_privacy(assignment):
-            task = site.settings.tasks.get(assignment.task)
+        task = site.settings.tasks.get(assignment.task)
+        is_private_script = (
+            task and assignment.trains_model and may_add_noise(task, site.offers, assignment.task_sha256)
+        )
+        if _spends_privacy(assignment) or is_private_script:
             site.ledger.add_missed(assignment, task.dataset if task else "all")
         if past.members:
             site.journal.recover_sum(assignment, past.members)

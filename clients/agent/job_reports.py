@@ -13,6 +13,7 @@ from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.site_code import RanCode, RanWith
 
 from ..site.policy import require_pinned_code, withholds_unprotected
+from ..site.script_noise import epsilon_to_report
 from .agent_state import AgentState
 from .coordinator_api import Link
 from .permission import arguments_for
@@ -54,7 +55,17 @@ class JobReports:
         if assignment.hides_rows_in_sum:  # other runs use all rows, so their names would show that a few wait
             training_data = self._site.trained_rows.name_of(run)
         has_shrunk = earlier.has_shrunk or self._has_shrunk(result)
-        ran_with = RanWith(arguments=arguments, has_shrunk=has_shrunk, training_data=training_data)
+        is_unprotected = self._site.trained_rows.is_unprotected(run)
+        epsilon = earlier.epsilon
+        if result.noise:
+            epsilon = epsilon_to_report(self._site.ledger.of_run(run), self._site.settings.policy.delta)
+        ran_with = RanWith(
+            epsilon=epsilon,
+            arguments=arguments,
+            has_shrunk=has_shrunk,
+            is_unprotected=is_unprotected,
+            training_data=training_data,
+        )
         if ran_with == earlier:
             return
         self._link.report_job(assignment, ran_with)

@@ -8,6 +8,7 @@ from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment
 from murmur.protocol.run_kinds import RunKind
 
+from ..site.policy import withholds_unprotected
 from .agent_state import AgentState
 from .work_folders import ResumableWork, training_digest
 
@@ -72,10 +73,12 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         digest=work.digest,
         secret=site.identity.secret_for(training_digest(assignment, settings)),
         min_rows=policy.min_people if assignment.hides_rows_in_sum else 0,
+        min_test_rows=policy.min_people if assignment.secure and not withholds_unprotected(assignment, policy) else 0,
         run_code=assignment.run_code,
         holds_end=assignment.holds_end,
         row_key=site.identity.secret_for("rows"),
         dp=assignment.dp,
+        spent=tuple(charge.event.to_json() for charge in site.ledger.of_run(assignment.run) if charge.state == "left"),
         parallel=settings.parallel or assignment.parallel,
         own=local_state,
         disclosure=disclosure_limits,

@@ -10,6 +10,7 @@ from murmur.protocol.shared_values import sums_by_column
 from ..offers.trainer import require_accepted
 from ..site.arguments import SiteArguments
 from ..site.policy import check_assignment, require_pinned_code
+from ..site.script_noise import may_add_noise
 from ..site.stop_switch import refusal
 from .agent_state import AgentState
 
@@ -34,19 +35,21 @@ def require_permission(assignment: Assignment, site: AgentState) -> None:
         raise refusal()
     if site.memory.is_denied_unasked(assignment.run):
         raise PrivacyRefusal("policy_ask", Why.RUN_DENIED(run=assignment.run))
+    entry = settings.tasks.get(assignment.task) if settings.policy.requires_noise else None
     check_assignment(
         assignment,
         me=settings.name,
         policy=settings.policy,
         tasks=settings.tasks.keys(),
         algorithms=settings.algorithms,
+        may_add_noise=entry is not None and may_add_noise(entry, site.offers, assignment.task_sha256),
     )
     if assignment.task in settings.open_tasks:
         require_accepted(site.offers, settings, assignment.task, assignment.task_sha256)
     elif assignment.task_sha256:
         require_pinned_code(assignment, code_digest(settings.tasks[assignment.task].reference))
     if assignment.args:
-        arguments_for(assignment, site).require_allowed(assignment.args)
+        arguments_for(assignment, site).require_allowed(assignment.args, site.settings.policy.min_people)
     if sums_by_column(assignment.custom) and not _knows_summed_columns(assignment, site):
         raise PrivacyRefusal(SUMMED_BEFORE, Why.COLUMNS_UNKNOWN())
     # A study's run must use the data dictionary that this site has accepted.

@@ -1,69 +1,147 @@
-"""Agrees with the trainer on the rows of a run. A job only trains on rows that are in the site's record.
+"""Agrees with the trainer on the rows of a run. A result only has training and test rows that the site has recorded.
 
-If the trainer finds others, it returns their hashes instead. The agent then decides which to leave out, records the
-rest, and gives it the job again.
+If the trainer finds others, it returns their hashes instead. The agent then decides which to leave out, and gives it
+the job again. It records the others once the trainer has found just these.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from murmur.engine.task.job import Job, Result
-from murmur.protocol.errors import OperatorError
-from murmur.protocol.row_hashes import Rows, read_rows
+from murmur.protocol.errors import OperatorError, PrivacyRefusal
+from murmur.protocol.messages import OF_TRAINING, SIGNALS
+from murmur.protocol.reasons import Why
+from murmur.protocol.row_hashes import MAX_ROWS, TEST, TRAIN, UNKNOWN, Rows, read_splits, write_splits
+from murmur.protocol.run_kinds import RunKind
 
-from ..site.trained_rows import Selection, TrainedRows
+from ..site.trained_rows import Protection, Selection, TrainedRows
 
 log = logging.getLogger(__name__)
 
-MAX_LOOKS = 5  # after which the rows count as different each time
+MAX_LOOKS = 6  # after which the rows count as different each time
 NEARBY_GROUPS = 20  # of `min_rows`; no selection comes close to a set that is smaller by more
 
 
-def train_on_recorded_rows(job: Job, run_job: Callable[[Job], Result], record: TrainedRows) -> Result:
-    """Run a training's job. With `job.min_rows`, its rows differ from all earlier ones by so many, or not at all."""
-    selection = record.selection_of(job.run)
-    whole: Rows | None = None  # the site's data, if this job has seen it without a selection
-    for _ in range(MAX_LOOKS):
-        result = run_job(replace(job, left_out=selection.left_out, rows_digest=selection.digest))
-        if not result.has_other_rows:
-            if job.min_rows:
-                record.give_name(selection.digest, job.run)
-            return result
+def with_selections(job: Job, selections: Mapping[str, Selection]) -> Job:
+    """Return the job with the rows that it leaves out, and with those that it expects."""
+    return replace(
+        job,
+        left_out={split: each.left_out for split, each in selections.items() if each.left_out},
+        row_digests={
+            split: None if each.protection is Protection.WITHHELD else each.digest for split, each in selections.items()
+        },
+    )
 
-        found_rows = _found_rows(job)
+
+class RowAgreement:
+    """Runs one job. With masks, each split's rows differ from all earlier ones by the policy's group, or not at all."""
+
+    def __init__(self, job: Job, task: str, record: TrainedRows) -> None:
+        self._job = job
+        self._task = task
+        self._record = record
+        self._selections = record.selections_of(job.run)
+        self._expected: dict[str, Rows] = {}  # the selections of this job, which the trainer has yet to find
+
+    def run(self, run_job: Callable[[Job], Result]) -> Result:
+        """Return the job's result. Raises PrivacyRefusal if a few rows have changed, and can't be left out."""
+        for _ in range(MAX_LOOKS):
+            result = self._look(run_job)
+            if not result.has_other_rows:
+                return self._finish(result)
+            for split, rows in self._found_rows().items():
+                self._decide(split, rows)
+        raise OperatorError("the task has other rows each time that they are read: seed its generator").without_data()
+
+    def _look(self, run_job: Callable[[Job], Result]) -> Result:
+        job = with_selections(self._job, self._selections)
+        if not job.left_out or not self._expected:
+            return run_job(job)
+
+        file = job.update.with_name("expected_rows")
+        try:
+            write_splits(file, self._expected)
+            return run_job(replace(job, expected_rows=file))
+        finally:
+            file.unlink(missing_ok=True)
+
+    def _found_rows(self) -> dict[str, Rows]:
+        try:
+            found = read_splits(self._job.update)
+        except (OSError, ValueError) as error:  # offered code may write anything
+            raise OperatorError("the trainer has not listed its rows").without_data() from error
+        self._job.update.unlink()
+        return found
+
+    def _decide(self, split: str, found: Rows) -> None:
+        selection = self._selections.get(split, Selection())
         if not selection.left_out:
-            whole = found_rows
-            selection = _select(job, found_rows, record)
-        elif found_rows == whole:
-            log.warning("a few rows have changed, and Murmur can't leave any out of this data", extra={"run": job.run})
-            selection = record.add(job.run, found_rows, left_out=(), is_protected=True)
+            self._select(split, found)
+        elif split in self._expected:
+            self._give_up(split)
         else:  # the data has changed during the run
-            selection = Selection()
+            del self._selections[split]
 
-    log.warning("the training rows differ each time that they are read, so none is left out", extra={"run": job.run})
-    return run_job(replace(job, row_key=""))
+    def _select(self, split: str, rows: Rows) -> None:
+        least = self._least(split)
+        if not least:
+            return self._keep(split, rows, Protection.NONE)
+        if split == UNKNOWN:
+            return self._keep(split, rows, Protection.UNKNOWN)
 
+        from murmur.privacy.row_changes import may_hide_a_change, rows_to_leave_out  # imports numpy
 
-def _select(job: Job, rows: Rows, record: TrainedRows) -> Selection:
-    from murmur.privacy.row_changes import rows_to_leave_out  # imports numpy
+        sizes = range(rows.examples - NEARBY_GROUPS * least, rows.examples + least + 1)
+        if rows.owners:  # a person may have any number of rows
+            sizes = range(MAX_ROWS)
+        of_task = self._record.of_size(sizes, split, self._task)
+        left_out = rows_to_leave_out(rows, self._record.of_size(sizes, split), least, of_task=of_task)
+        remaining = rows.without(left_out)
+        is_too_small = remaining.count_people() < least
+        if is_too_small and split == TRAIN:
+            raise PrivacyRefusal("policy_min_people", Why.ROUND_TOO_SMALL(n=least))
+        if is_too_small and self._job.run_kind is RunKind.TRAINING and (split == TEST or left_out):
+            return self._keep(split, rows, Protection.WITHHELD)
+        protection = Protection.COUNTED if may_hide_a_change(rows, of_task) else Protection.HASHED
+        self._keep(split, remaining, protection, tuple(left_out))
 
-    left_out: list[int] = []
-    if job.min_rows and rows.content:
-        earlier_sets = record.of_size(len(rows.hashes) - NEARBY_GROUPS * job.min_rows, len(rows.hashes) + job.min_rows)
-        left_out = rows_to_leave_out(rows, earlier_sets, job.min_rows)
-    if not left_out:
-        return record.add(job.run, rows, left_out, is_protected=job.min_rows > 0)
+    def _least(self, split: str) -> int:
+        return self._job.min_rows if split == TRAIN else self._job.min_test_rows
 
-    facts = {"run": job.run, "left_out": len(left_out), "examples": rows.examples, "min_people": job.min_rows}
-    log.warning("this run leaves out rows, because only a few have changed since an earlier one", extra=facts)
-    return record.add(job.run, rows.without(left_out), left_out, is_protected=True)
+    def _keep(self, split: str, rows: Rows, protection: Protection, left_out: tuple[int, ...] = ()) -> None:
+        self._selections[split] = Selection(rows.digest, left_out, protection)
+        self._expected[split] = rows
 
+    def _give_up(self, split: str) -> None:
+        """Do without a split whose rows can't be left out."""
+        if split == TRAIN or self._job.run_kind is not RunKind.TRAINING:
+            raise PrivacyRefusal("policy_min_people", Why.FEW_ROWS_CHANGED(n=self._least(split)))
+        self._keep(split, Rows(0), Protection.WITHHELD)
 
-def _found_rows(job: Job) -> Rows:
-    try:
-        (rows,) = read_rows(job.update)
-    except (OSError, ValueError) as error:  # offered code may write anything
-        raise OperatorError("the trainer has not listed its rows").without_data() from error
-    job.update.unlink()
-    return rows
+    def _finish(self, result: Result) -> Result:
+        job = self._job
+        if job.min_rows and result.examples and TRAIN not in self._selections:  # a Flower app reads its data itself
+            self._select(TRAIN, Rows(result.examples))
+            if self._selections[TRAIN].left_out:
+                self._give_up(TRAIN)
+
+        for split, rows in self._expected.items():
+            self._record.add(job.run, self._task, split, rows, self._selections[split])
+            self._log(split, self._selections[split])
+        if job.min_rows and TRAIN in self._selections:
+            self._record.give_name(self._selections[TRAIN].digest, job.run)
+        if all(selection.protection is not Protection.WITHHELD for selection in self._selections.values()):
+            return result
+        of_training = {name: total for name, total in result.metrics.items() if name in (*OF_TRAINING, *SIGNALS)}
+        return replace(result, metrics=of_training)
+
+    def _log(self, split: str, selection: Selection) -> None:
+        facts = {"run": self._job.run, "split": split, "min_people": self._least(split)}
+        if selection.left_out:
+            facts["left_out"] = len(selection.left_out)
+            log.warning("this run leaves out rows, because only a few have changed since an earlier one", extra=facts)
+        if selection.protection is Protection.WITHHELD:
+            log.warning("this run gets no metrics, because they would show a few test rows", extra=facts)
+        if selection.protection in (Protection.COUNTED, Protection.UNKNOWN):
+            log.warning("Murmur can't compare all rows, so a change of a few may show in this run", extra=facts)

@@ -18,9 +18,20 @@ def installed_codes(settings: Settings) -> dict[str, str]:
 
 def open_arguments(settings: Settings, offers: SiteOffers) -> dict[str, Any]:
     """Return the fields `arguments` and `offer_arguments` of `AgentInfo`."""
-    entries = settings.tasks.items()
-    by_task = {name: SiteArguments.of(name, entry).opened() for name, entry in entries if entry.open_args}
+    of_tasks = {
+        name: SiteArguments.of(name, entry)
+        for name, entry in settings.tasks.items()
+        if entry.open_args or entry.named_args
+    }
+    by_task = {name: arguments.opened() for name, arguments in of_tasks.items()}
 
-    accepted = [offer for offer in offers.all() if offer.open_args] if settings.open_tasks else []
+    received = offers.all() if settings.open_tasks else []
+    accepted = [offer for offer in received if offer.open_args and offer.task in settings.tasks]
     accepted.sort(key=lambda offer: not offer.is_open)  # those of open runs, and then the newest
-    return {"arguments": by_task, "offer_arguments": {offer.sha256: offer.open_args for offer in accepted[:MAX_LISTED]}}
+    by_offer = {
+        offer.sha256: tuple(
+            filter(SiteArguments.of(offer.task, settings.tasks[offer.task]).is_harmless, offer.open_args)
+        )
+        for offer in accepted[:MAX_LISTED]
+    }
+    return {"arguments": by_task, "offer_arguments": by_offer}

@@ -12,14 +12,14 @@ from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.reasons import Why
-from murmur.protocol.row_hashes import write_rows
+from murmur.protocol.row_hashes import write_splits
 from murmur.protocol.run_kinds import RunKind
 
 from ..offers.kept_code import Trained
 from ..settings import TaskEntry
 from .agent_state import AgentState, JobRunner
 from .model_code import Setup, folder_of_kept_code, setup_of_training, setups_for, with_files
-from .row_selection import train_on_recorded_rows
+from .row_selection import RowAgreement, with_selections
 
 OnProgress = Callable[[JobProgress], None]
 
@@ -63,7 +63,8 @@ class TaskTrainer:
 
         if question := evaluation_question(job.custom):
             with self._with_trained_rows(job, question) as evaluation:
-                return self._evaluate(question, installed, evaluation, on_progress)
+                evaluate = partial(self._evaluate, question, installed, on_progress=on_progress)
+                return RowAgreement(evaluation, self._task, self._site.trained_rows).run(evaluate)
 
         self._site.kept_code.keep_files(self._task, entry)
         if job.run_kind is not RunKind.TRAINING or job.prepares:
@@ -71,10 +72,12 @@ class TaskTrainer:
 
         setup = setup_of_training(job, self._task, installed, self._site)
         run_job = partial(self._run_with, setup, on_progress=on_progress)
-        if job.kind != "train":  # a script goes on with the start that has trained
-            return run_job(replace(job, left_out=self._site.trained_rows.selection_of(job.run).left_out))
+        if job.kind == "inspect":  # a script goes on with the same start
+            return run_job(with_selections(job, self._site.trained_rows.selections_of(job.run)))
 
-        result = train_on_recorded_rows(job, run_job, self._site.trained_rows)
+        result = RowAgreement(job, self._task, self._site.trained_rows).run(run_job)
+        if job.kind != "train":
+            return result
         trained = Trained(result.code, entry.options, job.task_options, result.examples)
         self._site.kept_code.note(self._task, job.run, job.round, trained)
         return result
@@ -87,7 +90,7 @@ class TaskTrainer:
             for name, runs in zip(("trained_rows", "trained_rows_against"), question.runs, strict=False):
                 if job.round == 1 and (row_sets := [*self._site.trained_rows.of_runs(runs)]):
                     files[name] = job.update.with_name(name)
-                    write_rows(files[name], row_sets)
+                    write_splits(files[name], {str(number): rows for number, rows in enumerate(row_sets)})
             yield replace(job, **files)
         finally:
             for file in files.values():

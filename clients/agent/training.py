@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
+from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import MurmurError
 from murmur.protocol.messages import Kind, Progress
 from murmur.protocol.omitted import Omitted
 
-from ..site.policy import withholds_unprotected
+from ..site.policy import refuse_without_noise, withholds_unprotected
 from ..trainer.trainer import TrainerFailed
 from .agent_state import AgentState, JobRunner, coarse_progress, still_working
 from .availability import RETRY_S
@@ -124,7 +125,7 @@ class Training:
         """End the job and delete its files. If its update was never sent, it has cost no privacy."""
         self.stop()
         self.work.delete()
-        if self._spends_privacy:
+        if self._spends_privacy or self.ledger_charge is not None:
             charge = self.ledger_charge if self._thread else self._site.ledger.newest_charge(self.assignment)
             if charge is not None:
                 self._site.ledger.release(charge)
@@ -138,6 +139,8 @@ class Training:
             if self._spends_privacy and self.ledger_charge is None:  # an earlier agent has trained it
                 earlier_charge = self._site.ledger.newest_charge(self.assignment)
                 self.ledger_charge = earlier_charge or self._reserve_privacy(result.examples)
+            if result.noise and self.ledger_charge is None:  # likewise
+                self.ledger_charge = self._site.ledger.newest_charge(self.assignment) or self._charge_script(result)
             self._announce(result)
             self.work.settle(result)
         except Exception as error:
@@ -234,6 +237,10 @@ class Training:
                 self.ledger_charge = self._reserve_privacy(examples)
                 job = replace(job, expected=examples)
             result = self._run_with_restart(trainer, job)
+            if result.noise:
+                self.ledger_charge = self._charge_script(result)
+            elif assignment.trains_model and result.steps and not self._spends_privacy:
+                refuse_without_noise(self._site.settings.policy)
 
             took_s = round(time.monotonic() - self._job_began_at, 2)
             log.info("training done", extra={"assignment": job.id, "steps": result.steps, "took_s": took_s})
@@ -263,6 +270,17 @@ class Training:
         self._site.ledger.note_examples(assignment.task, dataset, examples)
         event = training_event(assignment.train, assignment.dp, examples)
         return self._site.ledger.reserve(assignment, dataset, event, settings.policy)
+
+    def _charge_script(self, result: Result) -> int:
+        """Do the same for a script's training with Opacus, of which nothing has left the site yet."""
+        settings = self._site.settings
+        event = PrivacyEvent.from_json(result.noise or {})
+        if not event.noise_multiplier:
+            refuse_without_noise(settings.policy)
+        self._site.ledger.charge_missed_of_script(self.assignment.task, event)
+        return self._site.ledger.reserve(
+            self.assignment, settings.tasks[self.assignment.task].dataset, event, settings.policy
+        )
 
     def _run_with_restart(self, trainer: JobRunner, job: Job) -> Result:
         """Run the job. If something else kills one of its processes, continue from the last checkpoint.

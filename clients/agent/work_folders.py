@@ -290,7 +290,7 @@ def training_digest(assignment: Assignment, settings: Settings) -> str:
 def _installed_task(assignment: Assignment, settings: Settings) -> dict[str, Any]:
     entry = settings.tasks.get(assignment.task)
     return {
-        "task": entry.model_dump(exclude={"dataset", "open_args"}) if entry else None,
+        "task": entry.model_dump(exclude={"dataset", "open_args", "named_args"}) if entry else None,
         "file": (code_digest(entry.reference) or None) if entry else None,
     }
 

@@ -11,12 +11,12 @@ from ..agent.peer_keys import PeerKeys
 from ..agent.process import agent_pid
 from ..agent.work_folders import current_work
 from ..identity import load_identity
-from ..machines.roster import NO_SECRET, SECRET_REMEDY, join_command, missing_machines
-from ..machines.secret import FILE as SECRET_FILE
+from ..machines.roster import join_command, missing_machines
 from ..settings import FILE, Settings
 from ..site.partners import Partners
 from ..site.record import FILE as RECORD
 from ..site.record import Record
+from ..site.row_warnings import row_warnings
 from ..site.run_requests import request_in_words
 from ..site.stop_switch import FILE as STOPPED
 from ..site.stop_switch import Switch
@@ -42,10 +42,6 @@ def check_status(settings: Settings, report: Report) -> bool:
 
 
 def _check_agent(settings: Settings) -> Iterator[CheckResult]:
-    has_secret = (settings.directory / SECRET_FILE).exists()
-    if settings.machines and not has_secret:
-        yield yellow("machines", NO_SECRET, SECRET_REMEDY)
-
     pid = agent_pid(settings.directory)
     if not pid:
         yield yellow("agent", "not running", _command(settings, "join"))
@@ -55,7 +51,7 @@ def _check_agent(settings: Settings) -> Iterator[CheckResult]:
     for work in current_work(settings.workdir):
         yield green("work", _format_progress(work))
     for name in missing_machines(settings):
-        join = join_command(settings.machines_port, has_secret=has_secret)
+        join = join_command(settings.machines_port)
         yield red("machines", f"{name} has not joined", f"there: {join}")
 
 
@@ -108,16 +104,10 @@ def _check_tasks(settings: Settings) -> Iterator[CheckResult]:
 
 
 def _check_rows(settings: Settings) -> Iterator[CheckResult]:
-    """Yield a warning if the last training has left out rows. Only the site may know that."""
+    """Yield the warnings about the last training's rows. Only the site may know that some were left out."""
     with closing(Record(settings.directory / RECORD)) as record:
-        trained_rows = TrainedRows(record)
-        run = trained_rows.newest_run()
-        left_out = trained_rows.selection_of(run).left_out
-
-    if left_out:
-        problem = f"run {run} left out {len(left_out)} of your rows, to hide the few that have changed"
-        remedy = f"new and corrected rows are used once about {settings.policy.min_people} have changed"
-        yield yellow("rows", problem, remedy)
+        for problem, remedy in row_warnings(TrainedRows(record), settings.policy.min_people):
+            yield yellow("rows", problem, remedy)
 
 
 def _command(settings: Settings, *words: str) -> str:

@@ -30,15 +30,13 @@ RETRY_S = 2.0  # between two attempts to connect
 WATCH_S = 0.5  # between two checks of the ranks
 
 
-def serve(agent: str, secret: bytes = b"") -> NoReturn:
+def serve(agent: str, secret: bytes) -> NoReturn:
     """Work for the agent at HOST or HOST:PORT, and wait whenever it is away.
 
     Raises:
         OperatorError: The agent refuses this machine, or lacks the `secret`.
     """
     host, port = _parse_address(agent)
-    if not secret:
-        log.warning("this machine runs what anyone at the agent's address says", extra={"remedy": "use --secret"})
     prefix = f"murmur-ranks-{os.getuid()}-{host}-{port}-"
     for leftover in Path(gettempdir()).glob(f"{prefix}*"):  # copies of a model, after a power loss
         shutil.rmtree(leftover, ignore_errors=True)
@@ -76,10 +74,10 @@ def _follow(wire: Wire, scratch: Path, secret: bytes) -> bool:
     inbox = _read_in_background(wire)
     groups: dict[str, LocalRanks] = {}
     was_welcome = False
-    nonce = new_nonce() if secret else ""
+    nonce = new_nonce()
     wire.send(Hello(version=__version__, gpus=gpu_count(), nonce=nonce))
     try:
-        if secret and not _exchange_proofs(wire, inbox.get(), secret, nonce):
+        if not _exchange_proofs(wire, inbox.get(), secret, nonce):
             return False
         while True:
             try:

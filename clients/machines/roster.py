@@ -1,6 +1,6 @@
 """The agent's list of its site's further machines. It admits only those that `client.toml` names.
 
-If the agent has a secret, they must also prove that they have it.
+They must also prove that they have its secret.
 """
 
 import logging
@@ -19,8 +19,8 @@ from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.files import whole_file
 
 from ..settings import MACHINES_PORT, Settings
-from .secret import CREATE_COMMAND, is_same_proof, new_nonce, proof
 from .secret import FILE as SECRET_FILE
+from .secret import is_same_proof, new_nonce, proof
 from .wire import Challenge, End, Hello, Message, Proof, Refusal, Welcome, Wire
 
 log = logging.getLogger(__name__)
@@ -28,8 +28,6 @@ log = logging.getLogger(__name__)
 WAIT_S = 900.0  # how long a job waits for a machine; servers with GPUs need minutes to boot
 POLL_S = 0.25
 CONNECTED_FILE = "connected-machines"  # in the agent's working folder, for `murmur client status`
-NO_SECRET = "this site's machines know each other only by their addresses"
-SECRET_REMEDY = f"run {CREATE_COMMAND} in the agent's folder, restart it, and give each machine a copy with --secret"
 
 
 @dataclass(eq=False, slots=True)
@@ -47,7 +45,7 @@ class Roster:
     """Accepts the machines' connections in the background. All trainers of an agent share it."""
 
     def __init__(
-        self, names: Sequence[str], port: int, workdir: Path, wait_s: float = WAIT_S, *, secret: bytes = b""
+        self, names: Sequence[str], port: int, workdir: Path, wait_s: float = WAIT_S, *, secret: bytes
     ) -> None:
         """Listen on all addresses. Raise OperatorError if the port is not free."""
         self._names = tuple(names)
@@ -58,9 +56,7 @@ class Roster:
         self._listener = _listen(port)
         self.port: int = self._listener.getsockname()[1]
 
-        self._command = join_command(self.port, has_secret=bool(secret))
-        if not secret:
-            log.warning(NO_SECRET, extra={"remedy": SECRET_REMEDY})
+        self._command = join_command(self.port)
         self._file = workdir / CONNECTED_FILE
         self._file_lock = threading.Lock()
         self._publish()
@@ -163,14 +159,7 @@ class Roster:
 
     def _check_secret(self, wire: Wire, hello: Hello, messages: Iterator[Message]) -> str:
         """Exchange the proofs of the secret, and return what to do if the machine has another; otherwise ""."""
-        if not self._secret:
-            return (
-                f"put the same secret into {SECRET_FILE} in the agent's folder, and restart it" if hello.nonce else ""
-            )
-
         remedy = f"copy {SECRET_FILE} from the agent's folder to the machine, and run `{self._command}` there"
-        if not hello.nonce:
-            return remedy
         nonce = new_nonce()
         wire.send(Challenge(nonce=nonce, proof=proof(self._secret, "agent", hello.nonce, nonce)))
         answer = next(messages, None)
@@ -178,11 +167,11 @@ class Roster:
         return "" if isinstance(answer, Proof) and is_same_proof(answer.proof, expected) else remedy
 
 
-def join_command(port: int, *, has_secret: bool) -> str:
+def join_command(port: int) -> str:
     """Return the command with which a further machine joins the agent on this one."""
     host = socket.gethostname()
     agent = host if port == MACHINES_PORT else f"{host}:{port}"
-    return command_line("murmur", "client", "ranks", agent=agent, secret=SECRET_FILE if has_secret else None)
+    return command_line("murmur", "client", "ranks", agent=agent, secret=SECRET_FILE)
 
 
 def missing_machines(settings: Settings) -> list[str]:

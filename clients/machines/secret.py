@@ -9,7 +9,6 @@ from murmur.protocol.errors import OperatorError
 
 FILE = "machines.secret"  # in the agent's folder
 MIN_CHARACTERS = 32  # whoever sees a proof can try to guess the secret
-CREATE_COMMAND = f"(umask 077; openssl rand -hex 32 > {FILE})"
 
 
 def read_secret(path: Path) -> bytes:
@@ -17,15 +16,22 @@ def read_secret(path: Path) -> bytes:
     try:
         secret = path.read_bytes().strip()
     except OSError as error:
-        raise OperatorError(f"cannot read the machines' secret in {path}: {error.strerror}") from None
+        remedy = f"copy {FILE} from the agent's folder"
+        raise OperatorError(f"cannot read the machines' secret in {path} ({error.strerror}): {remedy}") from None
     if len(secret) < MIN_CHARACTERS:
-        raise OperatorError(f"the secret in {path} is too short: create one with {CREATE_COMMAND}")
+        raise OperatorError(
+            f"the secret in {path} is too short: delete it at the agent, which creates one at its start"
+        )
     return secret
 
 
 def secret_of_agent(directory: Path) -> bytes:
-    """Return the secret in an agent's folder; empty if it has none."""
-    return read_secret(directory / FILE) if (directory / FILE).exists() else b""
+    """Return the secret in an agent's folder, which the first call creates."""
+    path = directory / FILE
+    if not path.exists():
+        path.touch(0o600)
+        path.write_text(f"{secrets.token_hex(MIN_CHARACTERS)}\n")
+    return read_secret(path)
 
 
 def new_nonce() -> str:

@@ -15,7 +15,7 @@ GREETING_S = 15.0  # from connecting to the first message
 
 
 class Hello(BaseModel):
-    """A machine's first message. Only one with a secret sends a `nonce`."""
+    """A machine's first message."""
 
     kind: Literal["hello"] = "hello"
     version: str

@@ -153,7 +153,7 @@ class _ConfinedTrainer:
         try:
             result = checked_result(self.trainer.run(inside, CheckedProgress(on_progress)), self.offer)
             self._workplace.take_out(inside.own_after.name, job.own_after)
-            writes_update = job.kind in ("train", "create")
+            writes_update = job.kind in ("train", "create") or result.has_other_rows
             has_update = writes_update and self._workplace.take_out(inside.update.name, job.update)
         except Exception as error:
             raise own_error(error, self.offer) from None

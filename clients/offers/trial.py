@@ -15,6 +15,7 @@ from murmur.protocol.recipe import parse_recipe
 
 from ..checks.site_check import INSPECTION_S, SiteUnderCheck, check_messages, start_check
 from ..settings import Settings
+from ..site.arguments import SiteArguments
 from .changes import visible
 from .decisions import Trial
 from .workplace import Workplace
@@ -46,7 +47,7 @@ def run_trial(
         with closing(Workplace(settings, offer)) as workplace:
             subject = "recipe"
             unpinned_recipe = parse_recipe(recipe | {"task_sha256": ""})  # an offer's hash is not that of its files
-            open_names = {*settings.tasks[offer.task].open_args, *open_args}
+            open_names = SiteArguments.of(offer.task, settings.tasks[offer.task]).with_listed(open_args).open_names
             allowed = {name: value for name, value in unpinned_recipe.args.items() if name in open_names}
             unpinned_recipe = unpinned_recipe.model_copy(update={"args": allowed})
             site = SiteUnderCheck(entry=workplace.entry, recipe=unpinned_recipe, settings=settings)

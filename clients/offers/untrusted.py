@@ -13,6 +13,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, ConfigDict, Field, StrictBool
 
 from murmur.engine.task.job import Cancelled, JobProgress, Result
+from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import MurmurError, NoTrainingData
 from murmur.protocol.offers import Offer
@@ -92,7 +93,8 @@ def checked_result(result: Result, offer: Offer) -> Result:
     rows = RowSketch.model_validate_json(result.rows).model_dump_json() if result.rows else ""
     report = TaskReport.model_validate_json(result.whole_report).model_dump_json() if result.whole_report else ""
     texts = {"scores": result.scores, "contents": str(result.contents), "rows": rows, "whole_report": report}
-    return Result(update=None, code=offer.code, **texts, **figures)
+    noise = PrivacyEvent.from_json(result.noise).to_json() if result.noise else None
+    return Result(update=None, code=offer.code, noise=noise, **texts, **figures)
 
 
 def own_error(error: Exception, offer: Offer) -> MurmurError:

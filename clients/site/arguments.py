@@ -1,14 +1,16 @@
 """Which of a script's arguments a run may set at this site, and what the coordinator learns of their values."""
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from murmur.engine.task.script_arguments import declarations_of, own_words
 from murmur.protocol.arguments import MAX_ARGUMENTS, UNSET, Argument, Value, is_name, is_same_value, is_value
 from murmur.protocol.errors import NotAllowed
-from murmur.protocol.recipes.site_arguments import why_not_open
+from murmur.protocol.recipes.site_arguments import how_to_open, why_not_open
+from murmur.protocol.studies import MIN_PEOPLE
 from murmur.protocol.system.declared_arguments import NO_DECLARATIONS, Declarations, declarations_in_offer
 from murmur.protocol.task_references import OFFERS, names_script
+from murmur.protocol.usual_arguments import is_usual, why_unusual
 
 from ..offers.decisions import SiteOffers
 from ..settings import TaskEntry
@@ -20,40 +22,59 @@ class SiteArguments:
 
     Attributes:
         own: The values in the site's settings, by name.
-        open_names: Those that a run may set.
+        listed: Those that the site has opened as suggested. Only usual settings count, and none of its own.
+        named: Those that it has opened by name.
     """
 
     task: str
     declarations: Declarations
     own: Mapping[str, Value]
-    open_names: Collection[str]
+    listed: Collection[str]
+    named: Collection[str]
 
     @staticmethod
     def of(task: str, entry: TaskEntry, offers: SiteOffers | None = None, sha256: str = "") -> SiteArguments:
         """Return those of an installed script, or of an open task with the offer that has this hash."""
         declarations = declarations_of(entry.reference) if names_script(entry.reference) else NO_DECLARATIONS
-        open_names = entry.open_args
+        listed = entry.open_args
         if offers and entry.reference.startswith(OFFERS) and (received := offers.find(sha256)):
             declarations = declarations_in_offer(offers.files(sha256))
-            open_names += received.open_args
+            listed += received.open_args
 
         try:
             own = declarations.written_in(own_words(entry.options))
         except ValueError:  # a quote is not closed, which the script's start reports
             own = {}
-        return SiteArguments(task, declarations, own, dict.fromkeys(map(declarations.name_for, open_names)))
+        by_name = (tuple(map(declarations.name_for, names)) for names in (listed, entry.named_args))
+        return SiteArguments(task, declarations, own, *by_name)
+
+    @property
+    def open_names(self) -> list[str]:
+        """Those that a run may set."""
+        return [*dict.fromkeys((*filter(self.is_harmless, self.listed), *self.named))]
+
+    def is_harmless(self, name: str) -> bool:
+        """Return whether the site may open an argument without naming it."""
+        return is_usual(name) and name not in self.own
+
+    def with_listed(self, names: Collection[str]) -> SiteArguments:
+        return replace(self, listed=(*self.listed, *names))
 
     def opened(self) -> tuple[Argument, ...]:
         """Return the open arguments, each with the value that it has here if a run sets none."""
         return tuple(map(self._with_own_value, self.open_names))[:MAX_ARGUMENTS]
 
-    def require_allowed(self, of_run: Mapping[str, Value]) -> None:
+    def require_allowed(self, of_run: Mapping[str, Value], min_people: int = MIN_PEOPLE) -> None:
         """Raise NotAllowed unless a run may set these values."""
         if closed := [name for name in of_run if name not in self.open_names]:
             raise NotAllowed(why_not_open(self.task, closed)).without_data()
         for name, value in of_run.items():
             if wanted := self._argument(name).why_not(value):
                 raise NotAllowed(f"args.{name} must be {wanted}, not {value}").without_data()
+            is_free = name in self.named or is_same_value(value, self._argument(name).default)
+            if not is_free and (wanted := why_unusual(name, value, min_people)):
+                command = how_to_open(self.task, [name])
+                raise NotAllowed(f"args.{name} must be {wanted}, unless the site runs `{command}`").without_data()
 
     def used(self, of_run: Mapping[str, Value], parsed: Mapping[str, Value]) -> dict[str, Value | None]:
         """Return what the coordinator may learn of the numbers and choices with which the script has run.

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from murmur.protocol.offers import Offer
 from murmur.protocol.studies import STUDY
 from murmur.protocol.system.declared_arguments import declarations_in_offer
+from murmur.protocol.usual_arguments import is_usual
 from murmur.web.text.language import _
 
 from ..offers.changes import FileChange, file_changes, visible
@@ -44,7 +45,9 @@ def review_of(offers: SiteOffers, settings: Settings, received: ReceivedOffer, *
     ]
     arguments = suggested_arguments(offers, received)
     if arguments:
-        facts.append((_("Numbers and choices"), ", ".join(arguments)))
+        facts.append((_("Usual settings"), ", ".join(arguments)))
+    if others := [name for name in declarations_in_offer(offer).by_name if name not in arguments]:
+        facts.append((_("Closed unless you name them"), ", ".join(others)))
     if received.is_copy:
         facts = [(_("Purpose"), _("A copy of installed code, which evaluates the models that it has trained"))]
     files = file_changes(offer, earlier_offer)
@@ -52,7 +55,7 @@ def review_of(offers: SiteOffers, settings: Settings, received: ReceivedOffer, *
 
 
 def suggested_arguments(offers: SiteOffers, received: ReceivedOffer) -> dict[str, bool]:
-    """Return an offer's numbers and choices, each with whether its acceptance should open it.
+    """Return an offer's usual settings, each with whether its acceptance should open it.
 
     One stays closed if the staff have closed it in the last code that had it.
     """
@@ -61,7 +64,8 @@ def suggested_arguments(offers: SiteOffers, received: ReceivedOffer) -> dict[str
     was_opened: dict[str, bool] = {}
     for sha256, open_names in offers.opened_arguments(received.task):
         was_opened |= {name: name in open_names for name in declarations_in_offer(offers.files(sha256)).by_name}
-    return {name: was_opened.get(name, True) for name in declarations_in_offer(offers.files(received.sha256)).by_name}
+    declared = declarations_in_offer(offers.files(received.sha256)).by_name
+    return {name: was_opened.get(name, True) for name in declared if is_usual(name)}
 
 
 def status_of(offer: ReceivedOffer) -> tuple[str, str]:

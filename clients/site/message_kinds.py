@@ -44,7 +44,8 @@ KINDS = {
     "job": (
         "Arguments and data",
         "a script's numbers and choices, except your own values of closed ones; which run first trained on the same "
-        "rows; whether the data has shrunk by half",
+        "rows; whether the data has shrunk by half; whether Murmur can compare its rows; "
+        "the epsilon of a script with Opacus",
     ),
     "offer": ("Answer to offered code", "its acceptance or denial, missing packages, and the status of its check"),
     "omitted": ("Examples left out or cut", "their numbers, rounded up, for the page of the run"),

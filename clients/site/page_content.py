@@ -23,6 +23,7 @@ from .outgoing import Counted, SentMessage
 from .policy_text import describe_policy
 from .privacy_ledger import Charge, spent
 from .record import Consent, RunSummary
+from .row_warnings import row_warnings
 from .run_requests import describe_arguments, describe_work, request_in_words, stored_request
 from .stop_switch import SiteStop
 
@@ -95,6 +96,7 @@ class Board:
         titles: By run, what it computes.
         requests: By run, who asks and why, if the coordinator has said so.
         updates: The number of updates sent, of which `masked` were masked.
+        row_warnings: Problems with the rows of the last training, each with its remedy.
     """
 
     now: datetime
@@ -111,6 +113,7 @@ class Board:
     updates: int
     masked: int
     budgets: list[Budget]
+    row_warnings: list[tuple[str, str]]
 
 
 class Boards:
@@ -172,6 +175,7 @@ class Boards:
             titles=run_titles(runs),
             requests={run: stored_request(self.site.settings.directory, run) for run in newest_assignments},
             budgets=self.budgets(),
+            row_warnings=[*row_warnings(self.site.trained_rows, self.site.settings.policy.min_people)],
         )
 
     def traffic(self) -> Traffic:

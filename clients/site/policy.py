@@ -8,6 +8,7 @@ from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
 from murmur.protocol.reasons import Why
+from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.thresholds import holders
 
 from ..settings import SitePolicy
@@ -20,6 +21,7 @@ def check_assignment(
     policy: SitePolicy,
     tasks: Collection[str],
     algorithms: Mapping[str, str] | None = None,
+    may_add_noise: bool = False,
 ) -> None:
     """Return if this site's policy allows an assignment, and otherwise raise the reason.
 
@@ -29,6 +31,7 @@ def check_assignment(
         policy: The site's policy.
         tasks: The names of the installed tasks.
         algorithms: The files of installed algorithms that are not included in Murmur.
+        may_add_noise: Whether the task is a script with Opacus. Its training is checked afterwards.
 
     Raises:
         NotAllowed: The task or the algorithm is not installed or not allowed here.
@@ -48,7 +51,8 @@ def check_assignment(
 
     # The rules for evaluations only apply to an assignment that asks for nothing else, such as further metrics.
     evaluation = None if creates_model or assignment.metrics else evaluation_question(assignment.custom)
-    _check_noise(assignment, policy, evaluation)
+    if not may_add_noise or assignment.run_kind is not RunKind.TRAINING or assignment.custom:
+        _check_noise(assignment, policy, evaluation)
     _check_masking(assignment, me, policy, evaluation)
 
 
@@ -60,7 +64,7 @@ def require_pinned_code(assignment: Assignment, code_sha256: str) -> None:
 
 def withholds_unprotected(assignment: Assignment, policy: SitePolicy) -> bool:
     """Return whether metrics, names and counts stay at the site, because the run's local noise doesn't cover them."""
-    return assignment.dp.mode == "local" and not policy.share_metrics
+    return (assignment.dp.mode == "local" or policy.requires_noise) and not policy.share_metrics
 
 
 def require_enough_rows(assignment: Assignment, result: Result, policy: SitePolicy) -> None:
@@ -76,13 +80,18 @@ def _check_noise(assignment: Assignment, policy: SitePolicy, evaluation: Questio
     An evaluation never has noise. If the site requires noise, or the model was trained with it, the site only evaluates
     if its policy shares metrics.
     """
-    requires_noise = policy.require_dp or policy.epsilon
     if evaluation:
-        if (evaluation.private or requires_noise) and not policy.share_metrics:
+        if (evaluation.private or policy.requires_noise) and not policy.share_metrics:
             raise PrivacyRefusal(
                 "policy_dp", "no noise protects an evaluation: this site needs policy.share_metrics = true"
             )
-    elif requires_noise and assignment.dp.mode != "local":
+    elif assignment.dp.mode != "local":
+        refuse_without_noise(policy)
+
+
+def refuse_without_noise(policy: SitePolicy) -> None:
+    """Raise PrivacyRefusal if the policy doesn't allow a training that has no local noise."""
+    if policy.requires_noise:
         reason = Why.DP_REQUIRED() if policy.require_dp else Why.EPSILON_LIMITED(epsilon=policy.epsilon)
         raise PrivacyRefusal("policy_dp", reason)
 

@@ -69,7 +69,9 @@ def _describe_masks(policy: SitePolicy) -> Iterator[str]:
 
 def _describe_studies(policy: SitePolicy) -> Iterator[str]:
     yield _("Each number in a study's result covers at least {n:,} people.", n=policy.min_people)
-    yield _("Its training rows change by at least {n:,} at a time, if Murmur can read them.", n=policy.min_people)
+    yield _(
+        "Its training and test rows change by at least {n:,} at a time, if Murmur can read them.", n=policy.min_people
+    )
     if policy.require_padding:
         yield _("In every study, a few people are left out if two results would differ by too few.")
     if policy.totals_agreed:
@@ -101,7 +103,7 @@ def _describe_trust(policy: SitePolicy) -> Iterator[str]:
 
 def _describe_differential_privacy(policy: SitePolicy) -> Iterator[str]:
     """Yield sentences about required noise and the privacy budget. A budget also requires noise."""
-    if policy.require_dp or policy.epsilon:
+    if policy.requires_noise:
         yield _(
             "It takes part only in runs with local differential privacy: noise is added during training at this site."
         )

@@ -4,7 +4,8 @@
         └────── release ─> void        nothing was sent: does not count
 
 A charge is reserved before training starts, and is final on disk before any part of the update is sent. If the agent is
-killed in between, the reservation remains, and the same assignment replaces it when it is assigned again.
+killed in between, the reservation remains, and the same assignment replaces it when it is assigned again. A script with
+Opacus only shows its real cost by training, so its charge is reserved after that, and before the update is kept.
 
 The coordinator can only add to the ledger: after a restore, it names the trainings that this file has missed. Their
 cost depends on the task's number of examples, so they are charged as soon as a training has counted those.
@@ -55,6 +56,7 @@ CREATE TABLE IF NOT EXISTS missed (
     about TEXT NOT NULL        -- the assignment, as JSON
 ) STRICT
 """
+_IS_LOCAL_MODE = "coalesce(json_extract(about, '$.dp.mode'), '') = 'local'"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -132,6 +134,17 @@ class SiteLedger:
                 row = (assignment.id, dataset, assignment.model_dump_json())
                 sql.execute("INSERT OR IGNORE INTO missed VALUES (?, ?, ?)", row)
                 _charge_missed(sql)
+
+    def charge_missed_of_script(self, task: str, event: PrivacyEvent) -> None:
+        """Charge each missed training of a script with Opacus as much as the one that it has just done."""
+        query = f"SELECT dataset, about FROM missed WHERE json_extract(about, '$.task') = ? AND NOT {_IS_LOCAL_MODE}"
+        with self._transaction() as sql:
+            for dataset, assignment_json in sql.execute(query, (task,)).fetchall():
+                _settle_missed(sql, Assignment.model_validate_json(assignment_json), dataset, event)
+
+    def of_run(self, run: str) -> list[Charge]:
+        """Return a run's charges that count."""
+        return [charge for charge in self.charges() if charge.run == run and charge.state != "void"]
 
     def note_examples(self, task: str, dataset: str, examples: int) -> None:
         """Store a task's data set and number of training examples, and charge its missed trainings."""
@@ -227,13 +240,17 @@ def _charge_missed(sql: sqlite3.Connection) -> None:
     """Charge the missed trainings whose task's examples are counted. That replaces their reservations."""
     query = (
         "SELECT examples.dataset, about, n FROM missed JOIN examples ON task = json_extract(about, '$.task') "
-        "WHERE n > 0"
+        f"WHERE n > 0 AND {_IS_LOCAL_MODE}"
     )
     for dataset, assignment_json, examples in sql.execute(query).fetchall():
         assignment = Assignment.model_validate_json(assignment_json)
-        sql.execute("UPDATE charge SET state = 'void' WHERE assignment = ? AND state = 'reserved'", (assignment.id,))
-        _add_charge(sql, assignment, dataset, training_event(assignment.train, assignment.dp, examples), "left")
-        sql.execute("DELETE FROM missed WHERE assignment = ?", (assignment.id,))
+        _settle_missed(sql, assignment, dataset, training_event(assignment.train, assignment.dp, examples))
+
+
+def _settle_missed(sql: sqlite3.Connection, assignment: Assignment, dataset: str, event: PrivacyEvent) -> None:
+    sql.execute("UPDATE charge SET state = 'void' WHERE assignment = ? AND state = 'reserved'", (assignment.id,))
+    _add_charge(sql, assignment, dataset, event, "left")
+    sql.execute("DELETE FROM missed WHERE assignment = ?", (assignment.id,))
 
 
 def spent(charges: list[Charge], delta: float) -> Epsilon:

@@ -114,7 +114,7 @@ CREATE TABLE IF NOT EXISTS trained (    -- how this site has trained a run, from
     examples INTEGER NOT NULL,
     PRIMARY KEY (run, round)
 ) STRICT;
-CREATE TABLE IF NOT EXISTS row_set (    -- rows on which this site has trained: see `clients.site.trained_rows`
+CREATE TABLE IF NOT EXISTS row_set (    -- rows that this site's runs have used: see `clients.site.trained_rows`
     digest TEXT PRIMARY KEY,
     examples INTEGER NOT NULL,
     hashes BLOB NOT NULL                -- empty if the rows were only counted
@@ -128,14 +128,30 @@ CREATE TABLE IF NOT EXISTS summed_columns ( -- of a task's shared values: see `e
     task TEXT PRIMARY KEY,
     columns TEXT NOT NULL               -- JSON; empty if they are too many
 ) STRICT;
-CREATE TABLE IF NOT EXISTS run_rows (
+CREATE TABLE IF NOT EXISTS row_owners ( -- the people of a row_set, if its task knows them
+    digest TEXT PRIMARY KEY,
+    owners BLOB NOT NULL                -- a keyed hash for each row
+) STRICT;
+CREATE TABLE IF NOT EXISTS used_rows (
     run TEXT NOT NULL,
+    task TEXT NOT NULL,
+    split TEXT NOT NULL,
     digest TEXT NOT NULL,               -- of its row in row_set
     left_out TEXT NOT NULL,             -- JSON: the places of the site's other rows
-    is_protected INTEGER NOT NULL,      -- whether later sets must differ from it, or equal it
-    PRIMARY KEY (run, digest)
+    protection TEXT NOT NULL,           -- a `Protection`
+    PRIMARY KEY (run, split, digest)
 ) STRICT;
 """
+
+# By the name of a table of an earlier format, the statement that moves its rows.
+_MOVES = {
+    "run_rows": """
+        INSERT INTO used_rows
+        SELECT run, coalesce((SELECT task FROM trained WHERE trained.run = run_rows.run), ''), 'train', digest,
+            left_out, CASE WHEN NOT is_protected THEN 'none' WHEN length(hashes) THEN 'hashed' ELSE 'counted' END
+        FROM run_rows JOIN row_set USING (digest) ORDER BY run_rows.rowid
+    """,
+}
 
 
 class RecordFile:
@@ -203,6 +219,7 @@ class RecordFile:
                     self.path.chmod(0o600)
                     self._sql.execute("PRAGMA journal_mode = WAL")
                     self._sql.executescript(_TABLES)
+                    _migrate(self._sql)
                 yield self._sql
             except sqlite3.Error as error:
                 if error.sqlite_errorcode in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE):
@@ -213,6 +230,19 @@ class RecordFile:
                     f"{self.path}, this site's record of what leaves it, cannot be used: {error}. Restore it, or "
                     "move it away to start a new one"
                 ) from None
+
+
+def _migrate(sql: sqlite3.Connection) -> None:
+    def old_tables() -> list[str]:
+        return [name for (name,) in sql.execute("SELECT name FROM sqlite_schema") if name in _MOVES]
+
+    if not old_tables():
+        return
+    sql.execute("BEGIN IMMEDIATE")
+    with sql:
+        for table in old_tables():  # another process may have been first
+            sql.execute(_MOVES[table])
+            sql.execute(f"DROP TABLE {table}")
 
 
 def utc_now() -> str:

@@ -1,25 +1,40 @@
-"""The rows on which this site has trained, and the columns that it has summed, as a part of its record."""
+"""The rows that this site's runs have used, and the columns that it has summed, as a part of its record."""
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from enum import StrEnum, auto
 from typing import NamedTuple
 
-from murmur.protocol.row_hashes import Rows
+from murmur.protocol.row_hashes import TRAIN, Rows
 from murmur.protocol.site_code import name_of_data
 
 from .record import Record
 
+_ROWS = "examples, hashes, coalesce(owners, x'')"
+_ROW_SETS = "row_set LEFT JOIN row_owners USING (digest)"
+
+
+class Protection(StrEnum):
+    """How a run's rows are kept from showing a few people."""
+
+    NONE = auto()  # the run has no masks, or has noise instead
+    HASHED = auto()
+    COUNTED = auto()  # a corrected row goes unnoticed
+    WITHHELD = auto()  # the run gets no metrics from these test rows
+    UNKNOWN = auto()  # Murmur can't find them
+
 
 class Selection(NamedTuple):
-    """The rows of a run.
+    """The rows of one split in a run.
 
     Attributes:
-        digest: That of the rows which it trains on.
+        digest: That of the rows which it uses.
         left_out: The places of the others in the site's data.
     """
 
     digest: str = ""
     left_out: tuple[int, ...] = ()
+    protection: Protection = Protection.NONE
 
 
 class TrainedRows:
@@ -28,23 +43,32 @@ class TrainedRows:
     def __init__(self, record: Record) -> None:
         self._file = record.file
 
-    def add(self, run: str, rows: Rows, left_out: Sequence[int], *, is_protected: bool) -> Selection:
-        """Record that a run is about to train on these rows. Unless it `is_protected`, only evaluations use them."""
-        selection = Selection(rows.digest, tuple(left_out))
+    def add(self, run: str, task: str, split: str, rows: Rows, selection: Selection) -> None:
+        """Record that a run has used these rows, before anything of it leaves the site."""
         with self._file.write() as sql:
-            sql.execute("INSERT OR IGNORE INTO row_set VALUES (?, ?, ?)", (selection.digest, *rows))
-            row = (run, selection.digest, json.dumps(selection.left_out), is_protected)
-            sql.execute("INSERT OR REPLACE INTO run_rows VALUES (?, ?, ?, ?)", row)
-        return selection
+            sql.execute("INSERT OR IGNORE INTO row_set VALUES (?, ?, ?)", (rows.digest, rows.examples, rows.content))
+            if rows.owners:
+                sql.execute("INSERT OR IGNORE INTO row_owners VALUES (?, ?)", (rows.digest, rows.owners))
+            row = (run, task, split, selection.digest, json.dumps(selection.left_out), selection.protection)
+            sql.execute("INSERT OR REPLACE INTO used_rows VALUES (?, ?, ?, ?, ?, ?)", row)
 
-    def selection_of(self, run: str) -> Selection:
-        """Return a run's newest selection; an empty one if it has not trained."""
-        rows = self._file.read("SELECT digest, left_out FROM run_rows WHERE run = ? ORDER BY rowid DESC LIMIT 1", run)
-        return Selection(rows[0][0], tuple(json.loads(rows[0][1]))) if rows else Selection()
+    def selections_of(self, run: str) -> dict[str, Selection]:
+        """Return a run's newest selection of each split that it has used."""
+        query = "SELECT split, digest, left_out, protection FROM used_rows WHERE run = ? ORDER BY rowid"
+        return {
+            split: Selection(digest, tuple(json.loads(left_out)), Protection(protection))
+            for split, digest, left_out, protection in self._file.read(query, run)
+        }
+
+    def is_unprotected(self, run: str) -> bool:
+        """Return whether a masked run has rows of which a few could change unnoticed."""
+        return any(
+            each.protection in (Protection.COUNTED, Protection.UNKNOWN) for each in self.selections_of(run).values()
+        )
 
     def newest_run(self) -> str:
-        """Return the run whose rows were recorded last; "" before the first."""
-        rows = self._file.read("SELECT run FROM run_rows ORDER BY rowid DESC LIMIT 1")
+        """Return the run whose training rows were recorded last; "" before the first."""
+        rows = self._file.read("SELECT run FROM used_rows WHERE split = ? ORDER BY rowid DESC LIMIT 1", TRAIN)
         return rows[0][0] if rows else ""
 
     def give_name(self, digest: str, run: str) -> None:
@@ -58,23 +82,30 @@ class TrainedRows:
             sql.execute(statement, (run, digest))
 
     def name_of(self, run: str) -> str:
-        """Return the name of a run's newest rows; "" if they have none."""
+        """Return the name of a run's newest training rows; "" if they have none."""
         query = "SELECT first_run, number FROM data_name WHERE digest = ?"
-        names = self._file.read(query, self.selection_of(run).digest)
+        names = self._file.read(query, self.selections_of(run).get(TRAIN, Selection()).digest)
         return name_of_data(*names[0]) if names else ""
 
-    def of_size(self, fewest: int, most: int) -> list[Rows]:
-        """Return the protected sets with so many hashes, the newest first. Two tasks may read one table."""
+    def of_size(self, sizes: range, split: str, task: str | None = None) -> list[Rows]:
+        """Return the protected sets with such a number of rows, the newest first.
+
+        Without a task, they are of all tasks and all splits of the same kind, because two may read one table.
+        """
+        same_use = "(split = 'train') = (?3 = 'train') AND ?4 IS NULL" if task is None else "split = ?3 AND task = ?4"
         query = (
-            "SELECT examples, hashes FROM row_set WHERE length(hashes) BETWEEN ? AND ? "
-            "AND digest IN (SELECT digest FROM run_rows WHERE is_protected) ORDER BY rowid DESC"
+            f"SELECT {_ROWS} FROM {_ROW_SETS} WHERE examples BETWEEN ?1 AND ?2 AND digest IN "
+            f"(SELECT digest FROM used_rows WHERE protection IN ('hashed', 'counted') AND {same_use}) "
+            "ORDER BY row_set.rowid DESC"
         )
-        return [Rows(*row) for row in self._file.read(query, 8 * max(fewest, 1), 8 * most)]
+        return [Rows(*row) for row in self._file.read(query, sizes[0], sizes[-1], split, task)]
 
     def of_runs(self, runs: Iterable[str]) -> Iterator[Rows]:
         """Yield the sets that have trained these runs. Their `examples` include the rows that were left out."""
-        query = "SELECT examples, hashes, left_out FROM run_rows JOIN row_set USING (digest) WHERE run = ?"
-        for examples, hashes, left_out in {row for run in runs for row in self._file.read(query, run)}:
+        query = (
+            "SELECT examples, hashes, left_out FROM used_rows JOIN row_set USING (digest) WHERE run = ? AND split = ?"
+        )
+        for examples, hashes, left_out in {row for run in runs for row in self._file.read(query, run, TRAIN)}:
             yield Rows(examples + len(json.loads(left_out)), hashes)
 
     def summed_columns(self, task: str) -> str:

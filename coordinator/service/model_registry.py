@@ -104,7 +104,7 @@ def _privacy_spent(store: Store, run: RunView, n: int) -> PrivacyView | None:
     total = run.privacy
     if total is None or not n:
         return None
-    if n == run.version and run.over:
+    if (n == run.version and run.over) or run.recipe.dp.mode == "off":  # sites only report a script's total
         return total
     recorded = store.registry.spent(run.id, n)
     return PrivacyView.model_validate(total.model_dump() | recorded) if recorded else None

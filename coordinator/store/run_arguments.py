@@ -4,7 +4,9 @@ from collections.abc import Collection
 from typing import Any
 
 from murmur.protocol.arguments import UNSET, is_same_value
-from murmur.protocol.site_code import RanWith
+from murmur.protocol.reasons import Why
+from murmur.protocol.site_code import RanWith, ScriptEpsilon
+from murmur.protocol.views import PrivacyView
 
 from .run_facts import RunFacts
 
@@ -22,11 +24,18 @@ def facts_from_report(facts: RunFacts, site: str, report: RanWith, of_run: Colle
     if report.arguments:
         by_site[site] = report.arguments
     shrunk = {*facts.get("shrunk", ()), *([site] if report.has_shrunk else [])}
+    unprotected = {*facts.get("unprotected", ()), *([site] if report.is_unprotected else [])}
     sites_by_data = {**facts.get("training_data", {})}
     if report.training_data:
         sites_by_data[report.training_data] = sorted({*sites_by_data.get(report.training_data, ()), site})
+    epsilons = facts.get("epsilons", {}) | ({site: report.epsilon.model_dump()} if report.epsilon else {})
     return RunFacts(
-        arguments=_grouped(by_site), changed_arguments=changed, shrunk=sorted(shrunk), training_data=sites_by_data
+        epsilons=epsilons,
+        arguments=_grouped(by_site),
+        changed_arguments=changed,
+        shrunk=sorted(shrunk),
+        unprotected=sorted(unprotected),
+        training_data=sites_by_data,
     )
 
 
@@ -46,9 +55,27 @@ def argument_fields(facts: RunFacts) -> dict[str, Any]:
         "other_arguments": differing,
         "changed_arguments": facts.get("changed_arguments", {}),
         "shrunk": facts.get("shrunk", ()),
+        "unprotected": facts.get("unprotected", ()),
         "training_data": facts.get("training_data", {}),
         "data_first_used": facts.get("data_first_used", {}),
     }
+
+
+def script_privacy(facts: RunFacts) -> PrivacyView | None:
+    """Return the most that a site has spent with Opacus; None if no site has reported that."""
+    by_site = {site: ScriptEpsilon.model_validate(spent) for site, spent in facts.get("epsilons", {}).items()}
+    if not by_site:
+        return None
+    values = [spent.value for spent in by_site.values() if spent.value is not None]
+    return PrivacyView(
+        value=max(values) if len(values) == len(by_site) else None,
+        delta=max(spent.delta for spent in by_site.values()),
+        unit="example",
+        accountant="pld",
+        spent=max(spent.rounds for spent in by_site.values()),
+        meaning=Why.SCRIPT_NOISE(sites=", ".join(sorted(by_site))),
+        assumptions=(Why.EACH_ROW(), Why.ONLY_TRAINING()),
+    )
 
 
 def _by_site(facts: RunFacts) -> BySite:

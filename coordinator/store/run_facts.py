@@ -27,6 +27,8 @@ class RunFacts(TypedDict, total=False):
     omitted: dict[str, dict[str, int]]  # each site's `Omitted`
     site_columns: dict[str, Any]
     shrunk: list[str]
+    unprotected: list[str]
+    epsilons: dict[str, dict[str, Any]]  # each site's `ScriptEpsilon`
     training_data: dict[str, list[str]]  # by the data's name
     data_first_used: dict[str, str]  # likewise
     test_rows: dict[str, str]  # that of `RanWith`, in an evaluation

@@ -55,13 +55,26 @@ def secretly_seeded(key: bytes, device: torch.device) -> Generator[Callable[[str
         return not numpy_generator.seed_seq  # `np.random.seed` removes it
 
     with seeded(seed, device):  # a GPU's generator uses all 64 bits
-        state = torch.get_rng_state()
-        twister_words = state.numpy().view(np.uint64)[TWISTER_OFFSET : TWISTER_OFFSET + TWISTER_WORDS]
-        twister_words[:] = stream.words(TWISTER_WORDS) >> np.uint64(32)
-        torch.set_rng_state(state)
+        _fill_twister(torch.default_generator, stream)
         random.seed(stream.words(4).tobytes())
         with using_numpy_generator(numpy_generator):
             yield was_reseeded
+
+
+def secret_generator(key: bytes, device: torch.device) -> torch.Generator:
+    """Return a generator whose whole state follows from a 32-byte key."""
+    stream = SecureRandom(key)
+    generator = torch.Generator(device).manual_seed(int(stream.words(1)[0]))
+    if device.type == "cpu":
+        _fill_twister(generator, stream)
+    return generator
+
+
+def _fill_twister(generator: torch.Generator, stream: SecureRandom) -> None:
+    state = generator.get_state()
+    twister_words = state.numpy().view(np.uint64)[TWISTER_OFFSET : TWISTER_OFFSET + TWISTER_WORDS]
+    twister_words[:] = stream.words(TWISTER_WORDS) >> np.uint64(32)
+    generator.set_state(state)
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from ..compute.ranks import Ranks
 from ..compute.trees import clone_tensors
 from ..task.job import Job
 from .examples import as_pair, stack
+from .few_rows import sets_few_apart, swapped_tensor
 from .loaders import loader_settings
 from .sampling import InOrder, Once, Pass, Sampler
 from .sources import Sets, Stream, row_reader
@@ -209,8 +210,21 @@ class Schedule:
     def _batches_of(self, epoch: int, first_batch: int = 0) -> Iterator[Tensor]:
         batches = self._merge_single_example(self._sampler.batches(epoch, first_batch))
         for number, batch in enumerate(batches, first_batch + 1):
+            if number == 1 and self._must_swap:
+                batch = self._swapped(batch, epoch)
             is_short = number == self._sampler.steps and len(batch) < self.job.min_rows
             yield self._filled(batch, epoch) if is_short else batch
+
+    @property
+    def _must_swap(self) -> bool:
+        train = self.job.train
+        if self.sets or isinstance(self._sampler, InOrder):
+            return False
+        return sets_few_apart(self.examples, train.batch_size, drops_last=train.drop_last, min_rows=self.job.min_rows)
+
+    def _swapped(self, first_batch: Tensor, epoch: int) -> Tensor:
+        second = next(self._sampler.batches(epoch, 1), first_batch[:0])
+        return swapped_tensor(first_batch, second, self.job.min_rows, self.job.seed)
 
     def _filled(self, last_batch: Tensor, epoch: int) -> Tensor:
         """Fill a batch with rows of the epoch's first. Alone, its few rows would count many times more than others."""

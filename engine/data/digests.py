@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from hashlib import sha256
+from os import PathLike, fsencode
 from typing import Any
 
 import numpy as np
@@ -38,6 +39,11 @@ def digest_of(value: Any) -> bytes:
     return digest.digest()
 
 
+def has_unknown_parts(value: Any) -> bool:
+    """Return whether `digest_of` leaves out a part of this example."""
+    return any(leaf is not None and not _as_bytes(leaf) for leaf in leaves_of(value))
+
+
 def _as_bytes(value: Any) -> bytes:
     """Return a value's content, or nothing for objects that can't be compared."""
     if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_nested:
@@ -46,4 +52,8 @@ def _as_bytes(value: Any) -> bytes:
         return b"" if value.dtype.hasobject else value.tobytes()
     if isinstance(value, str | bytes | int | float):
         return repr(value).encode()
+    if isinstance(value, PathLike):
+        return fsencode(value)
+    if hasattr(type(value), "__array_interface__"):  # such as an image of Pillow
+        return _as_bytes(np.asarray(value))
     return b""

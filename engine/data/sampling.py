@@ -19,6 +19,7 @@ from murmur.protocol.recipes.training import Train
 
 from ..compute.randomness import derive_seed
 from ..task.job import Job
+from .few_rows import seed_of_order
 from .shuffling import permutation
 from .sources import Sets, Stream
 
@@ -95,7 +96,7 @@ def sampler_for(job: Job, dataset: Dataset[Any], classes: Tensor | None, weights
 
 def epoch_order(job: Job, epoch: int, examples: int) -> Tensor:
     """Return an epoch's permutation, (examples,) int64: the same on every rank and for every number of ranks."""
-    return order_of(job.seed, job.round, job.client, epoch, examples)
+    return order_of(seed_of_order(job.seed, job.train, job.min_rows), job.round, job.client, epoch, examples)
 
 
 def order_of(seed: int, round: int, client: str, epoch: int, examples: int, train: Train | None = None) -> Tensor:
@@ -138,7 +139,9 @@ class Once(Pass):
 
     def batches(self, epoch: int, first: int = 0) -> Iterator[Tensor]:
         job = self.job
-        order = order_of(job.seed, job.round, job.client, epoch, self.examples, job.train)
+        order = order_of(
+            seed_of_order(job.seed, job.train, job.min_rows), job.round, job.client, epoch, self.examples, job.train
+        )
         return _into_batches(order, job.train, first=first)
 
 

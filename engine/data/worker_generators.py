@@ -22,11 +22,11 @@ def renew_generators(_worker_number: int) -> None:
     """Reseed the generators of this loader process's data set. It is a `worker_init_fn`."""
     worker = get_worker_info()
     assert worker is not None, "torch calls this in a loader process"
-    for generator in _generators_of(worker.dataset):
+    for generator in generators_of(worker.dataset):
         _reseed(generator, worker.seed)
 
 
-def _generators_of(dataset: Any) -> list[Any]:
+def generators_of(dataset: Any) -> list[Any]:
     """Return the generators in a data set and its transforms, in their classes, and in the files of these classes."""
     parts = mutable_parts([dataset], levels=LEVELS)
     classes = {base for part in parts for base in type(part).__mro__ if not is_torch_or_python(base)}
@@ -51,17 +51,28 @@ def _reseed(generator: Any, worker_seed: int) -> None:
     """
     if isinstance(generator, torch.Generator):
         own_words = torch.randint(1 << 32, (WORDS,), generator=generator).tolist()
-        generator.manual_seed(int(_mix(own_words, worker_seed)[0]))
     elif isinstance(generator, random.Random):
         own_words = [generator.getrandbits(32) for _ in range(WORDS)]
-        generator.seed(_mix(own_words, worker_seed).tobytes())
     else:
         own_words = np.frombuffer(generator.bytes(4 * WORDS), np.uint32).tolist()
-        if isinstance(generator, np.random.RandomState):
-            generator.seed(_mix(own_words, worker_seed))
-        else:
-            bits = generator.bit_generator
-            bits.state = type(bits)(_mix(own_words, worker_seed)).state
+    _seed(generator, _mix(own_words, worker_seed))
+
+
+def reset_generator(generator: Any) -> None:
+    """Give a generator the same state at each call."""
+    _seed(generator, np.zeros(WORDS, np.uint32))
+
+
+def _seed(generator: Any, words: np.ndarray[Any, Any]) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(int(words[0]))
+    elif isinstance(generator, random.Random):
+        generator.seed(words.tobytes())
+    elif isinstance(generator, np.random.RandomState):
+        generator.seed(words)
+    else:
+        bits = generator.bit_generator
+        bits.state = type(bits)(words).state
 
 
 def _mix(own_words: list[int], worker_seed: int) -> np.ndarray[Any, np.dtype[np.uint32 | np.uint64]]:

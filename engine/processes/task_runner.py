@@ -25,7 +25,7 @@ from ..local.passes import pace_of
 from ..model.files import initial_model
 from ..session import Session
 from ..shared.tasks import sharer_of
-from ..task.job import Job, JobProgress, Result
+from ..task.job import Job, JobProgress, LeftOut, Result
 from ..task.kind import TaskKind, is_script, kind_of
 from ..task.task import load_task, sibling_files, task_imports
 from ..task.task_code import CODE_HAS_CHANGED, discard_bytecode, is_one_file, task_code
@@ -58,10 +58,10 @@ class TaskRunner:
         discard_bytecode(reference)
         self._ranks = ranks
         self._load_task = partial(load_task, reference, options, shared)
-        self._start_task(left_out=())
+        self._start_task(left_out={})
 
-    def _start_task(self, left_out: tuple[int, ...]) -> None:
-        """Create the task, which does without these training rows."""
+    def _start_task(self, left_out: LeftOut) -> None:
+        """Create the task, which does without these rows."""
         ranks = self._ranks
         self._left_out = left_out
         self._task = self._load_task()
@@ -80,7 +80,7 @@ class TaskRunner:
         if not is_script(self._task):
             return result
         self._task.end_if_idle()
-        has_ended = job.kind == "evaluate" and not job.holds_end
+        has_ended = job.kind == "evaluate" and not job.holds_end and not result.has_other_rows
         is_paused = bool(prepared_run(job.run)) or (not has_ended and job.run_kind is RunKind.TRAINING)
         result = replace(result, arguments=self._task.parsed_arguments())
         return replace(result, has_paused_script=is_paused, script_peak_bytes=self._task.peak_bytes())

@@ -9,6 +9,7 @@ from pathlib import Path
 from traceback import FrameSummary
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 
 from murmur.aggregation.algorithm.files import DTYPE_NAMES, TORCH_DTYPES
@@ -17,6 +18,7 @@ from murmur.protocol.errors import MurmurError, OperatorError, from_problem
 from murmur.protocol.metrics import Totals
 from murmur.protocol.reasons import to_json
 from murmur.protocol.recipes.pace import Pace
+from murmur.protocol.row_hashes import Rows
 
 from ..compute.devices import CPU
 from ..compute.raw_bytes import raw_bytes
@@ -48,7 +50,7 @@ class Command:
         expected: The values that its parser must find among the `arguments`, by name.
         folder: Where it runs; None for the current folder.
         share: The part of its training data that it gets; None for all.
-        left_out: The places of the rows in that part which it does without.
+        left_out: By split, the places of the rows that it does without. Training rows count within that part.
         plan: Where it has the data that is divided, as an earlier start has found; None to guess.
         length_places: As an earlier start has found them.
         cache: The site's folder in which those are kept for later runs, if any.
@@ -72,7 +74,7 @@ class Command:
     expected: dict[str, Value] = field(default_factory=dict[str, Value])
     folder: Path | None = None
     share: Share | None = None
-    left_out: tuple[int, ...] = ()
+    left_out: dict[str, tuple[int, ...]] = field(default_factory=dict[str, tuple[int, ...]])
     plan: tuple[Any, ...] | None = None
     length_places: LengthPlaces = field(default_factory=LengthPlaces)
     cache: Path | None = None
@@ -89,6 +91,11 @@ class Command:
     pace: Pace | None = None
     waits_for_count: bool = False
     extension: tuple[int, int] | None = None
+
+    @property
+    def has_part(self) -> bool:
+        """Whether it trains on only some of its training rows."""
+        return self.share is not None or "train" in self.left_out
 
 
 class SecondLoop(OperatorError):
@@ -146,6 +153,7 @@ class Trained(NamedTuple):
         unsent: The buffers that its update lacks. The engine checks that they have not changed.
         rows: As `Result.round_rows`.
         signals: Those of `SIGNALS` that it has.
+        noise: As in `Result`.
     """
 
     steps: int
@@ -156,10 +164,20 @@ class Trained(NamedTuple):
     unsent: dict[str, torch.Tensor]
     rows: int
     signals: Totals
+    noise: dict[str, Any] | None
 
 
 def pace_fields(pace: Pace | None) -> tuple[Any, ...] | None:
     return astuple(pace) if pace else None
+
+
+def rows_as_message(rows: Rows) -> tuple[int, torch.Tensor]:
+    return rows.examples, torch.from_numpy(np.frombuffer(rows.content, np.uint8).copy())
+
+
+def rows_from(message: tuple[int, torch.Tensor]) -> Rows:
+    examples, content = message
+    return Rows(examples, content.numpy().tobytes())
 
 
 def pace_from(fields: tuple[Any, ...] | None) -> Pace | None:

@@ -190,9 +190,7 @@ def start_script(command: Command, source: Source) -> ScriptProcess:
         except OperatorError as error:
             if not command.as_torchrun and _lacks_torchrun_variable(error.__cause__):
                 command = replace(command, as_torchrun=True)
-            elif (
-                command.share or command.left_out
-            ) and command.plan is None:  # the guess may have shortened other data
+            elif command.has_part and command.plan is None:  # the guess may have shortened other data
                 command = replace(command, plan=Plan().as_tuple())
             else:
                 raise

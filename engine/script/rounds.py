@@ -212,6 +212,7 @@ class Rounds:
         context.controls = LocalOutcome(effective_steps=trained.effective_steps)
         context.round_rows = trained.rows
         context.signals = trained.signals
+        context.noise = trained.noise
         reporter.steps = max(1, trained.steps)
         context.report(trained.steps, trained.mean_loss, examples=round(trained.losses / trained.passes))
 

@@ -28,10 +28,11 @@ from murmur.protocol.tensors import Layout
 from ..shared.name_table import Integers
 from ..shared.summands import NO_HISTORY, History, Summand
 from ..task.check_result import CheckResult
+from ..task.job import LeftOut
 from ..task.script_arguments import command_words, declarations_of
 from ..task_share import Share
 from ..training.custom_loop import TrainContext
-from .link import MAX_NUMBERS, AtCount, AtLoop, Command
+from .link import MAX_NUMBERS, AtCount, AtLoop, Command, rows_as_message, rows_from
 from .metrics import metric_name
 from .process import start_script
 from .rounds import Rounds
@@ -159,8 +160,8 @@ class Script:
     def take_share(self, place: int, sites: int) -> None:
         self._change(share=Share(place, sites))
 
-    def leave_out(self, places: Sequence[int]) -> None:
-        self._change(left_out=tuple(places))
+    def leave_out(self, left_out: LeftOut) -> None:
+        self._change(left_out=dict(left_out))
 
     def use_cache_folder(self, folder: Path) -> None:
         self._change(cache=folder)
@@ -233,9 +234,12 @@ class Script:
         kind, predicted, actual = self._rounds.started().ask("predict", weights=sent_tensors(model))
         return Predictions(kind, predicted.numpy(), actual.numpy(), people=np.arange(len(actual)))
 
-    def hash_rows(self, split: str, key: str) -> Rows:
-        examples, content = self._rounds.started().ask("hash_rows", split=split, key=key)
-        return Rows(examples, content.numpy().tobytes())
+    def hash_rows(self, split: str, key: str, expected: Rows | None = None) -> Rows:
+        known = None if expected is None else rows_as_message(expected)
+        return rows_from(self._rounds.started().ask("hash_rows", split=split, key=key, expected=known))
+
+    def held_out_splits(self) -> list[str]:
+        return [] if self._rounds.loop.is_idle else self._rounds.started().ask("held_out_splits")
 
     def sketch_rows(self) -> RowSketch:
         """Return the sketch of the training rows. Murmur itself uses `hash_rows`."""

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from murmur.protocol.encoding import sha256_hex
+from murmur.protocol.row_hashes import MAX_ROWS, Rows
 from murmur.protocol.row_sketch import RowSketch
 
 from .plain_values import as_array
@@ -21,7 +22,11 @@ def sketch_table(table: Any) -> RowSketch:
 
 def sketch_names(counts: Counter[Any]) -> RowSketch:
     """Return a sketch in which each occurrence of a name is a row."""
-    return RowSketch.of(map(_as_bytes, counts.elements()), rows=(+counts).total())
+    counts = +counts
+    if counts.total() > MAX_ROWS:
+        return RowSketch(rows=counts.total())
+    hashes = Rows.of(map(_as_bytes, counts), len(counts)).hashes
+    return RowSketch.of_hashes(Rows(counts.total(), hashes.repeat([*counts.values()]).tobytes()))
 
 
 def sketch_counts(counts: Counter[Any]) -> RowSketch:

@@ -19,7 +19,9 @@ if TYPE_CHECKING:  # imports numpy, which the agent avoids until it has work
 
 HeldUpdate = Mapping[str, Any]  # an update's tensors by name, as flat numpy arrays in the order of its file
 Update = Path | HeldUpdate
-INPUT_FILES = ("own", "controls", "predictions", "trained_rows", "trained_rows_against")  # besides the model
+LeftOut = Mapping[str, tuple[int, ...]]  # by split, the places of rows
+# Besides the model:
+INPUT_FILES = ("own", "controls", "predictions", "trained_rows", "trained_rows_against", "expected_rows")
 _OPTIONAL_PATHS = ("checkpoint", *INPUT_FILES)
 
 
@@ -60,6 +62,7 @@ class Job:
         dp: Differential privacy. Mode "local" uses DP-SGD; batches and noise are then secret, and no two trainings are
             the same.
         expected: The number of training examples charged to the site's ledger, or 0. Any other number is refused.
+        spent: The `PrivacyEvent`s of the run's earlier trainings in that ledger, as JSON.
         parallel: How the processes share the work. Their number was already applied when they were started.
         own: The file with the client's local state from its last round, if any.
         algorithm: The local algorithm.
@@ -87,8 +90,11 @@ class Job:
         run_code: The code that had finished the run, if that has got more rounds since.
         holds_end: Whether a script waits in the final evaluation, because it will end with the run's best version.
         row_key: At a real site, the key of its rows' hashes, in hex.
-        left_out: The places of the training rows that the run does without.
-        rows_digest: That of the other rows. If the job finds different ones, it lists them instead of training.
+        min_test_rows: With masks, the fewest test rows by which two runs' metrics may differ; otherwise 0.
+        left_out: By split, the places of the rows that the run does without.
+        row_digests: Those of each split's other rows, or None for any rows. If the job finds different ones, it lists
+            them instead of working. Without these, it doesn't look.
+        expected_rows: The file with these rows, if the job has just listed them all.
         trained_rows: In an evaluation, the file with the rows that have trained its model at this site.
         trained_rows_against: The same for its second model.
         disclosure: For evaluations, scans and analyses, the policy's limits, and what the site lets results reveal.
@@ -111,6 +117,7 @@ class Job:
     digest: str = ""
     dp: Dp = field(default_factory=Dp)
     expected: int = 0
+    spent: tuple[dict[str, Any], ...] = ()
     parallel: Parallel = field(default_factory=Parallel)
     own: Path | None = None
     algorithm: Algorithm = "plain"
@@ -138,8 +145,10 @@ class Job:
     run_code: str = ""
     holds_end: bool = False
     row_key: str = field(default="", repr=False)
-    left_out: tuple[int, ...] = ()
-    rows_digest: str = ""
+    min_test_rows: int = 0
+    left_out: LeftOut = field(default_factory=dict[str, tuple[int, ...]])
+    row_digests: Mapping[str, str | None] | None = None
+    expected_rows: Path | None = None
     trained_rows: Path | None = None
     trained_rows_against: Path | None = None
     disclosure: Mapping[str, int] = field(default_factory=dict[str, int])
@@ -216,7 +225,8 @@ class Job:
             "dp": Dp.model_validate(values["dp"]),
             "parallel": Parallel.model_validate(values["parallel"]),
             "metrics": tuple(values["metrics"]),
-            "left_out": tuple(values.get("left_out", ())),
+            "spent": tuple(values.get("spent", ())),
+            "left_out": {split: tuple(places) for split, places in values.get("left_out", {}).items()},
             "custom": _parse_custom_algorithm(values["custom"]) if values.get("custom") else None,
         }
         return cls(**{**values, **parsed})
@@ -239,8 +249,9 @@ class Result:
         contents: What an update for `murmur.shared` has, in words, for the site's record.
         rows: In a masked round, the `RowSketch` of the data behind the update, as JSON. It stays at the site.
         summed_columns: The job's with the new ones, once the shared values are complete.
-        has_other_rows: Whether the job has not trained, and `update` lists the rows that it has found.
+        has_other_rows: Whether the job has done nothing but list in `update` the rows that it has found.
         round_rows: About how many rows its steps have had, also repeated ones; 0 if that is unknown.
+        noise: The `PrivacyEvent` of a script that has trained with Opacus, as JSON.
         known_test_rows: The test examples that an evaluation has left out, because they have trained a model.
         may_know_test_rows: Whether the site can't tell if there are others.
         task_report: With a first model, the task's `TaskReport` as JSON, with what its code states.
@@ -268,6 +279,7 @@ class Result:
     summed_columns: str | None = field(default=None, repr=False)
     has_other_rows: bool = False
     round_rows: int = 0
+    noise: dict[str, Any] | None = None
     known_test_rows: int = 0
     may_know_test_rows: bool = False
     task_report: str = ""

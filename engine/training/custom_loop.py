@@ -72,6 +72,7 @@ class TrainContext:
         controls: What the run's method has left after a script's training.
         round_rows: As in `Result`, after a script's training.
         signals: Those of `SIGNALS` that a script has.
+        noise: As in `Result`.
     """
 
     model: nn.Module
@@ -95,6 +96,7 @@ class TrainContext:
     controls: LocalOutcome | None = field(default=None, repr=False)
     round_rows: int = field(default=0, repr=False)
     signals: Totals = field(default_factory=dict[str, tuple[float, float]], repr=False)
+    noise: dict[str, Any] | None = field(default=None, repr=False)
 
     @property
     def lr(self) -> float:
@@ -217,6 +219,7 @@ def run_custom_loop(
         seconds=seconds,
         effective_steps=outcome.effective_steps,
         round_rows=context.round_rows,
+        noise=context.noise,
     )
 
 

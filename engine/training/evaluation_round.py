@@ -15,7 +15,7 @@ from murmur.protocol.errors import OperatorError, PeerError
 from murmur.protocol.evaluation.pooling import measure
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.evaluation.question import MODELS, Question
-from murmur.protocol.row_hashes import read_rows
+from murmur.protocol.row_hashes import read_splits
 from murmur.protocol.site_errors import OTHER_TEST_EXAMPLES
 
 from ..model.local_state import LOCAL, read_local_state
@@ -44,7 +44,6 @@ def evaluation_round(
     started = monotonic()
     scores = ""
     known = KnownRows(np.zeros(0, bool))
-    session.set_task(task, job.client)
     site = EngineSite(algorithm, job, session, has_model=False)
 
     if job.round == 1:
@@ -120,4 +119,4 @@ def _load_and_predict(file: Tensor, sha256: str, task: Task, job: Job, session: 
     if job.trained_rows is None or session.ranks.rank:  # only the first rank's sums count
         return Predicted(predictions, KnownRows(np.zeros(examples, bool)))
     train, test = (session.loaded.rows(split, job.row_key) for split in ("train", "test"))
-    return Predicted(predictions, known_rows(read_rows(job.trained_rows), train, test, examples))
+    return Predicted(predictions, known_rows(read_splits(job.trained_rows).values(), train, test, examples))

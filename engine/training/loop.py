@@ -232,6 +232,9 @@ def _run_evaluation_round(attempt: _Attempt, algorithm: Algorithm, question: Que
     job = attempt.job
     session = attempt.session
     with task_imports(task), seeded(job.seed, session.ranks.device):
+        session.set_task(task, job.client)
+        if job.round == 1 and not job.only_predicts and (other_rows := unrecorded_rows(session, job)):
+            return other_rows
         result = evaluation_round(algorithm, question, task, job, session, attempt.watch(batches=0))
         if job.round == 1:  # only this round reads the data
             _announce_omitted(session, read_omitted(task), attempt.report)

@@ -35,7 +35,9 @@ class Process(Protocol):
 
 
 @contextmanager
-def own_randomness(session: Process, job: Job, purpose: str, *, numpy_noise: bool = False) -> Generator[None]:
+def own_randomness(
+    session: Process, job: Job, purpose: str, *, numpy_noise: bool = False, has_own_generators: bool = False
+) -> Generator[None]:
     """Give the block secret random numbers if the job has a secret, and warn if its privacy noise is not secret.
 
     Args:
@@ -43,6 +45,7 @@ def own_randomness(session: Process, job: Job, purpose: str, *, numpy_noise: boo
         job: The job. If it is repeated, so are the numbers.
         purpose: Names the call within the job, so that no two calls share numbers.
         numpy_noise: Whether the block is known to draw privacy noise from NumPy. Opacus' noise is noticed here.
+        has_own_generators: Whether Opacus has secret ones, so that a seed does no harm.
     """
     if not job.secret:
         with _watching_opacus() as opacus:
@@ -54,7 +57,7 @@ def own_randomness(session: Process, job: Job, purpose: str, *, numpy_noise: boo
     key = hmac.digest(bytes.fromhex(job.secret), f"{purpose} on rank {session.ranks.rank}".encode(), "sha256")
     with secretly_seeded(key, session.ranks.device) as was_reseeded, _watching_opacus() as opacus:
         yield
-        for library, drew_noise in (("torch", opacus.has_stepped), ("numpy", numpy_noise)):
+        for library, drew_noise in (("torch", opacus.has_stepped and not has_own_generators), ("numpy", numpy_noise)):
             if drew_noise and was_reseeded(library):
                 session.findings.add(noise_is_seeded(library))
 

@@ -1,12 +1,14 @@
 """Compares the rows that a site has now with those in its record: before a training, and for an evaluation."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from murmur.protocol.row_hashes import Rows, surplus, write_rows
+from murmur.protocol.metrics import on_validation
+from murmur.protocol.row_hashes import TEST, TRAIN, UNKNOWN, Rows, read_splits, surplus, write_splits
+from murmur.protocol.run_kinds import RunKind
 
 from ..session import Session
 from ..task.job import Job, Result
@@ -27,16 +29,31 @@ class KnownRows(NamedTuple):
 
 
 def unrecorded_rows(session: Session, job: Job) -> Result | None:
-    """Write the training rows to `job.update` and say so, unless they are those that the job expects."""
-    if not job.row_key or job.kind != "train":
+    """Write the splits whose rows the job doesn't expect to `job.update` and say so, if there are any."""
+    if job.row_digests is None or job.only_ends:
         return None
-    rows = session.loaded.rows("train", job.row_key) if session.ranks.rank == 0 else None
-    are_other = rows is not None and rows.examples > 0 and rows.digest != job.rows_digest
-    if not session.ranks.sum([are_other])[0]:
+    splits = [TRAIN] if job.kind == "train" and job.run_kind is RunKind.TRAINING else []
+    if job.min_test_rows:  # on all ranks, because a script's `evaluate` may need them
+        splits += session.loaded.held_out_splits(with_validation=bool(on_validation(job.metrics)))
+    others = _other_rows(session, job, splits, job.row_digests) if session.ranks.rank == 0 else {}
+    if not session.ranks.sum([bool(others)])[0]:
         return None
-    if rows is not None:
-        write_rows(job.update, [rows])
+    if others:
+        write_splits(job.update, others)
     return Result(update=job.update, examples=0, steps=0, metrics={}, seconds=0.0, has_other_rows=True)
+
+
+def _other_rows(session: Session, job: Job, splits: list[str], digests: Mapping[str, str | None]) -> dict[str, Rows]:
+    expected = read_splits(job.expected_rows) if job.expected_rows else {}
+    watched = (split for split in splits if digests.get(split, "") is not None)
+    found = {split: session.loaded.rows(split, job.row_key, expected.get(split)) for split in watched}
+    # A script's variables may have changed so that Murmur no longer finds its test rows.
+    lost = {split: Rows(0) for split in job.left_out if split.startswith(TEST) and split not in found}
+    return lost | {
+        split: rows
+        for split, rows in found.items()
+        if (rows.examples or split in (UNKNOWN, *job.left_out)) and rows.digest != digests.get(split)
+    }
 
 
 def known_rows(trained_sets: Iterable[Rows], train: Rows, test: Rows, examples: int) -> KnownRows:

@@ -8,8 +8,8 @@ from .accounting import PrivacyEvent
 ASSUMPTIONS = (
     "an example is one row of the task's training data: of a person with several rows, each is covered by itself",
     "the number of examples, error texts, and metrics where [policy] share_metrics allows them, are not covered",
-    "noise is AES-256-CTR through Box and Muller in float64, added once a step; no defence against attacks on its "
-    "rounding",
+    "noise is AES-256-CTR through Box and Muller in float64, or in a script that of Opacus from a secret generator, "
+    "added once a step; no defence against attacks on its rounding",
 )
 
 

@@ -160,6 +160,7 @@ class RunView(Explained):
         arguments: The numbers and choices with which all sites have run the script; None if they don't show one.
         other_arguments: Those that differ, each with its value at every site.
         changed_arguments: Those that a site has changed during the run, each with these sites.
+        unprotected: The sites that can't compare all of their rows with those of earlier runs.
         shrunk: The sites whose training data has less than half the examples that it had recently.
         training_data: The sites that have trained on each set of rows, by its name: the first run that used it.
         data_first_used: The day on which that run started, in UTC, by the same name.
@@ -201,6 +202,7 @@ class RunView(Explained):
     other_arguments: dict[str, dict[str, int | float | str | None]] = {}
     changed_arguments: dict[str, tuple[str, ...]] = {}
     shrunk: tuple[str, ...] = ()
+    unprotected: tuple[str, ...] = ()
     training_data: dict[str, tuple[str, ...]] = {}
     data_first_used: dict[str, date] = {}
     other_names: tuple[NameDifference, ...] = ()

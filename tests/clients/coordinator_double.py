@@ -304,7 +304,7 @@ class CoordinatorDouble:
         if self.assignments[name].id != assignment:
             raise NotFound
         fence = self.parts[name].fence  # names belong to the run, whoever holds the assignment
-        if verb not in ("names", "code", "omitted"):
+        if verb not in ("names", "code", "omitted", "job"):
             fence = int(request.url.params.get("fence") or json.loads(body)["fence"])
         with self.lock:
             if fence != self.parts[name].fence:
@@ -358,6 +358,8 @@ class CoordinatorDouble:
                 part.code.append(json.loads(body)["code"])
             case "POST", "omitted":
                 part.omitted.append(Omitted.model_validate_json(body))
+            case "POST", "job":
+                pass
             case "POST", "progress":
                 part.progress.append((time.monotonic(), Progress.model_validate_json(body)))
             case _:

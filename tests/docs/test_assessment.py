@@ -17,6 +17,7 @@ OVERVIEWS = (
     "| Data | Who can read it | How long it is kept |",
     "| Subject | Risk |",
     "| Limit | Answer |",
+    "| The rows | If one to four have changed |",
 )
 
 

@@ -5,7 +5,7 @@ from itertools import combinations
 
 import pytest
 
-from murmur.privacy.row_changes import rows_to_leave_out
+from murmur.privacy.row_changes import may_hide_a_change, rows_to_leave_out
 from murmur.protocol.row_hashes import Rows
 
 
@@ -13,10 +13,12 @@ class Site:
     def __init__(self) -> None:
         self.sets: list[Rows] = []
 
-    def train(self, rows) -> set[int]:
+    def train(self, rows, *, person=None, scaled: bool = False) -> set[int]:
         rows = [*rows]
-        hashes = Rows.of((str(row).encode() for row in rows), len(rows))
-        left_out = rows_to_leave_out(hashes, self.sets, 5)
+        hashes = Rows.of((str(row / len(rows) ** 0.5 if scaled else row).encode() for row in rows), len(rows))
+        if person:
+            hashes = hashes._replace(owners=Rows.of((str(person(row)).encode() for row in rows), len(rows)).content)
+        left_out = rows_to_leave_out(hashes, self.sets, 5, of_task=self.sets)
         self.sets.insert(0, hashes.without(left_out))
         return {row for place, row in enumerate(rows) if place not in left_out}
 
@@ -60,3 +62,36 @@ def test_two_years_of_changes_never_show_a_few_rows(seed: int):
         trained.append(site.train(rows))
         assert len(trained[-1]) > 0.9 * len(rows)
     assert not any(0 < max(len(one - other), len(other - one)) < 5 for one, other in combinations(trained, 2))
+
+
+def test_five_means_five_people():
+    def patient(visit: int) -> int:
+        return visit // 10
+
+    site = Site()
+    sizes = [len(site.train(range(size), person=patient)) for size in (200, 210, 240, 250)]
+    assert sizes == [200, 200, 200, 250]
+
+    withdrawn = {*range(250)} - site.train(range(10, 250), person=patient)
+    assert len({*map(patient, withdrawn)}) >= 5
+
+
+def test_a_scaler_that_changes_all_rows_hides_no_new_patient():
+    site = Site()
+    trained = [site.train(range(1, size), scaled=True) for size in (101, 102, 103, 102, 106, 101)]
+    assert [*map(len, trained)] == [100, 95, 95, 95, 105, 100]
+    assert not any(0 < len(one ^ other) < 5 for one, other in combinations(trained, 2))
+
+
+def test_rows_that_are_only_counted_change_by_five_too():
+    assert [len(rows_to_leave_out(Rows(size), [], 5, of_task=[Rows(100)])) for size in (100, 101, 96, 105)] == [
+        0,
+        6,
+        9,
+        0,
+    ]
+
+
+def test_a_correction_under_a_scaler_is_not_taken_for_compared():
+    before, after = (Rows.of((f"{row * scale}".encode() for row in range(1, 51)), 50) for scale in (1.0, 1.001))
+    assert may_hide_a_change(after, [before]) and not may_hide_a_change(after, [after, before])

@@ -1,5 +1,4 @@
 import random
-from itertools import count
 
 import pytest
 
@@ -34,9 +33,6 @@ def test_rows_with_other_values_are_not_recognized():
     assert not sketch(range(50)).recognizes(sketch(range(100, 151)))
 
 
-def test_slow_rows_are_only_counted(monkeypatch: pytest.MonkeyPatch):
-    clock = count()
-    monkeypatch.setattr(row_hashes.time, "monotonic", lambda: next(clock))  # a second for each row
-    counted = sketch(range(1000))
-    assert counted == RowSketch(rows=1000) and next(clock) == 2
-    assert counted.changed_rows(counted) is None
+def test_too_many_rows_are_only_counted():
+    counted = RowSketch.of(iter(()), row_hashes.MAX_ROWS + 1)
+    assert not counted.buckets and counted.changed_rows(counted) is None

@@ -11,6 +11,7 @@ import torch
 import tasks
 from murmur import Script, simulate
 from murmur.aggregation.control_variates import first_version
+from murmur.engine.data import few_rows
 from murmur.engine.local.choose import rule_for
 from murmur.engine.model.files import write_tensors
 from murmur.engine.task.job import Job
@@ -72,7 +73,8 @@ class OwnRate(Repeated):
 
 
 @pytest.mark.parametrize(("cohort", "backend"), [(4, "sequential"), (3, "vectorized")])
-def test_with_equal_steps_it_is_the_papers_scaffold(cohort: int, backend):
+def test_with_equal_steps_it_is_the_papers_scaffold(cohort: int, backend, monkeypatch):
+    monkeypatch.setattr(few_rows, "derive_seed", lambda _purpose, seed, *_: seed)  # the same rows with masks
     train = {"steps": 4, "batch_size": 3, "lr": 0.1, "lr_decay": 0.8, "optimizer_options": {"momentum": 0.5}}
     settings = SCAFFOLD | {"train": train, "rounds": 4, "cohort": cohort, "backend": backend}
     paper, masked = (simulate(lines(6, 9, 12, 15), secure=secure, **settings) for secure in (False, "ideal"))

@@ -2,7 +2,6 @@
 
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -13,7 +12,7 @@ from murmur.aggregation.control_variates import CONTROL
 from murmur.aggregation.selection import select
 from murmur.aggregation.strategies import fedavg, fednova, scaffold
 from murmur.coordinator.service.service import Service
-from murmur.engine.data.sampling import epoch_order
+from murmur.engine.data.sampling import order_of
 from murmur.engine.model.files import initial_model
 from murmur.engine.task.job import Job
 from murmur.engine.task.local_state import LocalState
@@ -51,7 +50,7 @@ def start() -> Array:
 def gradients(name: str, client: tasks.Line, n: int, w: Array, epochs: int = 2) -> Any:
     """Yield the gradient of each step of a client's round, at the current value of the array w."""
     for epoch in range(epochs):
-        order = epoch_order(SimpleNamespace(seed=0, round=n, client=name), epoch, len(client.y))  # pyright: ignore[reportArgumentType]
+        order = order_of(0, n, name, epoch, len(client.y))
         for index in order.split(3):
             x, y = client.x[index.numpy()].astype(float), client.y[index.numpy()].astype(float)
             yield x.T @ (x @ w - y) / len(y)

@@ -37,7 +37,14 @@ from murmur.web.text.language import COUNT, ENGLISH, LANGUAGES, LOCALE
 WEB = Path(__file__).parents[2] / "web"
 SITE = [
     WEB.parent / "clients" / f"{name}.py"
-    for name in ("site/policy_text", "site/policy_form", "site/run_requests", "site/page_routes", "site/page_content")
+    for name in (
+        "site/policy_text",
+        "site/row_warnings",
+        "site/policy_form",
+        "site/run_requests",
+        "site/page_routes",
+        "site/page_content",
+    )
 ] + [
     WEB.parent / f"clients/site/{name}.py"
     for name in ("results", "comparison_job", "page_errors", "code_page", "totals_question", "partners")

@@ -67,6 +67,12 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
             "The training data at {clients} has shrunk to less than half. Ask the staff there whether it is complete.",
             clients=names(run.shrunk),
         )
+    if run.unprotected:
+        yield _(
+            "Murmur can't compare all rows at {clients} with those of earlier runs, so two runs may show a changed "
+            "patient. Give it training and test data with an index, and share a scaler with murmur.shared.",
+            clients=names(run.unprotected),
+        )
     yield from data_warnings(run)
     yield from map(name_warning, run.other_names)
     yield from omitted_warnings(run)

@@ -191,7 +191,7 @@ def privacy_text(spent: PrivacyView) -> str:
 
 def privacy_mode(dp: Dp) -> str:
     """Return sentences that say who adds how much noise, in a run that uses differential privacy."""
-    if dp.mode == "local":
+    if dp.mode in ("local", "off"):  # then a script adds it
         return _("Each participant adds noise while it trains.")
 
     if dp.adaptive:

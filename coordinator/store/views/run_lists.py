@@ -27,6 +27,7 @@ from murmur.protocol.views.run_lists import BEST, MAX_RUNS, METRIC, RunPage, Run
 
 from ..attempts import AT_FAULT, same_attempt
 from ..results import directions_of
+from ..run_arguments import script_privacy
 from ..run_sites import task_fields
 from ..sql.times import utc
 from ..tables import assignment, attempt, result, round_, run, version
@@ -278,5 +279,5 @@ def _run_view(row: RowMapping, *, latest: dict[str, float], best: dict[str, Best
         **task_fields(row["task_code"]),  # the run's task hash, and the sites with other code or names
         model_code=row["code"],
         test_only=row["test_only"] or (),  # the sites without training data
-        privacy=PrivacyView(**row["epsilon"]) if row["epsilon"] else None,
+        privacy=PrivacyView(**row["epsilon"]) if row["epsilon"] else script_privacy(row["task_code"] or {}),
     )

@@ -8,10 +8,10 @@ training, the script is started again with that knowledge. Other data, such as a
 """
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -32,10 +32,11 @@ from ...task.check_result import yellow
 from ...task_share import Share
 from ..host import Loop
 from .early_tensors import TensorVariables, Variable, variables_of
+from .long_loaders import has_opacus
 from .own_loaders import divide_batches, is_own_loader
 from .patches import Patch
 from .share_samplers import ShareBatchSampler, ShareSampler
-from .training_data import dataset_of, drawn_rows, is_tokens, parts_of
+from .training_data import dataset_of, drawn_rows, is_table, is_tokens, parts_of
 
 NOT_DIVIDED = yellow(
     "data",
@@ -80,6 +81,7 @@ class Dividing:
         self._share = share
         self._left_out = left_out
         self._loaders = WeakValueDictionary[int, DataLoader[Any]]()
+        self._replaced_loaders: list[DataLoader[Any]] = []  # Opacus plans with the length of one that it drops
         self._created_loaders = 0
         self._shortened: list[Any] = []
 
@@ -133,6 +135,8 @@ class Dividing:
         number = self._created_loaders
         self._created_loaders += 1
         self._loaders[number] = loader
+        if has_opacus():
+            self._replaced_loaders.append(loader)
         dataset: Any = loader.dataset
         if self._must_guess and _is_shuffled(loader) and _can_shorten(dataset):
             self._must_guess = False
@@ -142,7 +146,7 @@ class Dividing:
 
         if self.plan.loaders[number] and _can_shorten(dataset):
             self._shorten(dataset)
-            _recount(_innermost_sampler(loader))
+            _recount(loader)
         else:
             _restrict_sampler(loader, frozenset(self._kept_rows(drawn_rows(loader), len(dataset))))
 
@@ -161,19 +165,45 @@ class Dividing:
             _select_rows(dataset, self._kept_rows(range(len(dataset)), len(dataset)))
 
     def _kept_rows(self, drawn: Sequence[int], length: int) -> list[int]:
-        """Return those of the drawn rows of a data set that the site trains on.
-
-        The last rows take the places of those that are left out. So the others still match the script's further arrays.
-        """
-        rows = np.intersect1d(drawn, self._share.rows(length)).tolist() if self._share else [*drawn]
-        for place in sorted(self._left_out, reverse=True):
-            if place < len(rows):  # a guessed loader may have other data
-                rows[place] = rows[-1]
-                rows.pop()
-        return rows
+        """Return those of the drawn rows of a data set that the site trains on, in their order."""
+        rows = np.intersect1d(drawn, self._share.rows(length)).tolist() if self._share else drawn
+        return _without(rows, self._left_out)
 
     def _is_shortened(self, dataset: Any) -> bool:
         return any(dataset is other for other in self._shortened)
+
+
+def shorten_loaders(part: Any, loaders: Sequence[DataLoader[Any]], places: Sequence[int]) -> None:
+    """Take rows out of a loader or a data set, if that is possible. Further `loaders` may read the same data set."""
+    dataset = dataset_of(part)
+    if not is_map_style(dataset):
+        return
+    readers = [loader for loader in (*loaders, part) if isinstance(loader, DataLoader) and loader.dataset is dataset]
+    if _can_shorten(dataset) and all(map(_follows_length, readers)):
+        rows = _without(range(len(dataset)), places)
+        columns = _columns_of(dataset)
+        original_class = type(dataset)
+        _select_rows(dataset, rows)
+        if type(dataset) is not original_class:  # a script may compare its predictions with `dataset.targets`
+            for name, column in columns.items():
+                selected = [column[row] for row in rows] if type(column) is list else column[rows]
+                setattr(type(dataset), name, property(lambda _, selected=selected: selected))
+        for loader in readers:
+            _recount(loader)
+    elif isinstance(part, DataLoader):
+        _restrict_sampler(part, frozenset(_without(drawn_rows(part), places)))
+
+
+def _columns_of(dataset: Any) -> dict[str, Any]:
+    """Return the attributes that have a value for each row."""
+    attributes = getattr(dataset, "__dict__", {}).items()
+    columns = {name: value for name, value in attributes if type(value) is list or is_table(value)}
+    return {name: column for name, column in columns.items() if len(column) == len(dataset)}
+
+
+def _without(rows: Sequence[int], places: Sequence[int]) -> list[int]:
+    left_out = {*places}  # a guessed loader may have fewer rows
+    return [row for place, row in enumerate(rows) if place not in left_out]
 
 
 def _is_complete(loop: Loop) -> bool:
@@ -263,14 +293,21 @@ def _follows_length(loader: DataLoader[Any]) -> bool:
     dataset: Any = loader.dataset
     if isinstance(sampler, SequentialSampler | RandomSampler):  # Accelerate has a subclass
         return sampler.data_source is dataset
-    return type(sampler) is DistributedSampler and sampler.dataset is dataset
+    return _is_poisson(sampler) or (type(sampler) is DistributedSampler and sampler.dataset is dataset)
+
+
+def _is_poisson(sampler: Any) -> bool:
+    return type(sampler).__name__ == "UniformWithReplacementSampler"  # of Opacus
 
 
 def _is_shuffled(loader: DataLoader[Any]) -> bool:
     return _follows_length(loader) and not isinstance(_innermost_sampler(loader), SequentialSampler)
 
 
-def _recount(sampler: Any) -> None:
+def _recount(loader: DataLoader[Any]) -> None:
+    sampler = _innermost_sampler(loader)
+    if _is_poisson(sampler):
+        sampler.num_samples = len(cast(Sized, loader.dataset))
     if type(sampler) is DistributedSampler:  # it has stored the length
         settings = (sampler.num_replicas, sampler.rank, sampler.shuffle, sampler.seed, sampler.drop_last)
         sampler.__init__(sampler.dataset, *settings)

@@ -96,8 +96,8 @@ class Execution:
         self.first_weights = FirstWeights()
         if command.compares_weights:
             self.first_weights.watch(until=self.at_loop)
-        has_part = command.share or command.left_out
-        self.dividing = Dividing(command.share, command.left_out, plan, self.at_loop) if has_part else None
+        left_out = command.left_out.get("train", ())
+        self.dividing = Dividing(command.share, left_out, plan, self.at_loop) if command.has_part else None
 
         self.has_entered = False
         self.most_steps = math.inf
@@ -227,7 +227,7 @@ class Execution:
 
     def _explain_other_lengths(self, error: BaseException) -> None:
         if self.command.left_out:
-            error.add_note("This site has left out a few training rows: let the loop take their number from its data.")
+            error.add_note("This site has left out a few rows: let the loop take their number from its data.")
         if self.long_epochs.has_repeated:
             error.add_note("auto repeats a site's data, so take an epoch's size from len(loader), not len(dataset).")
         if self.batches.has_filled:

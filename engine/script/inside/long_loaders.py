@@ -16,7 +16,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from types import FrameType
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch.utils.data import DataLoader
@@ -71,7 +71,7 @@ class LongLoaders:
         self._fetching = Fetching()
         self._patches = ExitStack()
         self._patched = set[tuple[type, Patch]]()
-        self._early_loaders = WeakSet[DataLoader[Any]]()
+        self._early_loaders = WeakKeyDictionary[DataLoader[Any], None]()  # in the order of their creation
         self._early_lengths: list[EarlyLength] = []
         self._other_loaders: WeakSet[DataLoader[Any]] | None = None  # a plain loop's, once it has named its data
         self._before_first_length: Callable[[Any], str] | None = None
@@ -132,6 +132,10 @@ class LongLoaders:
         places = [length.place for length in lengths if self._is_for_training(length.loader)]
         return places, any(length.is_of_training != (length.place in places) for length in lengths)
 
+    def early_loaders(self) -> list[DataLoader[Any]]:
+        """Return those that the script has created before its loop, and still has."""
+        return [loader for loader in self._early_loaders if hasattr(loader, "dataset")]
+
     def use_pace(self, pace: Pace | None) -> bool:
         """Follow another pace, and return whether the length has stayed the same."""
         length_before = self.length()
@@ -159,7 +163,7 @@ class LongLoaders:
     def _note_new_loader(self, loader: object) -> None:
         self._follow_classes(loader)
         if isinstance(loader, DataLoader):
-            self._early_loaders.add(loader)
+            self._early_loaders[loader] = None
 
     def _follow_classes(self, loader: object) -> None:
         """Replace the methods of this loader's class, and of all classes of loaders that are imported by now."""

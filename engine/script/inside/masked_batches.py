@@ -7,13 +7,19 @@ seed of its own, as Trainer has, would give the same update in a run with anothe
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack
 from copy import copy
+from itertools import chain
 from typing import Any
 
 import torch
 from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler, SubsetRandomSampler
 
+from murmur.protocol.task_references import ARGS_OPTION
+from murmur.protocol.usual_arguments import is_batch_size
+
 from ...compute.randomness import derive_seed
+from ...data.few_rows import sets_few_apart, with_swapped_rows
 from ...data.shuffling import permutation
+from ...task.job import Job
 from .pass_orders import samplers_of
 from .patches import Patch
 
@@ -31,6 +37,7 @@ class MaskedBatches:
         self.has_filled = False
         self._min_rows = 0
         self._seed = 0
+        self._has_batch_size_of_run = False
         self._examples = 0
         self._processes = 1
         self._named: list[object] = []
@@ -42,20 +49,41 @@ class MaskedBatches:
         self._examples = examples
         self._processes = processes
 
-    def follow(self, min_rows: int, seed: int) -> None:
-        """Use a job's `min_rows`, of which 0 changes nothing, and its run's seed."""
-        self._min_rows = min_rows
-        self._seed = seed
+    def follow(self, job: Job) -> None:
+        """Use a job's seed and its `min_rows`, of which 0 changes nothing."""
+        self._min_rows = job.min_rows
+        self._seed = job.seed
+        self._has_batch_size_of_run = any(map(is_batch_size, job.task_options.get(ARGS_OPTION, ())))
 
     def _batches(self, iterate: Callable[[BatchSampler], Batches], sampler: BatchSampler) -> Batches:
         """Fill a short last batch of the training data with rows of the first. The loader keeps its length."""
-        first: list[Any] = []
-        for batch in iterate(self._in_order_of_run(sampler)):
+        ordered = self._in_order_of_run(sampler)
+        batches = iterate(ordered)
+        if self._must_swap(sampler, is_shuffled=ordered is not sampler):
+            first, second = next(batches, []), next(batches, [])
+            first = with_swapped_rows(first, second, self._min_rows, self._seed)
+            batches = chain(filter(None, (first, second)), batches)
+
+        first = []
+        for batch in batches:
             first = first or batch
             if len(batch) < len(first) and 0 < len(batch) * self._processes_sharing(sampler) < self._min_rows:
                 self.has_filled = True
                 batch = [*batch, *first[len(batch) :]]
             yield batch
+
+    def _must_swap(self, sampler: BatchSampler, *, is_shuffled: bool) -> bool:
+        """Return whether the sums of two runs could otherwise differ by the few rows that their batches set apart."""
+        processes = self._processes_sharing(sampler)
+        rows = len(sampler.sampler) if processes and isinstance(sampler.sampler, Sized) else 0
+        if rows <= sampler.batch_size:
+            return False
+        if self._has_batch_size_of_run:  # batches of 30 and of 31 would give one row another weight
+            return True
+        batch_size = sampler.batch_size * processes
+        return is_shuffled and sets_few_apart(
+            rows * processes, batch_size, drops_last=sampler.drop_last, min_rows=self._min_rows
+        )
 
     def _in_order_of_run(self, sampler: BatchSampler) -> BatchSampler:
         """Return a copy whose random order depends on the run's seed too, or else the sampler."""

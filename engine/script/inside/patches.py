@@ -12,7 +12,7 @@ from murmur.protocol.errors import OperatorError
 from ...task.replacing import replacing
 
 # The releases with which the tests of this release have run.
-TESTED = {"torch": "2.16", "lightning": "2.6", "transformers": "5.27", "scikit-learn": "1.10"}
+TESTED = {"torch": "2.16", "lightning": "2.6", "transformers": "5.27", "scikit-learn": "1.10", "opacus": "1.6"}
 _BATCH_NORM = "torch.nn.modules.batchnorm._BatchNorm"
 
 
@@ -59,6 +59,7 @@ class Patch(Enum):
     )
     NEW_LOADER = Target("torch.utils.data.DataLoader", "__init__", "with a part of the data", "gives it these rows")
     BATCHES = Target("torch.utils.data.BatchSampler", "__iter__", "always", "fills and shuffles a masked round's")
+    POISSON_BATCHES = Target("sampler", "__iter__", "with Opacus", "gives the real rate of sampling", "opacus")
     NEXT_BATCH = Target(
         "torch.utils.data.dataloader._BaseDataLoaderIter",
         "__next__",

@@ -60,6 +60,11 @@ class Progress:
         """Only that thread may use the link, and not a loader's worker."""
         return (os.getpid(), threading.get_ident()) == self._script_thread
 
+    @property
+    def all_steps(self) -> int:
+        """Those since the script has started."""
+        return self.training - self.backward_passes
+
     def begin_round(self, expected_steps: int) -> None:
         self.steps = 0
         self.has_had_rate = False

@@ -12,17 +12,16 @@ from time import monotonic
 from types import FrameType
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
+from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.messages import ZERO_RATE
 from murmur.protocol.metrics import Totals
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipes.own_settings import extended_length, require_enough_epochs
 from murmur.protocol.recipes.pace import Loader
-from murmur.protocol.row_hashes import Rows
 from murmur.protocol.tensors import read_layout
 
 from ...compute.randomness import seeded
@@ -40,7 +39,7 @@ from ...task.check_result import CheckResult, yellow
 from ...task.job import Job
 from ...training.kept import Kept, fill_state, kept_state, storable
 from ...training.own_randomness import own_randomness
-from ..link import AtLoop, LengthPlaces, Trained, pace_from
+from ..link import AtLoop, LengthPlaces, Trained, pace_from, rows_as_message, rows_from
 from ..metrics import metric_name, totals_of
 from .course import Position
 from .dividing import NOT_DIVIDED
@@ -53,7 +52,9 @@ from .loop_state import LoopState
 from .model_use import describe_use
 from .own_loaders import has_batches
 from .own_steps import applying
+from .private_training import PrivateTraining
 from .repeated_means import RepeatedMeans, may_be_of_training
+from .script_rows import ScriptRows
 from .short_steps import ShortSteps
 from .training_data import (
     batch_size_of,
@@ -61,7 +62,6 @@ from .training_data import (
     count_examples,
     example_at,
     first_dataset,
-    hash_rows,
     known_batch_size,
     parts_of,
 )
@@ -105,6 +105,7 @@ class Requests:
 
     _model: ModelDescription
     _state: LoopState
+    _rows: ScriptRows
     _test: HeldOutData
     _short_steps: ShortSteps
     _means: RepeatedMeans
@@ -114,7 +115,7 @@ class Requests:
         self._words = words
         self._examples = 0
         self._batches = 0
-        self._rows: dict[str, Rows] = {}
+        self._private: PrivateTraining | None = None
         self._has_read_length = False
         self._has_wrong_length = False
         self._has_trained = False
@@ -136,13 +137,11 @@ class Requests:
     def example(self, row: int) -> Any:
         return example_at(self._script.loop.data, row)
 
-    def hash_rows(self, split: str, key: str) -> tuple[int, Tensor]:
-        loop = self._script.loop
-        if split not in self._rows:
-            data, examples = (loop.data, self._examples) if split == "train" else (loop.test, self._test.count())
-            self._rows[split] = hash_rows(data, examples, key)
-        examples, content = self._rows[split]
-        return examples, torch.from_numpy(np.frombuffer(content, np.uint8).copy())
+    def hash_rows(self, split: str, key: str, expected: tuple[int, Tensor] | None) -> tuple[int, Tensor]:
+        return rows_as_message(self._rows.rows(split, key, None if expected is None else rows_from(expected)))
+
+    def held_out_splits(self) -> list[str]:
+        return self._rows.splits()
 
     def summed_columns(self) -> str:
         return str(self._script.values.columns)
@@ -177,11 +176,15 @@ class Requests:
         job = Job.from_json(turn[0])
         script.shared_weights = _weights_of(job)
         script.tensors.follow(script.shared_weights)
-        script.batches.follow(job.min_rows, job.seed)
+        script.batches.follow(job)
         script.most_steps = self._most_steps(job)
+        if self._private and job.secret:
+            self._private.renew_generators()
         if restores:
             yield from self._restore(state or Kept(job.own).states[0])
         script.load_shared_weights()
+        if self._private:
+            self._private.follow_ledger([*map(PrivacyEvent.from_json, job.spent)])
 
         if script.course.position is Position.AFTER_TRAINING:
             steps = script.progress.steps
@@ -264,7 +267,9 @@ class Requests:
         signals = drift_totals(job, script.progress.first_loss(), mean_loss)
         if steps > 0 and not script.progress.has_had_rate:
             signals[ZERO_RATE] = (1.0, 1.0)
-        return Trained(steps, mean_loss, losses, passes, outcome.effective_steps, unsent, rows, signals)
+        cost = self._private.take_cost() if self._private else None
+        noise = cost.to_json() if cost else None
+        return Trained(steps, mean_loss, losses, passes, outcome.effective_steps, unsent, rows, signals, noise)
 
     def state(self) -> dict[str, Any]:
         """Return what a new start needs in order to continue from here."""
@@ -277,6 +282,7 @@ class Requests:
             "examples": self._examples,
             "has_ended": self._has_ended,
             "length": script.long_loaders.length(),
+            "accountants": self._private.histories() if self._private else [],
         }
 
     def end(self, turn: Turn) -> Running[None]:
@@ -368,7 +374,7 @@ class Requests:
             return [SKIPPED_BATCHES]
         used_batches = cursor.used if cursor else 0
         is_plain = script.loop.frame is not None and not script.loop.whole_epochs
-        is_expected = is_plain and self._is_repeated and planned_batches > self._batches
+        is_expected = is_plain and self._is_repeated and not has_opacus() and planned_batches > self._batches
         return (
             [NOT_REPEATED] if is_expected and used_batches <= self._batches and script.progress.steps > epochs else []
         )
@@ -391,13 +397,16 @@ class Requests:
 
     def _describe(self) -> AtLoop:
         script = self._script
-        loop = script.loop
         dividing = script.dividing
-        plan = dividing.plan_for(loop) if dividing else None
+        plan = dividing.plan_for(script.loop) if dividing else None
         fits_plan = dividing is None or plan == dividing.plan
-        if dividing and fits_plan and not dividing.divide_rest(loop) and script.command.share:
-            script.findings.add(NOT_DIVIDED)
+        measures = script.loop.evaluate is not None or script.loop.test is not None
+        may_watch = measures and "compile" not in self._words
+        self._rows = ScriptRows(script, self._try_evaluate if may_watch else None)
+        if fits_plan:
+            self._select_rows()
 
+        loop = script.loop
         with script.long_loaders.unchanged():
             self._examples = count_examples(loop.data)
             self._batches = (count_batches(loop.data) if loop.unit == "epoch" else 0) or 1
@@ -405,6 +414,8 @@ class Requests:
         self._state = LoopState(loop, script.numbers, script.model, script.ranks.rank)
         self._test = HeldOutData(script, self._words)
         self._model = ModelDescription(script)
+        if has_opacus() and (private := PrivateTraining(script.progress)).is_used:
+            self._private = private
         loader = parts_of(loop.data)[0]
         processes = script.torchrun.training_ranks.world
         script.batches.watch(loader, self._examples, processes)
@@ -435,6 +446,23 @@ class Requests:
             has_other_draws=script.first_weights.has_other_draws,
             arguments=script.arguments.values,
         )
+
+    def _select_rows(self) -> None:
+        """Leave the script its site's share, without the rows that the site leaves out."""
+        script = self._script
+        with script.long_loaders.unchanged(), self._fixed_seed():
+            if script.dividing:
+                is_divided = script.dividing.divide_rest(script.loop)
+                if not is_divided and script.command.share:
+                    script.findings.add(NOT_DIVIDED)
+                self._rows.leave_out_rest_of_training(is_divided=is_divided)
+            self._rows.leave_out_held_out()
+
+    def _try_evaluate(self) -> None:
+        reported = self._script.reported
+        with self._fixed_seed(), self._script.own_model.paused(), self._evaluating():
+            self._metrics()
+        self._script.reported = reported
 
     def _find_training_loaders(self) -> LengthPlaces:
         """Return where the script has read their lengths. All its processes decide together whether it starts again."""
@@ -509,6 +537,9 @@ class Requests:
             script.findings.add(yellow("training", problem, "start a new run, if the model should end as planned"))
         script.files.are_replaced = not (self._has_ended or script.command.is_rehearsal)
         self._state.load_state_dict(fill_state(state, self._state.state_dict()))
+        if self._private:
+            self._private.load_histories(state.get("accountants", ()))
+            self._private.forget_steps()
 
     def _return_to_epoch(self, place: int, state: Mapping[str, Any]) -> Running[None]:
         """Run the script up to its pause, and discard that training. With `auto`, one step may be enough."""
@@ -560,7 +591,12 @@ class Requests:
     def _random_numbers(self, turn: Turn, purpose: str) -> Generator[None]:
         job, seed = turn
         # The same noise on more or fewer examples could be subtracted.
-        secret_numbers = own_randomness(self._script, Job.from_json(job), f"{purpose} with {self._examples} examples")
+        secret_numbers = own_randomness(
+            self._script,
+            Job.from_json(job),
+            f"{purpose} with {self._examples} examples",
+            has_own_generators=self._private is not None,
+        )
         with seeded(seed, self._script.ranks.device), secret_numbers:
             yield
 

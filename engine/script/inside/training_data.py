@@ -1,7 +1,6 @@
 """What the argument `data` of `epochs` says about a script's training data."""
 
 from collections.abc import Mapping, Sequence, Sized
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any, cast
 
@@ -12,10 +11,8 @@ from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, TensorData
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.pace import Loader
-from murmur.protocol.row_hashes import Rows
 
 from ...data.digests import digests
-from ...data.row_hashes import hash_dataset
 from ...data.sources import is_map_style
 from .own_loaders import count_rows, is_own_loader, unwrapped
 from .pass_orders import samplers_of, shuffles
@@ -120,28 +117,25 @@ def drawn_rows(loader: DataLoader[Any]) -> Sequence[int]:
             return sorted(sampler.rows)
         if isinstance(sampler, SubsetRandomSampler):
             return sorted(map(int, sampler.indices))
+        if isinstance(sampler, list | range | np.ndarray | Tensor) and np.ndim(sampler[:1]) == 1:
+            return sorted({*map(int, sampler)})
     return range(len(cast(Sized, loader.dataset)))
 
 
 def as_dataset(data: Any) -> Any:
     """Return the examples as one data set, or None if they have no index. Of several data sets, the first counts."""
     parts = parts_of(data)
-    if all(_is_table(part) and len(part) == len(parts[0]) for part in parts):
+    if all(is_table(part) and len(part) == len(parts[0]) for part in parts):
         return None if is_tokens(data) else TensorDataset(*map(torch.as_tensor, parts))
 
     dataset = dataset_of(parts[0])
-    if not is_map_style(dataset) or hasattr(dataset, "iloc"):
+    has_tokens = issubclass(type(dataset), np.memmap) and dataset.ndim == 1
+    if not is_map_style(dataset) or hasattr(dataset, "iloc") or has_tokens:
         return None
     rows = drawn_rows(parts[0]) if isinstance(parts[0], DataLoader) else range(len(dataset))
     return dataset if isinstance(rows, range) else Subset(dataset, rows)
 
 
-def _is_table(part: Any) -> bool:
+def is_table(part: Any) -> bool:
     """Return whether it has a row for each example in memory, unlike a mapped file of tokens."""
     return (isinstance(part, Tensor) or (type(part) is np.ndarray and part.flags.writeable)) and part.ndim > 0
-
-
-def hash_rows(data: Any, examples: int, key: str) -> Rows:
-    with suppress(TypeError):  # an array of texts
-        return hash_dataset(as_dataset(data), examples, key)
-    return Rows(examples)

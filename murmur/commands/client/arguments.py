@@ -14,29 +14,36 @@ from murmur.clients.site.record import FILE, Record
 from murmur.commands.output import err, out, plain
 from murmur.protocol.arguments import Argument, is_name
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.system.commands import command_line
+from murmur.protocol.recipes.site_arguments import how_to_open
 from murmur.protocol.task_references import OFFERS, names_script
 
 NONE = "none"
 
 
 def with_open_arguments(task: str, entry: TaskEntry) -> TaskEntry:
-    """Return a new task with its script's numbers and choices opened. In a terminal, the user may edit that list."""
+    """Return a new task with its script's usual settings opened. In a terminal, the user may edit that list."""
     arguments = SiteArguments.of(task, entry)
-    names = [*arguments.declarations.by_name]
-    if not names:
+    declared = arguments.declarations.by_name
+    if not declared:
         return entry
 
+    names = [*filter(arguments.is_harmless, declared)]
+    closed = ", ".join(name for name in declared if name not in names)
     if sys.stdin.isatty():
-        err.print("Close any argument that protects or selects your data, such as a level of noise.")
+        if closed:
+            err.print(plain(f"These may select or protect your data, or are your own: {closed}."), soft_wrap=True)
         question = f"Arguments of {task} that runs may set and see, or {NONE}"
-        answer: str = typer.prompt(question, default=" ".join(names), err=True)
+        answer: str = typer.prompt(question, default=" ".join(names) or NONE, err=True)
         names = [] if answer.strip() == NONE else _checked_names(answer.replace(",", " ").split(), arguments)
     else:
-        close_command = command_line("murmur", "client", "task", "args", task, "--close", "NAME")
-        note = f"Runs may set and see these arguments of {task}: {', '.join(names)}. To close one: {close_command}"
+        note = f"Runs may set and see these arguments of {task}: {', '.join(names) or NONE}."
+        if closed:
+            note += f" Closed: {closed}. To open one: {how_to_open(task, ['NAME'])}"
         err.print(plain(note), soft_wrap=True)
-    return entry.model_copy(update={"open_args": tuple(names)})
+
+    listed = tuple(filter(arguments.is_harmless, names))
+    named = tuple(name for name in names if name not in listed)
+    return entry.model_copy(update={"open_args": listed, "named_args": named})
 
 
 def change_arguments(directory: Path, task: str, to_open: Sequence[str], to_close: Sequence[str]) -> None:
@@ -55,10 +62,12 @@ def change_arguments(directory: Path, task: str, to_open: Sequence[str], to_clos
         if unknown := [name for name in closed if name not in (*arguments.open_names, *arguments.declarations.by_name)]:
             raise OperatorError(f"{unknown[0]} is not open. Open: {', '.join(arguments.open_names) or NONE}")
 
-        wanted = dict.fromkeys((*SiteArguments.of(task, entry).open_names, *_checked_names(to_open, arguments)))
-        entry = entry.model_copy(update={"open_args": tuple(name for name in wanted if name not in closed)})
+        own = SiteArguments.of(task, entry)
+        wanted = {"open_args": own.listed, "named_args": (*own.named, *_checked_names(to_open, arguments))}
+        changes = {key: [name for name in dict.fromkeys(names) if name not in closed] for key, names in wanted.items()}
+        entry = entry.model_copy(update={key: tuple(names) for key, names in changes.items()})
         if to_open or to_close:
-            change_settings(directory, ("tasks", task), {"open_args": [*entry.open_args]})
+            change_settings(directory, ("tasks", task), changes)
             offers.close_arguments(task, closed)
         _print_arguments(_of_all_code(task, entry, offers))
 
@@ -66,7 +75,7 @@ def change_arguments(directory: Path, task: str, to_open: Sequence[str], to_clos
 def _of_all_code(task: str, entry: TaskEntry, offers: SiteOffers) -> SiteArguments:
     """Return a task's arguments. One counts as open if any accepted offer has it open."""
     of_offers = (name for offer in offers.all() if offer.task == task for name in offer.open_args)
-    return SiteArguments.of(task, entry.model_copy(update={"open_args": (*entry.open_args, *of_offers)}))
+    return SiteArguments.of(task, entry).with_listed([*of_offers])
 
 
 def _print_arguments(arguments: SiteArguments) -> None:

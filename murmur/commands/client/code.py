@@ -73,18 +73,20 @@ def accept(
         list[str] | None, typer.Option(metavar="ARGUMENT", help="keep runs from setting this argument, repeatable")
     ] = None,
 ) -> None:
-    """Let this code run on the open task's data, after a check. Runs may set its numbers and choices."""
+    """Let this code run on the open task's data, after a check. Runs may set its usual settings."""
     from murmur.clients.site.code_page import suggested_arguments
     from murmur.protocol.arguments import name_of
     from murmur.protocol.errors import OperatorError
+    from murmur.protocol.system.declared_arguments import declarations_in_offer
 
     with _site_offers(directory) as (offers, _):
         offer = offers.named(digits)
         suggested = suggested_arguments(offers, offer)
         closed = [*map(name_of, close or ())]
-        if unknown := [name for name in closed if name not in suggested]:
+        declared = declarations_in_offer(offers.files(offer.sha256)).by_name
+        if unknown := [name for name in closed if name not in declared]:
             raise OperatorError(
-                f"the code has no number or choice {unknown[0]}; it has: {', '.join(suggested) or 'none'}"
+                f"the code has no number or choice {unknown[0]}; it has: {', '.join(declared) or 'none'}"
             )
         open_args = [name for name, is_suggested in suggested.items() if is_suggested and name not in closed]
         offers.decide(offer.sha256, "accepted", open_args=open_args)

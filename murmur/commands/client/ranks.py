@@ -20,7 +20,7 @@ def ranks(
     wait_s: Annotated[float, typer.Option(min=1, help="seconds to wait for the agent")] = 600,
     stdio: Annotated[bool, typer.Option("--stdio", help="serve the agent whose launcher started this")] = False,
     agent: Annotated[str, typer.Option(metavar="HOST", help="the agent's machine, with :PORT if it has another")] = "",
-    secret: Annotated[Path | None, typer.Option(help="with --agent: a copy of the agent's machines.secret")] = None,
+    secret: Annotated[Path, typer.Option(help="with --agent: a copy of the agent's secret")] = Path("machines.secret"),
 ) -> None:
     """Add this machine's GPUs to a site's training.
 
@@ -37,7 +37,7 @@ def ranks(
 
         logs.start_service_log(logging.INFO)
         with exit_on_error():
-            member.serve(agent, read_secret(secret) if secret else b"")
+            member.serve(agent, read_secret(secret))
 
     if stdio:
         from murmur.clients.launcher.serving import main

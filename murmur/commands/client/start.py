@@ -29,7 +29,7 @@ def correct_tasks(directory: Path, tasks: Mapping[str, TaskEntry]) -> None:
         options = dict(old.options)
         for key, value in new.options.items():
             options[key] = _choose(f"{name}.{key}", options.get(key, value), value)
-        opened = old.model_dump(mode="json", include={"open_args"})
+        opened = old.model_dump(mode="json", include={"open_args", "named_args"}, exclude_defaults=True)
         change_settings(directory, ("tasks", name), {"reference": reference, "options": options, **opened})
 
 

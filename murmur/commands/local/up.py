@@ -410,8 +410,8 @@ def _install(
     if entry is not None:
         reference = absolute_reference(entry.reference, Path.cwd())
         options = absolute_paths(entry.options, Path.cwd())
-        open_args = [*SiteArguments.of(task_name, entry).declarations.by_name]
-        values = {"reference": reference, "options": options, "open_args": open_args}
+        declared = [*SiteArguments.of(task_name, entry).declarations.by_name]  # the user owns all of these sites
+        values = {"reference": reference, "options": options, "named_args": declared}
         change_settings(folder, ("tasks", task_name), values)
 
 

@@ -24,6 +24,9 @@ class RoundLines:
         """Yield the lines that are complete after this event."""
         if event.kind == "run" and event.data.get("state") in OVER:
             yield from self._last_line()
+            run = self._snapshot.run if self._snapshot else None
+            if run and run.privacy and run.recipe.dp.mode == "off":
+                yield f"this run has spent {run.privacy.text}; that covers neither metrics nor other runs"
 
         n = event.data.get("round")
         is_commit = event.kind == "phase" and event.data["state"] == "committed"

@@ -31,7 +31,7 @@ def divide_arguments(
 ) -> Divided:
     """Move the arguments that sites have opened into the recipe, and say which stay. --set wins over these.
 
-    Sites open an offer's numbers and choices when they accept it.
+    Sites open an offer's usual settings when they accept it, and the run asks them for its other numbers and choices.
     """
     if not names_script(code):
         return Divided(recipe, {**options}, bool(options))

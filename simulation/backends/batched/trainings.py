@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from murmur.engine.compute.devices import move
+from murmur.engine.data.few_rows import seed_of_order, sets_few_apart, swapped_tensor
 from murmur.engine.data.sampling import order_of
 from murmur.protocol.messages import Assignment
 from murmur.protocol.studies import MIN_PEOPLE
@@ -144,12 +145,21 @@ def _draw(client: Member, epoch_sizes: tuple[int, ...], assignment: Assignment) 
     per_epoch = sum(epoch_sizes)
     total = sum(batch_sizes)
 
+    min_rows = MIN_PEOPLE if assignment.hides_rows_in_sum else 0
+    seed = seed_of_order(assignment.seed, train, min_rows)
+    must_swap = sets_few_apart(client.size, train.batch_size, drops_last=train.drop_last, min_rows=min_rows)
+
     epoch_orders: list[Tensor] = []
     for epoch, start in enumerate(range(0, total, per_epoch)):
-        epoch_order = order_of(assignment.seed, assignment.round, client.name, epoch, client.size, train)
+        epoch_order = order_of(seed, assignment.round, client.name, epoch, client.size, train)
+        first, second = epoch_order[: epoch_sizes[0]], epoch_order[epoch_sizes[0] :][: train.batch_size]
         length = min(per_epoch, total - start)
         if length > client.size:  # the last batch is filled with rows of the first
             epoch_order = torch.cat([epoch_order, epoch_order[client.size % train.batch_size : train.batch_size]])
+        if must_swap:
+            epoch_order = torch.cat(
+                [swapped_tensor(first, second, min_rows, assignment.seed), epoch_order[len(first) :]]
+            )
         epoch_orders.append(epoch_order if length == client.size else epoch_order[:length])
     order = epoch_orders[0] if len(epoch_orders) == 1 else torch.cat(epoch_orders)
     if not train.steps or total >= client.size or len(epoch_orders) > 1:

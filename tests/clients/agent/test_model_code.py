@@ -42,7 +42,7 @@ def test_a_task_gets_todays_paths():
 
 
 def test_closed_arguments_and_withdrawn_options_are_not_used(tmp_path: Path, identities):
-    entry = TaskEntry(reference=str(write(tmp_path)), options={"table": "all"}, open_args=("mu",))
+    entry = TaskEntry(reference=str(write(tmp_path)), options={"table": "all"}, named_args=("mu",))
     settings = parse_settings({"name": "alpha", "coordinator": "http://127.0.0.1:1"}, tmp_path)
     site = AgentState(settings, identities["alpha"])
     code = task_code(entry.reference)
@@ -55,7 +55,7 @@ def test_closed_arguments_and_withdrawn_options_are_not_used(tmp_path: Path, ide
 
     assert own_words(setup_with(options={"table": "agreed"}).entry.options) == ["--table", "all"]
     with pytest.raises(NotAllowed, match="--open mu"):
-        setup_with(open_args=())
+        setup_with(named_args=())
 
     site.offers.decide(site.kept_code.files_of("t", code).sha256, "denied")
     assert setup_with().entry == entry

@@ -15,6 +15,7 @@ from murmur.protocol.evaluation.question import Training
 from murmur.protocol.messages import Assignment
 from murmur.protocol.offers import Offer
 from murmur.protocol.recipe import parse_recipe
+from murmur.protocol.usual_arguments import is_usual
 
 from ...command import murmur
 from ...scripts import write
@@ -36,7 +37,7 @@ def site(tmp_path: Path) -> Path:
 
 def arguments_with(folder: Path, *open_args: str) -> SiteArguments:
     options = {"args": "--data /secret/a.csv --lr 0.3 --noise 1.37"}
-    return SiteArguments.of("t", TaskEntry(reference=str(write(folder, SCRIPT)), options=options, open_args=open_args))
+    return SiteArguments.of("t", TaskEntry(reference=str(write(folder, SCRIPT)), options=options, named_args=open_args))
 
 
 def test_a_run_only_sets_open_arguments_to_values_of_their_kind(tmp_path: Path):
@@ -71,8 +72,48 @@ def test_a_coordinator_cannot_hide_arguments_among_a_tasks_options(message):
 def test_staff_edit_the_suggestion_when_they_add_a_script(site: Path):
     script = write(site, SCRIPT)
     added = murmur("client", "task", "add", f"t={script}", "--dir", site, answers="lr\n", terminal=True)
-    assert "[lr noise]" in added.err
+    assert "[lr]" in added.err and "your own: noise" in added.err
     assert load_settings(site).tasks["t"].open_args == ("lr",)
+
+
+MORE = """
+parser.add_argument("--batch-size", type=int, default=4)
+parser.add_argument("--epochs", type=float, default=3)
+parser.add_argument("--max-steps", type=int, default=100)
+"""
+
+
+def test_a_site_only_opens_what_is_harmless_until_it_names_more(site: Path):
+    def allows(**of_run: float) -> None:
+        SiteArguments.of("t", load_settings(site).tasks["t"]).require_allowed(of_run)
+
+    murmur("client", "task", "add", f"t={write(site, SCRIPT + MORE)}", "--option", "lr=0.3", "--dir", site)
+    allows(batch_size=5, epochs=2)
+    allows(batch_size=4)  # the script's own
+    for name, value in {"lr": 0.1, "noise": 0, "max_steps": 79, "batch_size": 1, "epochs": 0.79}.items():
+        with pytest.raises(NotAllowed, match=f"murmur client task args t --open {name}"):
+            allows(**{name: value})
+        murmur("client", "task", "args", "t", "--open", name, "--dir", site)
+        allows(**{name: value})
+
+    murmur("client", "task", "args", "t", "--close", "batch-size", "--dir", site)
+    with pytest.raises(NotAllowed):
+        allows(batch_size=5)
+
+
+def test_what_an_earlier_release_has_opened_beyond_that_is_closed(tmp_path: Path):
+    opened = ("lr", "noise", "epochs", "max_steps")
+    entry = TaskEntry(reference=str(write(tmp_path, SCRIPT + MORE)), options={"epochs": 2}, open_args=opened)
+    assert SiteArguments.of("t", entry).open_names == ["lr"]
+
+
+def test_usual_settings_are_known_by_their_names():
+    usual = "lr base_lr learning_rate warmup_steps n_epochs num_train_epochs optimizer.lr momentum beta1 weight_decay"
+    usual += " dropout attn_dropout hidden_size n_layer nhead seed manualSeed batchSize per_device_train_batch_size"
+    others = "max_steps steps_per_epoch epoch_size min_age sample_rate noise_multiplier eps epsilon sigma max_grad_norm"
+    others += " test_size test_batch_size max_train_samples limit_train_batches num_batches fold data_seed clip delta"
+    others += " exclude_dropout max_dropout_days warmup_visits noise_scheduler data.depth"
+    assert [name for name in f"{usual} {others}".split() if is_usual(name)] == usual.split()
 
 
 def test_a_closed_argument_stays_closed_in_later_offers(site: Path):
@@ -84,12 +125,13 @@ def test_a_closed_argument_stays_closed_in_later_offers(site: Path):
 
     with closing(Record(site / FILE)) as record:
         offers = SiteOffers(record)
-        first = accept(SCRIPT, "--close", "noise")
+        with_seed = SCRIPT.replace("--noise", "--seed")
+        first = accept(with_seed, "--close", "seed")
         offers.decide(first.sha256, "denied")
-        accept(SCRIPT.replace("--noise", "--other"))
-        third = accept(SCRIPT + "# edited")
+        accept(SCRIPT.replace("--noise", "--dropout"))
+        third = accept(with_seed + MORE.replace("--batch-size", "--fold").replace("--epochs", "--age"))
         assert offers.find(third.sha256).open_args == ("lr",)
 
         shown = murmur("client", "task", "args", "open", "--close", "lr", "--dir", site).out
-        assert shown == "Runs may set and see: other\n"
+        assert shown == "Runs may set and see: dropout\n"
         assert offers.find(third.sha256).open_args == ()

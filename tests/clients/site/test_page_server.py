@@ -240,7 +240,7 @@ def furnished(party, monkeypatch):
 
 
 SAME = (  # the same in all languages: runs with their outcomes, names, paths and commands, and texts of sent messages
-    r"digits:Digits|masked|plain|delivered|late|refused|failed|none|alpha|beta|digits|H100|POST|news|Flower"
+    r"digits:Digits|masked|plain|delivered|late|refused|failed|none|alpha|beta|digits|H100|POST|news|Flower|Opacus"
     r"|murmur client \w+|train_|\.toml|\[policy\]|http:|\S*/pytest-of-\S*|share_errors|\by\b|it is late|it failed"
 )
 

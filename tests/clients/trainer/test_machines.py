@@ -6,6 +6,7 @@ import sys
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 import psutil
 import pytest
@@ -13,7 +14,8 @@ import pytest
 from murmur import __version__
 from murmur.clients.machines import member
 from murmur.clients.machines.roster import Roster
-from murmur.clients.machines.wire import Hello, Proof, Refusal, Welcome, Wire
+from murmur.clients.machines.secret import proof, read_secret, secret_of_agent
+from murmur.clients.machines.wire import Challenge, Hello, Proof, Refusal, Welcome, Wire
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
 from murmur.engine.task.job import Cancelled
 from murmur.protocol.errors import OperatorError
@@ -32,9 +34,18 @@ def greeting(roster: Roster, version: str = __version__):
     """Connect as a machine, and yield the agent's messages."""
     with socket.create_connection((HERE, roster.port)) as connection:
         wire = Wire(connection)
-        wire.send(Hello(version=version, gpus=0))
+        wire.send(Hello(version=version, gpus=0, nonce="n"))
         with closing(wire.messages()) as messages:
-            yield messages
+            first = next(messages)
+            if isinstance(first, Challenge):
+                wire.send(Proof(proof=proof(SECRET, "machine", "n", first.nonce)))
+            yield messages if isinstance(first, Challenge) else iter([first])
+
+
+def join_command(roster: Roster, folder: Path) -> list[str]:
+    (folder / "secret").write_bytes(SECRET)
+    options = ["--agent", f"{HERE}:{roster.port}", "--secret", str(folder / "secret")]
+    return [sys.executable, "-m", "murmur", "client", "ranks", *options]
 
 
 @pytest.mark.parametrize(
@@ -42,7 +53,10 @@ def greeting(roster: Roster, version: str = __version__):
     [("127.0.0.2", __version__, "add 127.0.0.1 to `machines`"), (HERE, "0.0.1", "install the same")],
 )
 def test_only_a_named_machine_with_the_same_release_joins(named, version, remedy, tmp_path):
-    with closing(Roster([named], 0, tmp_path, wait_s=0)) as roster, greeting(roster, version) as messages:
+    with (
+        closing(Roster([named], 0, tmp_path, wait_s=0, secret=SECRET)) as roster,
+        greeting(roster, version) as messages,
+    ):
         (refusal,) = messages
         assert remedy in refusal.why
         with pytest.raises(OperatorError, match=f"{named} has not joined this agent: run `murmur client ranks --agent"):
@@ -52,7 +66,7 @@ def test_only_a_named_machine_with_the_same_release_joins(named, version, remedy
 
 
 def test_a_machines_new_connection_replaces_its_old_one_and_a_port_scan_does_not(tmp_path):
-    with closing(Roster(["localhost"], 0, tmp_path)) as roster, greeting(roster) as first:
+    with closing(Roster(["localhost"], 0, tmp_path, secret=SECRET)) as roster, greeting(roster) as first:
         assert next(first) == Welcome()
         (machine,) = roster.wait_for_all(lambda: False)
         with socket.create_connection((HERE, roster.port)) as scan:
@@ -67,8 +81,8 @@ def test_a_machines_new_connection_replaces_its_old_one_and_a_port_scan_does_not
 
 @pytest.mark.release
 def test_the_group_equals_one_process_and_returns_after_each_loss(tmp_path):
-    roster = Roster([HERE], 0, tmp_path)
-    command = [sys.executable, "-m", "murmur", "client", "ranks", "--agent", f"{HERE}:{roster.port}"]
+    roster = Roster([HERE], 0, tmp_path, secret=SECRET)
+    command = join_command(roster, tmp_path)
     machine = subprocess.Popen(command)
     job = make_job(tmp_path)
 
@@ -94,7 +108,7 @@ def test_the_group_equals_one_process_and_returns_after_each_loss(tmp_path):
             assert apart(job) <= 1e-6
 
         roster.close()  # the agent restarts
-        roster = Roster([HERE], roster.port, tmp_path)
+        roster = Roster([HERE], roster.port, tmp_path, secret=SECRET)
         with (
             Trainer(ROWS, {"fault": "raises on rank 1"}, workdir=tmp_path, machines=roster) as trainer,
             pytest.raises(TrainerFailed, match=f"(?s)on {HERE}: .*the drawer of rank 1 is empty"),
@@ -117,8 +131,8 @@ def test_a_stale_copy_of_the_data_is_refused_until_it_is_copied_again(tmp_path, 
     reference = f"{task.__file__}:Line"
     job = make_job(tmp_path, reference)
 
-    with closing(Roster([HERE], 0, tmp_path)) as roster:
-        command = [sys.executable, "-m", "murmur", "client", "ranks", "--agent", f"{HERE}:{roster.port}"]
+    with closing(Roster([HERE], 0, tmp_path, secret=SECRET)) as roster:
+        command = join_command(roster, tmp_path)
         machine = subprocess.Popen(command, cwd=there)
         try:
             with Trainer(reference, {"file": "rows.txt"}, workdir=tmp_path, machines=roster) as trainer:
@@ -146,25 +160,19 @@ def test_a_machine_with_the_agents_secret_joins(tmp_path):
     assert was_welcome.result(30)
 
 
-@pytest.mark.parametrize(
-    ("of_agent", "of_machine", "remedy"),
-    [
-        (
-            SECRET,
-            b"",
-            "copy machines.secret from the agent's folder to the machine, and run .* --secret machines.secret",
-        ),
-        (SECRET, b"t" * 32, "doesn't have this machine's secret"),
-        (b"", SECRET, "put the same secret into machines.secret"),
-    ],
-)
-def test_neither_side_accepts_another_secret(of_agent, of_machine, remedy, tmp_path, caplog):
-    with closing(Roster([HERE], 0, tmp_path, wait_s=0, secret=of_agent)) as roster:
-        with pytest.raises(OperatorError, match=remedy):
-            join_in_background(roster.port, of_machine, tmp_path).result(30)
+def test_neither_side_accepts_another_secret(tmp_path):
+    with closing(Roster([HERE], 0, tmp_path, wait_s=0, secret=SECRET)) as roster:
+        with pytest.raises(OperatorError, match="doesn't have this machine's secret"):
+            join_in_background(roster.port, b"t" * 32, tmp_path).result(30)
         with pytest.raises(OperatorError, match="has not joined"):
             roster.wait_for_all(lambda: False)
-    assert ("only by their addresses" in caplog.text) == (not of_agent)
+
+
+def test_an_agent_creates_its_secret_once_and_a_machine_needs_a_copy(tmp_path):
+    with pytest.raises(OperatorError, match=r"copy machines\.secret from the agent's folder"):
+        read_secret(tmp_path / "machines.secret")
+    assert secret_of_agent(tmp_path) == secret_of_agent(tmp_path) == read_secret(tmp_path / "machines.secret")
+    assert (tmp_path / "machines.secret").stat().st_mode & 0o077 == 0
 
 
 def test_a_machine_cannot_send_the_agents_proof_back(tmp_path):

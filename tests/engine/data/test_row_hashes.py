@@ -1,11 +1,15 @@
+import itertools
+import os
+import time
+
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler, TensorDataset
+from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler, TensorDataset, get_worker_info
 
 from murmur.engine.compute.snapshot import mutable_parts
-from murmur.engine.data.row_hashes import hash_dataset
-from murmur.engine.script.inside.training_data import hash_rows
+from murmur.engine.data.row_hashes import Workers, hash_dataset
+from murmur.engine.script.inside.script_rows import hash_rows
 from murmur.protocol.row_sketch import RowSketch
 
 KEY = "ab" * 32
@@ -28,8 +32,7 @@ class Augmented(Dataset):
         return len(self.x)
 
     def __getitem__(self, row):
-        self.generator.random()
-        return self.x[row] + torch.rand(()), int(self.y[row])
+        return self.x[row] + torch.rand(()) + self.generator.random(), int(self.y[row])
 
 
 def tables() -> tuple[tuple[torch.Tensor, ...], tuple[torch.Tensor, ...]]:
@@ -48,14 +51,12 @@ def test_one_corrected_label_is_one_changed_row(make):
 
 
 @pytest.mark.parametrize("mode", ["r", "r+"])
-def test_a_file_of_tokens_is_read_and_never_written(mode, tmp_path):
+def test_a_file_of_tokens_is_counted_and_never_written(mode, tmp_path):
     tokens = np.arange(300, dtype=np.uint16)
     tokens.tofile(tmp_path / "train.bin")
     mapped = np.memmap(tmp_path / "train.bin", np.uint16, mode)
     assert mutable_parts([mapped]) == []
-
-    tokens[7] = 999
-    assert sketch_of(mapped, 300).changed_rows(sketch_of(list(tokens), 300)) == 1
+    assert sketch_of(mapped, 300) == RowSketch(rows=300)
 
 
 @pytest.mark.parametrize(
@@ -85,3 +86,41 @@ def test_what_cannot_be_compared_is_counted():
 def test_another_key_gives_other_hashes():
     dataset = TensorDataset(*tables()[0])
     assert not {*hash_dataset(dataset, 300, KEY).hashes} & {*hash_dataset(dataset, 300, "cd" * 32).hashes}
+
+
+class Reading(Dataset):
+    def __init__(self, read, rows: int = 100):
+        self.read, self.rows = read, rows
+
+    def __len__(self):
+        return self.rows
+
+    def __getitem__(self, row):
+        return self.read(row)
+
+
+def test_a_pause_changes_nothing():
+    slow = Reading(lambda row: row if row else time.sleep(0.4) or 0)
+    assert hash_dataset(slow, 100, KEY) == hash_dataset([*range(100)], 100, KEY)
+
+
+@pytest.mark.parametrize("read", [lambda row: os.urandom(8), lambda row: (object(), row % 2)], ids=["noise", "objects"])
+def test_hashes_that_do_not_identify_a_row_are_not_used(read):
+    assert not hash_dataset(Reading(read), 100, KEY).content
+
+
+@pytest.mark.filterwarnings("ignore:.*(fork|worker processes)")
+def test_a_loaders_workers_give_the_same_hashes():
+    def open_file(_worker: int) -> None:
+        get_worker_info().dataset.read = int
+
+    in_workers = hash_dataset(Reading(None), 100, KEY, workers=Workers(2, open_file))
+    assert in_workers == hash_dataset(Reading(int), 100, KEY) and in_workers.content
+
+
+def test_expected_rows_are_only_sampled_and_others_are_read():
+    counter = itertools.count()
+    dataset = Reading(lambda row: next(counter) * 0 + row, 1000)
+    expected = hash_dataset([*range(1000)], 1000, KEY)
+    assert hash_dataset(dataset, 1000, KEY, expected=expected) == expected and next(counter) == 16
+    assert hash_dataset(dataset, 1000, KEY, expected=hash_dataset([*range(1, 1001)], 1000, KEY)) == expected

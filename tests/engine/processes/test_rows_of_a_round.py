@@ -13,13 +13,15 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from murmur.clients.agent.row_selection import train_on_recorded_rows
+from murmur.clients.agent.row_selection import RowAgreement
 from murmur.clients.site.record import Record
 from murmur.clients.site.trained_rows import TrainedRows
 from murmur.engine.compute.ranks import Ranks
 from murmur.engine.processes.task_runner import TaskRunner
 from murmur.engine.task.job import Job, Result
+from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.recipes.training import Train
+from murmur.protocol.task_references import ARGS_OPTION
 from tests.scripts import write
 
 pytestmark = pytest.mark.slow
@@ -53,7 +55,7 @@ class Task:
         model.forward = lambda rows: -model.counted[rows.flatten()]
         return model
     def loss(self, output, target): return output.sum()
-    def data(self, split): return Own(read(self.file))
+    def data(self, split): return Own(read(self.file)) if split == "train" else None
     def labels(self, split): return [0] * len(read(self.file))
 """
 LOOP = """
@@ -93,10 +95,16 @@ WITH_BATCHES = {
         data="DataLoader(Own(torch.cat([x[:3] + 90, x])), 8, sampler=SubsetRandomSampler(range(3, 3 + len(x))))",
         batches="data",
     ),
+    "list of rows": LOOP.format(
+        data="DataLoader(Own(torch.cat([x[:3] + 90, x])), 8, sampler=[*range(3, 3 + len(x))])", batches="data"
+    ),
     "trainer": TRAINER.format(batches="per_device_train_batch_size=8"),
     "accumulation": TRAINER.format(batches="per_device_train_batch_size=1, gradient_accumulation_steps=8"),
 }
-SOURCES = WITH_BATCHES | {"tensors": LOOP.format(data="(x,)", batches="[(x,)]")}
+SOURCES = WITH_BATCHES | {
+    "tensors": LOOP.format(data="(x,)", batches="[(x,)]"),
+    "arrays": LOOP.format(data="(x,)", batches="[(torch.tensor(x),)]").replace("[-1])", "[-1]).numpy()"),
+}
 
 
 class Site:
@@ -104,19 +112,27 @@ class Site:
         self.folder = folder
         self.record = Record(folder / "record")
         file = write(folder, COMMON + source)
-        self._reference = f"{file}:Task" if source is TASK else str(file)
+        self._reference = f"{file}:Task" if "class Task" in source else str(file)
         self.result: Result
 
-    def train(self, run: str, rows, *, min_rows: int = 5, seed: int = 0, **train) -> np.ndarray:
+    def train(self, run: str, rows, *, min_rows: int = 5, seed: int = 0, arguments=(), **train) -> np.ndarray:
         """Return how much each row has counted."""
         np.savetxt(self.folder / "rows.txt", rows, "%d")
         runner = TaskRunner(Ranks.alone("cpu"), self._reference, {"data": str(self.folder / "rows.txt")}, {})
         files = {"model": self.folder / "model", "update": self.folder / "update"}
-        settings = {"train": Train(lr=1.0, batch_size=8, **train), "mu": 0, "metrics": (), "seed": seed, "client": "a"}
+        settings = {
+            "train": Train(**{"lr": 1.0, "batch_size": 8} | train),
+            "mu": 0,
+            "metrics": ("loss",),
+            "seed": seed,
+            "client": "a",
+        }
         job = Job(id="", kind="train", run=run, round=1, min_rows=min_rows, row_key="ab" * 32, **files, **settings)
+        job = replace(job, task_options={ARGS_OPTION: dict(arguments)} if arguments else {})
         runner.run(replace(job, kind="create", update=job.model, random_only=False), None, None)
 
-        self.result = train_on_recorded_rows(job, partial(runner.run, report=None, stop=None), TrainedRows(self.record))
+        agreement = RowAgreement(replace(job, min_test_rows=min_rows), "task", TrainedRows(self.record))
+        self.result = agreement.run(partial(runner.run, report=None, stop=None))
         return load_file(job.update)["counted"]
 
     def close(self) -> None:
@@ -131,7 +147,8 @@ def test_a_new_row_waits_and_a_withdrawn_one_takes_four_with_it(kind: str, tmp_p
         assert "leaves out rows" in caplog.text
 
         trained = {*np.flatnonzero(site.train("third", range(1, 40)))}
-        assert len(trained) == site.result.examples == 35 and trained < {*range(1, 40)}
+        assert len(trained) == 35 and trained < {*range(1, 40)}
+        assert site.result.examples == 35
 
 
 def test_a_run_with_noise_lets_no_new_row_into_a_masked_one(tmp_path: Path):
@@ -158,14 +175,127 @@ def test_the_runs_seed_changes_the_batches_of_a_trainer_that_has_its_own(tmp_pat
     assert (first == again).all() and (first != other).any()
 
 
-@pytest.mark.parametrize("data", ["(x.numpy(),)", "(x + 0,)"])
-def test_a_script_whose_rows_cannot_be_selected_trains_on_all(data: str, tmp_path: Path, caplog):
-    with closing(
-        Site(tmp_path, LOOP.format(data="None", batches="[(x,)]").replace("model, data)", f"model, {data})"))
-    ) as site:
+STREAM = (
+    TASK.replace("Own(read(self.file))", "Lines(self.file)")
+    + """
+class Lines(IterableDataset):
+    def __init__(self, file): self.rows = read(file)
+    def __len__(self): return len(self.rows)
+    def __iter__(self): return ((row, 0) for row in self.rows)
+"""
+)
+COPY = LOOP.format(data="None", batches="[(x,)]").replace("model, data)", "model, (x + 0,))")
+
+
+@pytest.mark.parametrize("source", [STREAM, COPY], ids=["stream", "copy"])
+def test_rows_that_cannot_be_selected_only_refuse_a_change_of_a_few(source: str, tmp_path: Path, caplog):
+    with closing(Site(tmp_path, source)) as site:
         site.train("first", range(40))
-        assert np.count_nonzero(site.train("second", range(41))) == 41
-        assert "can't leave any out" in caplog.text
+        assert ("can't compare all rows" in caplog.text) == (source is STREAM)
+        for _ in range(2):
+            with pytest.raises(PrivacyRefusal, match="change at least 5"):
+                site.train("second", range(41))
+        assert "leaves out rows" not in caplog.text
+        assert np.count_nonzero(site.train("third", range(45))) == 45
+
+
+FURTHER_ARRAY = """
+x = read(sys.argv[-1])
+doubled = 2 * x.numpy()
+model = Model()
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+data = {data}
+for epoch in murmur.epochs(range(1), model, data):
+    (rows, *further), = {batches}
+    assert (doubled[{places}] == 2 * rows.numpy()).all() and (rows.diff(dim=0) > 0).all()
+    model(rows).backward()
+    optimizer.step()
+"""
+WITH_FURTHER_ARRAY = {
+    "tensors": FURTHER_ARRAY.format(data="(x,)", batches="[(x,)]", places=":"),
+    "order": FURTHER_ARRAY.format(data="(x,); order = np.arange(len(x))", batches="[(x[order],)]", places="order"),
+    "by position": FURTHER_ARRAY.format(data="DataLoader(Own(x), 100)", batches="data", places=":"),
+    "by index": FURTHER_ARRAY.format(
+        data="DataLoader(TensorDataset(x, torch.arange(len(x))), 100)", batches="data", places="further[0]"
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", WITH_FURTHER_ARRAY)
+def test_the_other_rows_keep_their_order_and_their_values_in_further_arrays(kind: str, tmp_path: Path):
+    with closing(Site(tmp_path, WITH_FURTHER_ARRAY[kind])) as site:
+        site.train("first", range(11, 51))
+        assert np.count_nonzero(site.train("second", range(10, 51))) == (35 if kind == "by index" else 40)
+
+
+MEASURES = """
+x = read(sys.argv[-1])
+y = x.numpy()
+train = DataLoader(Own(torch.arange(20)[:, None]), 8)
+model = Model()
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+def mean(batches):
+    seen = torch.cat([rows for rows, *_ in batches if model(rows) is not None])
+    assert (seen.numpy() == y).all()
+    return {{"loss": seen.float().mean().item()}}
+{data}
+for epoch in murmur.epochs(range(1), model, train, {named}):
+    for rows, _ in train:
+        model(rows).backward()
+        optimizer.step()
+"""
+WITH_TEST_ROWS = {
+    "task": TASK.replace(
+        'Own(read(self.file)) if split == "train" else None',
+        'Own(read(self.file) if split == "test" else torch.arange(20)[:, None])',
+    )
+    + """
+    def evaluate(self, context):
+        rows = [row.item() for row, _ in context.data]
+        return {"loss": (sum(rows), len(rows))}
+""",
+    "named": MEASURES.format(data="test = DataLoader(Own(x), 8)", named="test=test, evaluate=lambda: mean(test)"),
+    "loader": MEASURES.format(data="test = DataLoader(Own(x), 8)", named="evaluate=lambda: mean(test)"),
+    "spare loader": MEASURES.format(data="spare = DataLoader(Own(x[:9] * 0))", named="evaluate=lambda: mean([(x,)])"),
+    "list": MEASURES.format(
+        data="y = {'y': x.tolist()}; test = DataLoader(Own(x))", named="evaluate=lambda: mean(test)"
+    ).replace("== y)", "== y['y'])"),
+    "attribute": MEASURES.format(data="test = DataLoader(Own(x))", named="evaluate=lambda: mean(test)").replace(
+        "== y)", "== test.dataset.rows.numpy())"
+    ),
+    "data set": MEASURES.format(data="test = TensorDataset(x.clone())", named="evaluate=lambda: mean([test[:]])"),
+    "tensors": MEASURES.format(data="", named="evaluate=lambda: mean([(x,)])"),
+}
+
+
+def means_of(source: str, folder: Path, tables: list) -> list[float | None]:
+    means = []
+    with closing(Site(folder, source)) as site:
+        for number, rows in enumerate(tables):
+            site.train(f"run {number}", rows)
+            total, count = site.result.metrics.get("loss", (0, 0))
+            means.append(round(total / count, 3) if count else None)
+    return means
+
+
+@pytest.mark.parametrize("kind", WITH_TEST_ROWS)
+def test_a_new_test_row_waits_too(kind: str, tmp_path: Path):
+    assert means_of(WITH_TEST_ROWS[kind], tmp_path, [range(30), [90, *range(30)], range(35)]) == [14.5, 14.5, 17]
+
+
+def test_test_rows_that_cannot_be_selected_or_are_too_few_give_no_metrics(tmp_path: Path, caplog):
+    hidden = MEASURES.format(data="model.x, model.y = x, y; del x, y", named="evaluate=lambda: mean([(model.x,)])")
+    source = hidden.replace("== y)", "== model.y)")
+    assert means_of(source, tmp_path, [range(30), range(31), range(35), range(4)]) == [14.5, None, 17, None]
+    assert "gets no metrics" in caplog.text
+
+
+def test_a_task_with_groups_waits_for_five_people(tmp_path: Path):
+    source = TASK + "    def groups(self, split): return read(self.file).flatten() // 5\n"
+    with closing(Site(tmp_path, source)) as site:
+        assert [np.count_nonzero(site.train(str(rows), range(rows))) for rows in (40, 45, 65)] == [40, 40, 65]
+        with pytest.raises(PrivacyRefusal, match="fewer than 5 rows or people"):
+            site.train("four", range(80, 100))
 
 
 @pytest.mark.parametrize("kind", WITH_BATCHES)
@@ -182,3 +312,41 @@ def test_a_result_says_how_many_rows_its_round_has_had(source: str, rows: int, t
     with closing(Site(tmp_path, source)) as site:
         site.train("first", range(40), **({"steps": 1} if source is TASK else {}))
     assert site.result.round_rows == rows
+
+
+@pytest.mark.parametrize(
+    ("rows", "options"), [(97, "32, drop_last=True"), (44, "5"), (40, "39"), (40, "39, drop_last=True"), (25, None)]
+)
+def test_no_batch_size_sets_a_single_row_apart(rows: int, options: str | None, tmp_path: Path):
+    source = LOOP.format(data=f"DataLoader(Own(x), {options}, shuffle=True)", batches="data") if options else TASK
+    with closing(Site(tmp_path, source)) as site:
+        counted = site.train("first", range(rows), **({} if options else {"drop_last": True}))[:rows].round(4)
+    assert np.count_nonzero(counted != np.median(counted)) >= 5
+
+
+def test_a_runs_batch_size_does_not_show_a_row_of_a_loader_that_is_not_shuffled(tmp_path: Path):
+    source = LOOP.format(data="DataLoader(Own(x), 13, drop_last=True)", batches="data")
+    with closing(Site(tmp_path, source)) as site:
+        assert np.count_nonzero(site.train("first", range(40), arguments={"batch_size": 13})) <= 35
+
+
+def test_other_steps_or_batches_of_a_task_take_other_rows(tmp_path: Path):
+    with closing(Site(tmp_path, TASK)) as site:
+        five, six = (site.train(str(size), range(90), steps=1, batch_size=size) > 0 for size in (5, 6))
+    assert np.count_nonzero(five != six) >= 5
+
+
+def test_a_test_stream_without_a_length_is_counted(tmp_path: Path):
+    stream = "class Lines(IterableDataset):\n    def __iter__(self): return ((row, 0) for row in x)\n"
+    source = MEASURES.format(
+        data=f"{stream}test = DataLoader(Lines(), 8)", named="test=test, evaluate=lambda: mean(test)"
+    )
+    assert means_of(source, tmp_path, [range(30), range(31)]) == [14.5, None]
+
+
+def test_a_refusal_within_a_run_forgets_none_of_its_rows(tmp_path: Path):
+    with closing(Site(tmp_path, COPY)) as site:
+        site.train("first", range(40))
+        for _ in range(2):
+            with pytest.raises(PrivacyRefusal):
+                site.train("first", range(41))

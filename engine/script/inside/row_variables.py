@@ -1,0 +1,99 @@
+"""The variables in which a script has a value for each row of its data, such as labels or weights."""
+
+from collections.abc import Callable, Generator, MutableMapping, Sequence
+from contextlib import contextmanager, suppress
+from types import FrameType
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.utils.data import Dataset
+
+from ...data.sources import is_map_style
+from .training_data import is_table
+
+Scope = MutableMapping[Any, Any]
+MOST_KEYS = 100
+
+
+class RowVariables:
+    """Those of the function and the file with the script's loop. A shortened array is a new object."""
+
+    def __init__(self, frame: FrameType | None) -> None:
+        self._frame = frame
+
+    @property
+    def _scopes(self) -> list[Scope]:
+        """Those of the frame, and the small dicts in them."""
+        scopes: list[Scope] = [self._frame.f_locals, self._frame.f_globals] if self._frame else []
+        values = (value for scope in scopes for name, value in scope.items() if not name.startswith("__"))
+        return [*scopes, *(value for value in values if type(value) is dict and len(value) <= MOST_KEYS)]
+
+    def has(self, array: Any) -> bool:
+        return any(value is array for _, _, value in self._arrays())
+
+    def with_rows(self, rows: int) -> list[Any]:
+        """Return each array of this length once, in the order of the variables."""
+        return [*{id(value): value for _, _, value in self._arrays() if len(value) == rows}.values()]
+
+    def data_with_rows(self, rows: int) -> Any:
+        """Return a data set of this length, or else a tuple of such arrays."""
+        values = (value for scope in self._scopes for value in scope.values())
+        datasets = (value for value in values if issubclass(type(value), Dataset) and is_map_style(value))
+        arrays = tuple(filter(is_table, self.with_rows(rows)))
+        return next((dataset for dataset in datasets if len(dataset) == rows), arrays)
+
+    def shorten(self, rows: int, places: Sequence[int], data: Sequence[Any] = ()) -> dict[int, Any]:
+        """Take these places out of the arrays with so many rows. Return the new arrays by the ids of the old.
+
+        An array with all row numbers is an order, unless it is a part of the `data`.
+        """
+        kept = np.delete(np.arange(rows), places)
+        shortened: dict[int, Any] = {}
+        for array in self.with_rows(rows):
+            is_order = not any(array is part for part in data) and _has_all_rows(array)
+            shortened[id(array)] = _renumbered(array, kept) if is_order else _take(array, kept)
+        for scope, name, value in self._arrays():
+            scope[name] = shortened.get(id(value), value)
+        return shortened
+
+    @contextmanager
+    def shortened_unless(self, has_broken: Callable[[], bool]) -> Generator[None]:
+        """Undo the block if it breaks something, such as a data set that reads these variables."""
+        before = self._arrays()
+        yield
+        with suppress(IndexError):
+            if not has_broken():
+                return
+        for scope, name, value in before:
+            scope[name] = value
+
+    def _arrays(self) -> list[tuple[Scope, str, Any]]:
+        return [(scope, name, value) for scope in self._scopes for name, value in scope.items() if _is_array(value)]
+
+
+def _take(array: Any, rows: NDArray[np.int64]) -> Any:
+    return [array[row] for row in rows] if type(array) is list else getattr(array, "iloc", array)[rows]
+
+
+def _has_all_rows(array: Any) -> bool:
+    if type(array) is list:
+        return all(type(value) is int for value in array) and sorted(array) == [*range(len(array))]
+    is_whole = array.ndim == 1 and not hasattr(array, "iloc") and "int" in str(array.dtype)
+    return is_whole and _has_all_rows(array.tolist())
+
+
+def _renumbered(order: Any, kept: NDArray[np.int64]) -> Any:
+    numbers = np.array(order if type(order) is list else order.tolist())
+    remaining = np.searchsorted(kept, numbers[np.isin(numbers, kept)])
+    if isinstance(order, Tensor):
+        return order.new_tensor(remaining)
+    return remaining.astype(order.dtype) if isinstance(order, np.ndarray) else remaining.tolist()
+
+
+def _is_array(value: Any) -> bool:
+    kind = type(value)  # `isinstance` would ask proxies and lazy objects for their class
+    if issubclass(kind, Tensor | np.ndarray):
+        return value.ndim > 0 and not issubclass(kind, nn.Parameter | np.memmap)
+    return kind is list or (kind.__name__ in ("DataFrame", "Series") and hasattr(kind, "iloc"))
