@@ -18,6 +18,7 @@ from .simulation_locks import folders_without_process
 log = logging.getLogger(__name__)
 
 SWEEP_S = 3600.0  # between two garbage collections
+MAX_SWEEP_DELAY_S = 600.0  # while a sum is computed, because its files have no record yet
 FIRST_SWEEP_S = 60.0  # after the start, to serve waiting agents first
 TALLY_S = 0.2  # time for adding ended runs to the totals, per check: after an upgrade, all earlier runs are waiting
 STATE_S = 300.0  # how long a replaced server state stays: a backup that has begun still needs it
@@ -45,7 +46,7 @@ class Janitor:
         self._expired_at = now
         self._swept_at = now - SWEEP_S + FIRST_SWEEP_S
 
-    def tend(self) -> None:
+    def tend(self, *, is_summing: bool) -> None:
         """Run all maintenance that is due.
 
         Every few seconds, this checks free space and simulations, and adds ended runs to the totals. Less often, it
@@ -67,7 +68,7 @@ class Janitor:
             self.garbage.delete(self._expired_states)
             self._expired_states.clear()
 
-        if now - self._swept_at >= SWEEP_S:
+        if now - self._swept_at >= SWEEP_S + (MAX_SWEEP_DELAY_S if is_summing else 0):
             self._swept_at = now
             self.garbage.collect()
 

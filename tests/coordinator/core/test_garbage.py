@@ -288,6 +288,19 @@ def test_nothing_is_deleted_from_a_store_that_was_replaced(
     assert len(world.blobs.stored()) <= 1 and world.blobs.part_size("upload") == 0  # an expired state has no record
 
 
+def test_a_collection_waits_for_a_sum_whose_files_have_no_record_yet(world: World, monkeypatch: pytest.MonkeyPatch):
+    janitor = cleanup.Janitor(world.store, world.blobs, None)
+    monkeypatch.setattr(cleanup, "SWEEP_S", 0.0)
+    monkeypatch.setattr(janitor, "_swept_at", cleanup.time.monotonic())
+    change = add_file(world, b"change")
+    world.blobs.mark(Mark.UPDATE, change)
+
+    janitor.tend(is_summing=True)
+    assert world.blobs.has(change)
+    janitor.tend(is_summing=False)
+    assert not world.blobs.has(change)
+
+
 def test_a_store_that_is_replaced_during_a_collection_loses_nothing(world: World, monkeypatch: pytest.MonkeyPatch):
     model = add_file(world, b"model")
     collect(world)
