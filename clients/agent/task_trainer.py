@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
-from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
+from murmur.engine.task.job import Cancelled, Job, JobProgress, LeftOut, Result
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.reasons import Why
@@ -63,8 +63,7 @@ class TaskTrainer:
 
         if question := evaluation_question(job.custom):
             with self._with_trained_rows(job, question) as evaluation:
-                evaluate = partial(self._evaluate, question, installed, on_progress=on_progress)
-                return RowAgreement(evaluation, self._task, self._site.trained_rows).run(evaluate)
+                return self._evaluate(question, installed, evaluation, on_progress)
 
         self._site.kept_code.keep_files(self._task, entry)
         if job.run_kind is not RunKind.TRAINING or job.prepares:
@@ -99,13 +98,22 @@ class TaskTrainer:
     def _evaluate(self, question: Question, installed: Setup, job: Job, on_progress: OnProgress) -> Result:
         """Run a round of an evaluation with the first model's code. A second model may need a job of its own."""
         first, *others = setups_for(question, self._task, installed, self._site) or [installed]
+        agreement = RowAgreement(job, self._task, self._site.trained_rows)
         if job.round > 1 or all(other == first for other in others):
-            return self._run_with(first, job, on_progress)
+            return agreement.run(partial(self._run_with, first, on_progress=on_progress))
 
         file = job.update.with_name("predictions")
-        try:
-            self._run_with(others[0], replace(job, only_predicts=True, update=file, own=None), on_progress)
+        predicted_without: LeftOut | None = None
+
+        def run_both(job: Job) -> Result:
+            nonlocal predicted_without
+            if job.left_out != predicted_without:  # each change of code starts a trainer
+                self._run_with(others[0], replace(job, only_predicts=True, update=file, own=None), on_progress)
+                predicted_without = job.left_out
             return self._run_with(first, replace(job, predictions=file), on_progress)
+
+        try:
+            return agreement.run(run_both)
         finally:
             file.unlink(missing_ok=True)
 

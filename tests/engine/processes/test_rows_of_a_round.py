@@ -22,7 +22,7 @@ from murmur.engine.task.job import Job, Result
 from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.task_references import ARGS_OPTION
-from tests.scripts import write
+from tests.scripts import in_release_but, write
 
 pytestmark = pytest.mark.slow
 
@@ -221,7 +221,7 @@ WITH_FURTHER_ARRAY = {
 }
 
 
-@pytest.mark.parametrize("kind", WITH_FURTHER_ARRAY)
+@pytest.mark.parametrize("kind", in_release_but("by position", WITH_FURTHER_ARRAY))
 def test_the_other_rows_keep_their_order_and_their_values_in_further_arrays(kind: str, tmp_path: Path):
     with closing(Site(tmp_path, WITH_FURTHER_ARRAY[kind])) as site:
         site.train("first", range(11, 51))
@@ -278,7 +278,7 @@ def means_of(source: str, folder: Path, tables: list) -> list[float | None]:
     return means
 
 
-@pytest.mark.parametrize("kind", WITH_TEST_ROWS)
+@pytest.mark.parametrize("kind", in_release_but("loader", WITH_TEST_ROWS))
 def test_a_new_test_row_waits_too(kind: str, tmp_path: Path):
     assert means_of(WITH_TEST_ROWS[kind], tmp_path, [range(30), [90, *range(30)], range(35)]) == [14.5, 14.5, 17]
 
@@ -317,6 +317,7 @@ def test_a_result_says_how_many_rows_its_round_has_had(source: str, rows: int, t
 @pytest.mark.parametrize(
     ("rows", "options"), [(97, "32, drop_last=True"), (44, "5"), (40, "39"), (40, "39, drop_last=True"), (25, None)]
 )
+@pytest.mark.release
 def test_no_batch_size_sets_a_single_row_apart(rows: int, options: str | None, tmp_path: Path):
     source = LOOP.format(data=f"DataLoader(Own(x), {options}, shuffle=True)", batches="data") if options else TASK
     with closing(Site(tmp_path, source)) as site:
