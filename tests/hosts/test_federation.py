@@ -79,8 +79,7 @@ def test_squid_and_two_machines_give_the_simulated_model_through_a_partition_and
     hub = start_federation(network, at_lyon=MACHINES)
     lyon, oslo, gpu2 = (network.hosts[name] for name in ("lyon", "oslo", "gpu2"))
     (join_command,) = set(re.findall("murmur client ranks --agent lyon --secret machines.secret", lyon.log("agent")))
-    (secret,) = lyon.folder.rglob("machines.secret")
-    (gpu2.folder / secret.name).write_bytes(secret.read_bytes())
+    gpu2.write("machines.secret", (lyon.home / "murmur-client/machines.secret").read_text())
     gpu2.start(join_command, "ranks")
     for host in (gpu2, oslo):
         host.write("hold", "")
