@@ -4,9 +4,11 @@ Signed, and written in advance.
 """
 
 import json
+import sqlite3
 import threading
 import time
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import httpx
 import pytest
@@ -19,11 +21,13 @@ from murmur.clients.site.receipt import make_receipt, verify_receipt
 from murmur.clients.site.record import FILE, Record
 from murmur.clients.site.run_requests import FOLDER, request_in_words
 from murmur.clients.site.terms import terms_of
+from murmur.clients.site.trained_rows import Protection, Selection, TrainedRows
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import NotFound, OperatorError, Unavailable
 from murmur.protocol.messages import Accepted, Kind, SecureTerms
 from murmur.protocol.preparation import Preparation
 from murmur.protocol.recipes.privacy import Dp
+from murmur.protocol.row_hashes import Rows
 
 from ...waiting import wait_until
 from ..conftest import NAMES
@@ -365,3 +369,18 @@ def test_a_receipt_of_a_month_has_that_month_alone(receipt):
     assert verify_receipt(receipt("2020-12"))["sent"] == verify_receipt(receipt("2020-12"))["counted"] == []
     with pytest.raises(OperatorError, match="2026-11"):
         receipt("November")
+
+
+def test_the_rows_of_release_0_7_0_stay_protected(tmp_path: Path):
+    rows = Rows.of((bytes([row]) for row in range(40)), 40)
+    with closing(sqlite3.connect(tmp_path / "record")) as sql, sql:
+        sql.execute("CREATE TABLE row_set (digest TEXT PRIMARY KEY, examples INTEGER, hashes BLOB)")
+        sql.execute("CREATE TABLE run_rows (run TEXT, digest TEXT, left_out TEXT, is_protected INTEGER)")
+        sql.execute("INSERT INTO row_set VALUES (?, ?, ?)", (rows.digest, rows.examples, rows.content))
+        sql.execute("INSERT INTO run_rows VALUES ('first', ?, '[3]', 1)", (rows.digest,))
+
+    for _ in range(2):
+        with closing(Record(tmp_path / "record")) as record:
+            trained = TrainedRows(record)
+            assert trained.selections_of("first") == {"train": Selection(rows.digest, (3,), Protection.HASHED)}
+            assert trained.of_size(range(100), "train") == [rows]
