@@ -55,7 +55,8 @@ class SiteArguments:
 
     def is_harmless(self, name: str) -> bool:
         """Return whether the site may open an argument without naming it."""
-        return is_usual(name) and name not in self.own
+        unknown = (own for own in self.own if own not in self.declarations.by_name)  # argparse takes --batch too
+        return is_usual(name) and name not in self.own and not any(name.startswith(own) for own in unknown)
 
     def with_listed(self, names: Collection[str]) -> SiteArguments:
         return replace(self, listed=(*self.listed, *names))

@@ -33,6 +33,12 @@ class RowVariables:
     def has(self, array: Any) -> bool:
         return any(value is array for _, _, value in self._arrays())
 
+    def may_refer_to(self, rows: int) -> bool:
+        """Return whether a variable has this number of rows, or may have the positions of some of them."""
+        values = [value for scope in self._scopes for value in scope.values()]
+        has_number = any(type(value) is int and value == rows for value in values)
+        return has_number or any(_are_positions(value, rows) for value in values if _is_array(value))
+
     def with_rows(self, rows: int) -> list[Any]:
         """Return each array of this length once, in the order of the variables."""
         return [*{id(value): value for _, _, value in self._arrays() if len(value) == rows}.values()]
@@ -77,11 +83,22 @@ def _take(array: Any, rows: NDArray[np.int64]) -> Any:
     return [array[row] for row in rows] if type(array) is list else getattr(array, "iloc", array)[rows]
 
 
+def _is_whole_numbers(array: Any) -> bool:
+    return type(array) is not list and array.ndim == 1 and not hasattr(array, "iloc") and "int" in str(array.dtype)
+
+
+def _are_positions(array: Any, rows: int) -> bool:
+    """Return whether an array ascends with gaps, as one from `where` does."""
+    if not _is_whole_numbers(array) or not 1 < len(array) < rows:
+        return False
+    numbers = array.tolist()
+    return numbers == sorted({*numbers}) and len(numbers) <= numbers[-1] < rows
+
+
 def _has_all_rows(array: Any) -> bool:
     if type(array) is list:
         return all(type(value) is int for value in array) and sorted(array) == [*range(len(array))]
-    is_whole = array.ndim == 1 and not hasattr(array, "iloc") and "int" in str(array.dtype)
-    return is_whole and _has_all_rows(array.tolist())
+    return _is_whole_numbers(array) and _has_all_rows(array.tolist())
 
 
 def _renumbered(order: Any, kept: NDArray[np.int64]) -> Any:

@@ -57,6 +57,8 @@ class ScriptRows:
         if is_divided:
             self._shorten_companions(parts[0], places)
         elif all(map(is_table, parts)) and all(map(self._variables.has, parts)):
+            if any(has_examples(loader, len(parts[0])) for loader in script.long_loaders.early_loaders()):
+                return  # it would keep all rows
             shortened = self._variables.shorten(len(parts[0]), places, data=parts)
             script.loop = replace(script.loop, data=tuple(shortened.get(id(part), part) for part in parts))
 
@@ -114,7 +116,9 @@ class ScriptRows:
         processes = script.torchrun.training_ranks.world  # each may measure a part
         if not rows or rows in sizes or any(abs(rows * processes - size) < processes for size in sizes):
             return
-        if not has_stream and (data := self._variables.data_with_rows(rows)):
+        rests = (rows, rows - sum(sizes), *(rows - size for size in sizes))  # besides loaders that it measures too
+        in_variables = (self._variables.data_with_rows(rest) for rest in rests if rest > 0)
+        if not has_stream and (data := next(filter(None, in_variables), None)):
             yield data
         elif has_stream or all(rows < size for size in sizes):  # more may be patches, or several loaders
             yield rows
@@ -142,19 +146,24 @@ class ScriptRows:
         parts = parts_of(data)
         if isinstance(data, int):  # they were only counted
             return
+        is_used_by_script = script.loop.evaluate is not None or script.source.reported_names
+        if is_used_by_script and self._variables.may_refer_to(self._count(data)):  # its metrics would be wrong
+            return
         if not all(map(is_table, parts)):
             shorten_loaders(parts[0], script.long_loaders.early_loaders(), places)
             self._shorten_companions(parts[0], places)
             return
 
-        is_used_by_script = script.loop.evaluate is not None or script.source.reported_names
         if is_used_by_script and not all(map(self._variables.has, parts)):
             return
         if is_used_by_script and len(parts[0]) == self._count(script.loop.data):  # its variables can't be told apart
             return
         rows = np.delete(np.arange(len(parts[0])), places)
         if is_used_by_script:
+            evaluated = self._count_evaluated_rows()
             self._variables.shorten(len(parts[0]), places, data=parts)
+            if evaluated and not 0 < self._count_evaluated_rows() < evaluated:  # it has kept the whole arrays
+                return
         self.held_out()[split] = shortened = tuple(part[rows] for part in parts)
         if data is script.loop.test:
             script.loop = replace(script.loop, test=shortened)

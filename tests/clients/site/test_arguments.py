@@ -103,7 +103,7 @@ def test_a_site_only_opens_what_is_harmless_until_it_names_more(site: Path):
 
 def test_what_an_earlier_release_has_opened_beyond_that_is_closed(tmp_path: Path):
     opened = ("lr", "noise", "epochs", "max_steps")
-    entry = TaskEntry(reference=str(write(tmp_path, SCRIPT + MORE)), options={"epochs": 2}, open_args=opened)
+    entry = TaskEntry(reference=str(write(tmp_path, SCRIPT + MORE)), options={"epoch": 2}, open_args=opened)
     assert SiteArguments.of("t", entry).open_names == ["lr"]
 
 

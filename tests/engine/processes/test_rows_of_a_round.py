@@ -290,6 +290,32 @@ def test_test_rows_that_cannot_be_selected_or_are_too_few_give_no_metrics(tmp_pa
     assert "gets no metrics" in caplog.text
 
 
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("data", "evaluate"),
+    [
+        ("", "lambda x=x: mean([(x,)])"),
+        ("n = len(x)", "lambda: mean([(x,)])"),
+        ("even = torch.arange(0, 30, 2)", "lambda: mean([(x,)])"),
+    ],
+    ids=["bound", "length", "positions"],
+)
+def test_a_script_that_would_keep_or_misread_waiting_test_rows_gives_no_metrics(
+    data: str, evaluate: str, tmp_path: Path
+):
+    source = MEASURES.format(data=data, named=f"evaluate={evaluate}")
+    assert means_of(source, tmp_path, [range(30), [90, *range(30)]]) == [14.5, None]
+
+
+@pytest.mark.release
+def test_a_validation_loader_hides_no_test_tensors(tmp_path: Path):
+    data = "validation = DataLoader(Own(x[:12] * 0))"
+    source = MEASURES.format(
+        data=data, named="evaluate=lambda: [model(rows) for rows, _ in validation] and mean([(x,)])"
+    )
+    assert means_of(source, tmp_path, [range(30), [90, *range(30)]]) == [14.5, 14.5]
+
+
 def test_a_task_with_groups_waits_for_five_people(tmp_path: Path):
     source = TASK + "    def groups(self, split): return read(self.file).flatten() // 5\n"
     with closing(Site(tmp_path, source)) as site:
