@@ -66,6 +66,7 @@ def test_a_module_works_from_any_device_and_stays_there(make_criterion, home):
 
 
 @pytest.mark.release
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="PyTorch 2.16 has no TorchScript")
 def test_a_scripted_module_works_too():
     with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated
         criterion = torch.jit.script(Penalized())

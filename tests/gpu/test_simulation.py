@@ -256,7 +256,7 @@ def test_clients_that_train_together_draw_the_dropout_masks_that_they_draw_alone
     callers_state = torch.cuda.get_rng_state()
     together = simulate(sites(Dropping), **SETTINGS, backend="vectorized")
     assert torch.equal(torch.cuda.get_rng_state(), callers_state)
-    assert_same(together, simulate(sites(Dropping), **SETTINGS, backend="sequential"))
+    assert_same(together, simulate(sites(Dropping), **SETTINGS, strategy={"name": "fedavg"}, backend="sequential"))
 
 
 def test_the_seed_decides_weights_that_are_drawn_on_the_gpu() -> None:
@@ -431,7 +431,9 @@ def test_clients_train_one_after_the_other_if_their_data_does_not_fit_together()
             return TensorDataset(self.x.repeat(1, 2_500) / 100, self.y)
 
     with free_memory(megabytes=2.5):
-        on_gpu, on_cpu = on_both(lambda: simulate([LargeData(number, 20) for number in range(4)], **SETTINGS))
+        on_gpu, on_cpu = on_both(
+            lambda: simulate([LargeData(number, 20) for number in range(4)], **SETTINGS, strategy={"name": "fedavg"})
+        )
     assert on_gpu.backend == "sequential"
     assert "memory" in on_gpu.unsuited
     assert_same(on_gpu, on_cpu)
