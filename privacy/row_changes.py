@@ -20,7 +20,7 @@ def rows_to_leave_out(
     Args:
         of_task: The earlier sets that may have the same people with other hashes.
     """
-    if any(rows.digest == earlier.digest for earlier in (*earlier_sets, *of_task)):
+    if _is_among(rows, (*earlier_sets, *of_task)):
         return []
 
     hashed_sets = [earlier for earlier in earlier_sets if earlier.content and rows.content]
@@ -39,8 +39,14 @@ def may_hide_a_change(rows: Rows, of_task: Sequence[Rows]) -> bool:
     if not rows.content:
         return True
     alike = [earlier for earlier in of_task if earlier.examples == rows.examples]
-    is_known = any(earlier.digest == rows.digest for earlier in alike)
-    return not is_known and any(earlier.content and surplus(rows.hashes, earlier.hashes).all() for earlier in alike)
+    if _is_among(rows, alike):
+        return False
+    return any(earlier.content and surplus(rows.hashes, earlier.hashes).all() for earlier in alike)
+
+
+def _is_among(rows: Rows, earlier_sets: Sequence[Rows]) -> bool:
+    """Compare the sizes first, because each digest sorts all hashes."""
+    return rows.digest in (earlier.digest for earlier in earlier_sets if earlier.examples == rows.examples)
 
 
 def _to_hide_changes(rows: Rows, earlier_sets: Sequence[Rows], min_people: int) -> list[int]:

@@ -18,20 +18,15 @@ def installed_codes(settings: Settings) -> dict[str, str]:
 
 def open_arguments(settings: Settings, offers: SiteOffers) -> dict[str, Any]:
     """Return the fields `arguments` and `offer_arguments` of `AgentInfo`."""
-    of_tasks = {
-        name: SiteArguments.of(name, entry)
-        for name, entry in settings.tasks.items()
-        if entry.open_args or entry.named_args
+    entries = settings.tasks.items()
+    by_task = {
+        name: SiteArguments.of(name, entry).opened() for name, entry in entries if entry.open_args or entry.named_args
     }
-    by_task = {name: arguments.opened() for name, arguments in of_tasks.items()}
 
     received = offers.all() if settings.open_tasks else []
     accepted = [offer for offer in received if offer.open_args and offer.task in settings.tasks]
     accepted.sort(key=lambda offer: not offer.is_open)  # those of open runs, and then the newest
-    by_offer = {
-        offer.sha256: tuple(
-            filter(SiteArguments.of(offer.task, settings.tasks[offer.task]).is_harmless, offer.open_args)
-        )
-        for offer in accepted[:MAX_LISTED]
-    }
+    listed = accepted[:MAX_LISTED]
+    of_tasks = {task: SiteArguments.of(task, settings.tasks[task]) for task in {offer.task for offer in listed}}
+    by_offer = {offer.sha256: tuple(filter(of_tasks[offer.task].is_harmless, offer.open_args)) for offer in listed}
     return {"arguments": by_task, "offer_arguments": by_offer}

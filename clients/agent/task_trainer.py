@@ -71,7 +71,7 @@ class TaskTrainer:
 
         setup = setup_of_training(job, self._task, installed, self._site)
         run_job = partial(self._run_with, setup, on_progress=on_progress)
-        if job.kind == "inspect":  # a script goes on with the same start
+        if job.kind == "inspect":  # with the same rows, a script needs no new start
             return run_job(with_selections(job, self._site.trained_rows.selections_of(job.run)))
 
         result = RowAgreement(job, self._task, self._site.trained_rows).run(run_job)

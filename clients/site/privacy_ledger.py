@@ -144,7 +144,7 @@ class SiteLedger:
 
     def of_run(self, run: str) -> list[Charge]:
         """Return a run's charges that count."""
-        return [charge for charge in self.charges() if charge.run == run and charge.state != "void"]
+        return [charge for charge in self.charges(of_run=run) if charge.state != "void"]
 
     def note_examples(self, task: str, dataset: str, examples: int) -> None:
         """Store a task's data set and number of training examples, and charge its missed trainings."""
@@ -192,12 +192,13 @@ class SiteLedger:
         with self._transaction() as sql:
             sql.execute("UPDATE charge SET state = 'void' WHERE id = ? AND state = 'reserved'", (charge,))
 
-    def charges(self, dataset: str | None = None) -> list[Charge]:
-        """Return the charges of one data set or of all, oldest first, including void ones."""
+    def charges(self, dataset: str | None = None, *, of_run: str | None = None) -> list[Charge]:
+        """Return the charges of one data set, of one run or of all, oldest first, including void ones."""
         if not self._path.exists():
             return []
         with self._transaction() as sql:
-            rows = sql.execute("SELECT dataset, assignment, run, event, state, at FROM charge ORDER BY id").fetchall()
+            query = "SELECT dataset, assignment, run, event, state, at FROM charge WHERE run = coalesce(?, run)"
+            rows = sql.execute(f"{query} ORDER BY id", (of_run,)).fetchall()
 
         charges: list[Charge] = []
         try:

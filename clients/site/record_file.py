@@ -143,15 +143,13 @@ CREATE TABLE IF NOT EXISTS used_rows (
 ) STRICT;
 """
 
-# By the name of a table of an earlier format, the statement that moves its rows.
-_MOVES = {
-    "run_rows": """
-        INSERT INTO used_rows
-        SELECT run, coalesce((SELECT task FROM trained WHERE trained.run = run_rows.run), ''), 'train', digest,
-            left_out, CASE WHEN NOT is_protected THEN 'none' WHEN length(hashes) THEN 'hashed' ELSE 'counted' END
-        FROM run_rows JOIN row_set USING (digest) ORDER BY run_rows.rowid
-    """,
-}
+_HAS_RUN_ROWS = "SELECT 1 FROM sqlite_schema WHERE name = 'run_rows'"  # a table of release 0.7.0
+_MOVE_RUN_ROWS = """
+INSERT INTO used_rows
+SELECT run, coalesce((SELECT task FROM trained WHERE trained.run = run_rows.run), ''), 'train', digest, left_out,
+    CASE WHEN NOT is_protected THEN 'none' WHEN length(hashes) THEN 'hashed' ELSE 'counted' END
+FROM run_rows JOIN row_set USING (digest) ORDER BY run_rows.rowid
+"""
 
 
 class RecordFile:
@@ -233,16 +231,13 @@ class RecordFile:
 
 
 def _migrate(sql: sqlite3.Connection) -> None:
-    def old_tables() -> list[str]:
-        return [name for (name,) in sql.execute("SELECT name FROM sqlite_schema") if name in _MOVES]
-
-    if not old_tables():
+    if not sql.execute(_HAS_RUN_ROWS).fetchall():
         return
     sql.execute("BEGIN IMMEDIATE")
     with sql:
-        for table in old_tables():  # another process may have been first
-            sql.execute(_MOVES[table])
-            sql.execute(f"DROP TABLE {table}")
+        if sql.execute(_HAS_RUN_ROWS).fetchall():  # another process may have been first
+            sql.execute(_MOVE_RUN_ROWS)
+            sql.execute("DROP TABLE run_rows")
 
 
 def utc_now() -> str:

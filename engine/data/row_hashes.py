@@ -52,18 +52,20 @@ def hash_dataset(
     reader = _Reader(dataset)
     secret = bytes.fromhex(key)
     sample = np.unique(np.linspace(0, len(dataset) - 1, SAMPLE, dtype=np.int64)).tolist()
+
+    def has_same_sample(rows: Rows) -> bool:
+        contents = reader.read_all(sample, workers)
+        return np.array_equal(Rows.of(contents, len(sample), secret).hashes, rows.hashes[sample])
+
     data_state = DataState(data_parts("train", dataset))
     state = States(RandomState(default_device()), data_state, Snapshot(reader.generators))
     with untraced(state), suppress(Exception):  # the training reports an example that can't be read
-        if expected and expected.content and expected.examples == len(dataset):
-            found = Rows.of(reader.read_all(sample, workers), len(sample), secret)
-            if np.array_equal(found.hashes, expected.hashes[sample]):
-                return Rows(expected.examples, expected.content)
+        if expected and expected.content and expected.examples == len(dataset) and has_same_sample(expected):
+            return Rows(expected.examples, expected.content)
 
         contents = reader.read_all(range(len(dataset)), workers)
         rows = Rows.of(_with_progress(contents, len(dataset)), len(dataset), secret)
-        again = Rows.of(reader.read_all(sample, workers), len(sample), secret)
-        if np.array_equal(again.hashes, rows.hashes[sample]) and reader.tells_apart(rows):
+        if has_same_sample(rows) and reader.tells_apart(rows):
             return rows
     return Rows(len(dataset))
 

@@ -60,7 +60,8 @@ class MaskedBatches:
         ordered = self._in_order_of_run(sampler)
         batches = iterate(ordered)
         if self._must_swap(sampler, is_shuffled=ordered is not sampler):
-            first, second = next(batches, []), next(batches, [])
+            first = next(batches, [])
+            second = next(batches, [])
             first = with_swapped_rows(first, second, self._min_rows, self._seed)
             batches = chain(filter(None, (first, second)), batches)
 

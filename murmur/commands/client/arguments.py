@@ -63,7 +63,8 @@ def change_arguments(directory: Path, task: str, to_open: Sequence[str], to_clos
             raise OperatorError(f"{unknown[0]} is not open. Open: {', '.join(arguments.open_names) or NONE}")
 
         own = SiteArguments.of(task, entry)
-        wanted = {"open_args": own.listed, "named_args": (*own.named, *_checked_names(to_open, arguments))}
+        named = (*own.named, *_checked_names(to_open, arguments))
+        wanted = {"open_args": own.listed, "named_args": named}
         changes = {key: [name for name in dict.fromkeys(names) if name not in closed] for key, names in wanted.items()}
         entry = entry.model_copy(update={key: tuple(names) for key, names in changes.items()})
         if to_open or to_close:

@@ -152,7 +152,8 @@ def _draw(client: Member, epoch_sizes: tuple[int, ...], assignment: Assignment) 
     epoch_orders: list[Tensor] = []
     for epoch, start in enumerate(range(0, total, per_epoch)):
         epoch_order = order_of(seed, assignment.round, client.name, epoch, client.size, train)
-        first, second = epoch_order[: epoch_sizes[0]], epoch_order[epoch_sizes[0] :][: train.batch_size]
+        first = epoch_order[: epoch_sizes[0]]
+        second = epoch_order[len(first) : len(first) + train.batch_size]
         length = min(per_epoch, total - start)
         if length > client.size:  # the last batch is filled with rows of the first
             epoch_order = torch.cat([epoch_order, epoch_order[client.size % train.batch_size : train.batch_size]])
