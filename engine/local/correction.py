@@ -47,7 +47,7 @@ from ..task.check_result import yellow
 from ..task.job import Job
 from ..task.local_state import CORRECTED_ROUND
 from .optimizer_kinds import distance_of_sgd, is_normalizing
-from .rule import Group, LocalOutcome, LocalRule, add_offset
+from .rule import Group, LocalOutcome, LocalRule, add_offsets, laid_out_like
 from .second_moments import least_moment, raise_second_moment
 from .shared_statistics import is_last_round_before_freeze
 from .spikes import SpikeLimit
@@ -169,21 +169,25 @@ class Correction(LocalRule):
 
     def _correct(self, parameters: Sequence[nn.Parameter], distance: float | None, loss_scale: Tensor | None) -> None:
         """Correct and record the dense gradients of an optimizer's group. Only SGD has a `distance`."""
+        gradients: dict[str, Tensor] = {}
+        offsets: list[Tensor] = []
         for parameter in parameters:
             name = self._names.get(parameter)
             gradient = parameter.grad
-            if name is None or gradient is None or gradient.is_sparse:
-                continue
+            if name is not None and gradient is not None and not gradient.is_sparse:
+                gradients[name] = gradient
+                offsets.append(self._offset_of(parameter))
+        self.was_applied |= bool(gradients)
 
-            self.was_applied = True
-            offset = self._offset_of(parameter)
-            if distance is None:
-                add_offset(gradient, offset, loss_scale, total=self._sums[name])
-                self._steps[self._places[name]] += 1
-            else:
-                self._spikes.apply(name, gradient, loss_scale)
-                add_offset(gradient, offset, loss_scale)
-                self._distances[self._places[name]] += distance
+        places = [self._places[name] for name in gradients]
+        if distance is None:
+            totals = [self._sums[name] for name in gradients]
+            self._steps[places] += 1
+        else:
+            totals = []
+            self._spikes.apply(gradients, loss_scale)
+            self._distances[places] += distance
+        add_offsets([*gradients.values()], offsets, loss_scale, totals)
 
     def _sent(self, own: Mapping[str, Tensor], distances: NDArray[np.float64]) -> dict[str, Tensor]:
         """Return the tensors that the site sends with its update."""
@@ -206,7 +210,7 @@ class Correction(LocalRule):
         """Return a parameter's offset. A frozen one only gets that, and its sum, if it trains after all."""
         name = self._names[parameter]
         if name not in self._offsets:
-            self._offsets[name] = self._offset(name).to(parameter.device)
+            self._offsets[name] = laid_out_like(parameter, self._offset(name))
             if not self._job.method.derives_controls:
                 self._sums[name] = torch.zeros_like(self._offsets[name])
         return self._offsets[name]

@@ -98,13 +98,26 @@ def shard(tensor: Tensor) -> Tensor:
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor  # pyright: ignore[reportCallIssue, reportAttributeAccessIssue]: a DTensor's
 
 
-def add_offset(gradient: Tensor, offset: Tensor, loss_scale: Tensor | None, total: Tensor | None = None) -> None:
-    """Add an offset to a gradient that may have a loss scale, and add the unscaled result to `total`."""
-    scale = None if loss_scale is None else loss_scale.to(gradient.device)
-    gradient += offset if scale is None else offset * scale
-    if total is not None:
-        finite = gradient.nan_to_num(0.0, 0.0, 0.0)  # fp16 may have overflowed
-        total += finite if scale is None else finite / scale
+def laid_out_like(parameter: nn.Parameter, offset: Tensor) -> Tensor:
+    """Return an offset with its gradient's device and strides, without which a GPU needs a call for each tensor."""
+    if parameter.is_contiguous():
+        return offset.to(parameter.device)
+    return torch.empty_like(parameter, dtype=offset.dtype).copy_(offset)
+
+
+def add_offsets(
+    gradients: list[Tensor], offsets: list[Tensor], loss_scale: Tensor | None, totals: list[Tensor]
+) -> None:
+    """Add offsets to gradients that may have a loss scale, and add the unscaled results to any `totals`."""
+    if loss_scale is None:
+        add_to_each(gradients, offsets)
+        add_to_each(totals, gradients)
+        return
+
+    for gradient, offset in zip(gradients, offsets, strict=True):
+        gradient.addcmul_(offset, loss_scale.to(gradient.device))
+    for total, gradient in zip(totals, gradients, strict=False):
+        total.addcdiv_(gradient.nan_to_num(0.0, 0.0, 0.0), loss_scale.to(gradient.device))  # fp16 may have overflowed
 
 
 def add_to_each(targets: list[Tensor], terms: list[Tensor], factor: float = 1.0) -> None:

@@ -20,7 +20,7 @@ from murmur.protocol.tensors import read_layout
 from ..model.files import map_tensors
 from ..task.job import Job
 from .correction import OFFSET, stored_controls
-from .rule import Group, LocalOutcome, LocalRule, add_offset
+from .rule import Group, LocalOutcome, LocalRule, add_offsets, laid_out_like
 
 
 class ScriptScaffold(LocalRule):
@@ -42,18 +42,22 @@ class ScriptScaffold(LocalRule):
         for parameter, name in self._names.items():
             shared = self._shared[name]
             offset = stored[name + OFFSET] + (shared - stored[name]) if name in stored else shared
-            self._offsets[name] = offset.to(parameter.device)
+            self._offsets[name] = laid_out_like(parameter, offset)
         self._sums = {name: torch.zeros_like(offset) for name, offset in self._offsets.items()}
         self._steps = Counter[str]()
 
     @torch.no_grad()
     def after_clipping(self, groups: Sequence[Group], loss_scale: Tensor | None = None) -> None:
-        for parameter in (parameter for group in groups for parameter in group["params"]):
-            name = self._names.get(parameter)
-            if name is not None and parameter.grad is not None and not parameter.grad.is_sparse:
-                add_offset(parameter.grad, self._offsets[name], loss_scale, total=self._sums[name])
-                self._steps[name] += 1
-                self.was_applied = True
+        gradients = {
+            self._names[parameter]: parameter.grad
+            for group in groups
+            for parameter in group["params"]
+            if parameter in self._names and parameter.grad is not None and not parameter.grad.is_sparse
+        }
+        offsets = [self._offsets[name] for name in gradients]
+        add_offsets([*gradients.values()], offsets, loss_scale, totals=[self._sums[name] for name in gradients])
+        self._steps.update(gradients.keys())
+        self.was_applied |= bool(gradients)
 
     @torch.no_grad()
     def loss_term(self, parameters: Sequence[nn.Parameter]) -> Tensor | float:

@@ -9,13 +9,20 @@ can destroy the model. So the round before that starts a new record.
 """
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import Tensor
 
 MOST_GROWTH = 2.0  # in one round
 LARGEST = "/largest"  # after the name of a control variate, in a site's local state
+
+# torch's own optimizers use these functions; there is no public form for several tensors.
+_norms: Any = torch._foreach_norm  # pyright: ignore
+_multiply: Any = torch._foreach_mul_  # pyright: ignore
+_raise_to: Any = torch._foreach_maximum_  # pyright: ignore
 
 
 class SpikeLimit:
@@ -26,22 +33,31 @@ class SpikeLimit:
     """
 
     def __init__(self, devices: Mapping[str, torch.device], stored: Mapping[str, Tensor]) -> None:
-        earlier = {name: float(stored.get(name + LARGEST, 0.0)) for name in devices}
-        self._limits = {name: MOST_GROWTH * norm or math.inf for name, norm in earlier.items()}
-        self.largest = {name + LARGEST: torch.tensor(earlier[name], device=device) for name, device in devices.items()}
+        self._limits: dict[str, Tensor] = {}
+        self.largest: dict[str, Tensor] = {}
+        for name, device in devices.items():
+            earlier = float(stored.get(name + LARGEST, 0.0))
+            self._limits[name] = torch.tensor(MOST_GROWTH * earlier or math.inf, device=device)
+            self.largest[name + LARGEST] = torch.tensor(earlier, device=device)
 
     def forget_earlier_rounds(self) -> None:
         """Let the next round's limits follow from this round alone."""
         for norm in self.largest.values():
             norm.zero_()
 
-    def apply(self, name: str, gradient: Tensor, loss_scale: Tensor | None) -> None:
-        norm = gradient.float().norm()
-        if loss_scale is not None:
-            norm = norm / loss_scale.to(gradient.device).reshape(())
-        norm = norm.nan_to_num(0.0, 0.0)  # fp16 may have overflowed, and then skips the step
+    def apply(self, gradients: Mapping[str, Tensor], loss_scale: Tensor | None) -> None:
+        """Limit and record the gradients of a step, with a few calls for all that share a device and a dtype."""
+        alike = defaultdict[tuple[torch.device, torch.dtype], dict[str, Tensor]](dict)
+        for name, gradient in gradients.items():
+            alike[gradient.device, gradient.dtype][name] = gradient
 
-        limit = self._limits[name]
-        gradient *= (limit / norm).clamp(max=1.0)
-        largest = self.largest[name + LARGEST]
-        largest.copy_(largest.maximum(norm.clamp(max=limit)))
+        for (device, dtype), named in alike.items():
+            tensors = [*named.values()]
+            norms = torch.stack(_norms(tensors, dtype=torch.promote_types(dtype, torch.float32))).float()
+            if loss_scale is not None:
+                norms /= loss_scale.to(device)
+            norms.nan_to_num_(0.0, 0.0)  # fp16 may have overflowed, and then skips the step
+
+            limits = torch.stack([self._limits[name] for name in named])
+            _multiply(tensors, (limits / norms).clamp_(max=1.0).unbind())
+            _raise_to([self.largest[name + LARGEST] for name in named], norms.minimum(limits).unbind())

@@ -74,12 +74,15 @@ class _Hooks:
 
 def _apply(rule: LocalRule, optimizer: Optimizer) -> None:
     loss_scale = getattr(optimizer, "grad_scale", None)
+    overflow = getattr(optimizer, "found_inf", None)  # a fused optimizer also gets the steps that fp16 skips
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     if isinstance(optimizer, torch.optim.SparseAdam):  # it would refuse a dense gradient for an unused parameter
         parameters = _stepped_weights(optimizer)
     rule.adjust_state(optimizer)
     with as_descending(optimizer.param_groups):
         rule.before_clipping(parameters, loss_scale)
+        if loss_scale is None and overflow is not None:  # the script has unscaled the gradients, to clip them
+            loss_scale = torch.ones_like(overflow)
         rule.after_clipping(optimizer.param_groups, loss_scale)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 from murmur.aggregation.auto_step import auto_step
@@ -14,6 +15,7 @@ from murmur.aggregation.pieces import Piece
 from murmur.engine.local.choose import rule_for
 from murmur.engine.local.correction import SGD_STRENGTH, Correction
 from murmur.engine.model.files import write_tensors
+from murmur.engine.script.inside.own_steps import applying
 from murmur.engine.task.job import Job
 from murmur.protocol.controls import GAINS
 from murmur.protocol.errors import OperatorError
@@ -98,6 +100,27 @@ def test_no_mean_gradient_is_sent_beside_an_update_that_may_be_its_multiple(kind
         correction.after_clipping(optimizer.param_groups if kind == "Adadelta" else [{"params": [weight], "lr": 1.0}])
         optimizer.step()
     assert torch.equal(correction.finish(3).tensors["control/w"], -weight if kind == "Adadelta" else torch.zeros(2))
+
+
+@pytest.mark.parametrize("unscales", [False, True])
+def test_a_step_that_a_fused_optimizer_skips_adds_no_overflow_to_the_mean(unscales: bool, tmp_path: Path):
+    write_tensors({"w": torch.zeros(1, 2, 2, 2)}, tmp_path / "model")
+    weight = nn.Parameter(torch.zeros(1, 2, 2, 2).to(memory_format=torch.channels_last))
+    gradient = torch.arange(8.0).view(1, 2, 2, 2)
+    optimizer = torch.optim.Adam([weight], fused=True)
+    scaler = torch.amp.GradScaler("cpu")
+    correction = Correction(job_for(tmp_path), {"w": weight})
+    with applying(correction):
+        for factor in (torch.inf, 2.0):
+            optimizer.zero_grad()
+            scaler.scale((weight * gradient * factor).sum()).backward()
+            if unscales:
+                scaler.unscale_(optimizer)
+            scaler.step(optimizer)
+            scaler.update()
+
+    write_tensors(correction.finish(1).tensors, tmp_path / "sent")
+    assert torch.equal(load_file(tmp_path / "sent")["control/w"], gradient)
 
 
 def test_a_site_that_cannot_correct_its_gradients_refuses_a_masked_round(tmp_path: Path):

@@ -93,10 +93,10 @@ def test_a_task_ends_with_the_statistics_of_the_pooled_data(secure: bool):
 def test_a_gradient_after_the_freeze_is_limited_by_the_round_before_alone():
     before_freeze = SpikeLimit({"w": torch.device("cpu")}, stored={"w/largest": torch.tensor(6.0)})
     before_freeze.forget_earlier_rounds()
-    before_freeze.apply("w", torch.tensor(1.5), loss_scale=None)
+    before_freeze.apply({"w": torch.tensor(1.5)}, loss_scale=None)
 
     spike = torch.tensor(400.0)
-    SpikeLimit({"w": torch.device("cpu")}, stored=before_freeze.largest).apply("w", spike, loss_scale=None)
+    SpikeLimit({"w": torch.device("cpu")}, stored=before_freeze.largest).apply({"w": spike}, loss_scale=None)
     assert spike.item() == pytest.approx(3.0)
 
 
