@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from statistics import mean
 
-from murmur.privacy.row_changes import rows_to_leave_out
+from murmur.privacy.row_changes import may_hide_a_correction, rows_at_random, rows_to_leave_out
 from murmur.protocol.row_hashes import Rows
 from murmur.protocol.studies import MIN_PEOPLE
 
@@ -48,7 +48,9 @@ def left_out_by_month(rows: list[bytes], seed: int) -> Iterator[int]:
     trained: list[Rows] = []
     for table in monthly_tables(rows, seed):
         hashes = Rows.of(table, len(table))
-        left_out = rows_to_leave_out(hashes, trained, MIN_PEOPLE)
+        left_out = rows_to_leave_out(hashes, trained, MIN_PEOPLE, of_task=trained)
+        if not left_out and may_hide_a_correction(hashes, trained):
+            left_out = rows_at_random(hashes, MIN_PEOPLE, trained, MIN_PEOPLE)
         trained.insert(0, hashes.without(left_out))
         yield len(left_out)
 

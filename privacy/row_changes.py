@@ -23,25 +23,35 @@ def rows_to_leave_out(
     if _is_among(rows, (*earlier_sets, *of_task)):
         return []
 
-    hashed_sets = [earlier for earlier in earlier_sets if earlier.content and rows.content]
-    if left_out := _to_hide_changes(rows, hashed_sets, min_people):
+    if left_out := _to_hide_changes(rows, earlier_sets, min_people):
         return left_out
 
-    left_out = _to_hide_other_size(rows, of_task, min_people)
-    if not left_out:
-        return []
+    # A scaler that is not shared changes all rows with each new one, and some rows can only be counted. Then nobody
+    # knows which are new, so the site leaves out that many more.
+    gaps = [
+        gap
+        for earlier in of_task
+        if 0 < (gap := _gap_in_size(rows, earlier)) < min_people
+        and (not rows.content or not earlier.content or min(_changed_people(rows, earlier)) >= min_people)
+    ]
+    return rows_at_random(rows, min_people + max(gaps), earlier_sets, min_people) if gaps else []
+
+
+def may_hide_a_correction(rows: Rows, of_task: Sequence[Rows]) -> bool:
+    """Return whether other rows of the same number may differ by a single correction.
+
+    With `fillna(mean)` or a scaler that is not shared, it changes the hashes of many rows, but hardly their gradients.
+    """
+    alike = [earlier for earlier in of_task if earlier.examples == rows.examples and earlier.content]
+    return bool(rows.content and alike) and not _is_among(rows, alike)
+
+
+def rows_at_random(rows: Rows, people: int, earlier_sets: Sequence[Rows], min_people: int) -> list[int]:
+    """Return the places of so many people, and of those that must then go too. The same rows give the same people."""
+    order = np.random.default_rng(int(rows.digest[-8:], 16) + rows.examples).permutation(np.unique(rows.people))
+    left_out = np.flatnonzero(np.isin(rows.people, order[:people])).tolist()
     remaining = np.delete(np.arange(rows.examples), left_out)
-    return sorted([*left_out, *remaining[_to_hide_changes(rows.without(left_out), hashed_sets, min_people)].tolist()])
-
-
-def may_hide_a_change(rows: Rows, of_task: Sequence[Rows]) -> bool:
-    """Return whether a few rows may have been corrected or replaced, although the hashes don't show that."""
-    if not rows.content:
-        return True
-    alike = [earlier for earlier in of_task if earlier.examples == rows.examples]
-    if _is_among(rows, alike):
-        return False
-    return any(earlier.content and surplus(rows.hashes, earlier.hashes).all() for earlier in alike)
+    return sorted([*left_out, *remaining[_to_hide_changes(rows.without(left_out), earlier_sets, min_people)].tolist()])
 
 
 def _is_among(rows: Rows, earlier_sets: Sequence[Rows]) -> bool:
@@ -50,6 +60,7 @@ def _is_among(rows: Rows, earlier_sets: Sequence[Rows]) -> bool:
 
 
 def _to_hide_changes(rows: Rows, earlier_sets: Sequence[Rows], min_people: int) -> list[int]:
+    earlier_sets = [earlier for earlier in earlier_sets if earlier.content and rows.content]
     distances = [max(_changed_people(rows, earlier)) for earlier in earlier_sets]
     if 0 in distances or min(distances, default=min_people) >= min_people:
         return []
@@ -76,24 +87,6 @@ def _to_hide_changes(rows: Rows, earlier_sets: Sequence[Rows], min_people: int) 
         if not 0 < min(max(_changed_people(remaining, earlier)) for earlier in candidates) < min_people:
             return sorted(left_out)
     return sorted(left_out) or [*range(rows.examples)]  # no choice differs enough, so too few remain for a round
-
-
-def _to_hide_other_size(rows: Rows, earlier_sets: Sequence[Rows], min_people: int) -> list[int]:
-    """Return enough rows to hide a few new people that the hashes don't show.
-
-    A scaler that is not shared changes all rows with each new one, and some rows can only be counted. Then nobody knows
-    which are new, so the site leaves out that many more.
-    """
-    gaps = [
-        gap
-        for earlier in earlier_sets
-        if 0 < (gap := _gap_in_size(rows, earlier)) < min_people
-        and (not rows.content or not earlier.content or min(_changed_people(rows, earlier)) >= min_people)
-    ]
-    if not gaps:
-        return []
-    people = np.random.default_rng(int(rows.digest[-8:], 16) + rows.examples).permutation(np.unique(rows.people))
-    return np.flatnonzero(np.isin(rows.people, people[: min_people + max(gaps)])).tolist()
 
 
 def _gap_in_size(rows: Rows, earlier: Rows) -> int:

@@ -43,6 +43,7 @@ class RowAgreement:
         self._record = record
         self._selections = record.selections_of(job.run)
         self._expected: dict[str, Rows] = {}  # the selections of this job, which the trainer has yet to find
+        self._if_unselectable: dict[str, Rows] = {}  # all rows of the splits that only leave some out as a precaution
 
     def run(self, run_job: Callable[[Job], Result]) -> Result:
         """Return the job's result. Raises PrivacyRefusal if a few rows have changed, and can't be left out."""
@@ -90,20 +91,27 @@ class RowAgreement:
         if split == UNKNOWN:
             return self._keep(split, rows, Protection.UNKNOWN)
 
-        from murmur.privacy.row_changes import may_hide_a_change, rows_to_leave_out  # imports numpy
+        from murmur.privacy import row_changes  # imports numpy
 
         sizes = range(rows.examples - NEARBY_GROUPS * least, rows.examples + least + 1)
         if rows.owners:  # a person may have any number of rows
             sizes = range(MAX_ROWS)
+        earlier = self._record.of_size(sizes, split)
         of_task = self._record.of_size(sizes, split, self._task)
-        left_out = rows_to_leave_out(rows, self._record.of_size(sizes, split), least, of_task=of_task)
+        left_out = row_changes.rows_to_leave_out(rows, earlier, least, of_task=of_task)
+        protection = Protection.HASHED if rows.content else Protection.COUNTED
+        if not left_out and row_changes.may_hide_a_correction(rows, of_task):
+            left_out = row_changes.rows_at_random(rows, least, earlier, least)
+            self._if_unselectable[split] = rows
+            if rows.without(left_out).count_people() < least:
+                left_out, protection = [], Protection.COUNTED
+
         remaining = rows.without(left_out)
         is_too_small = remaining.count_people() < least
         if is_too_small and split == TRAIN:
             raise PrivacyRefusal("policy_min_people", Why.ROUND_TOO_SMALL(n=least))
         if is_too_small and self._job.run_kind is RunKind.TRAINING and (split == TEST or left_out):
             return self._keep(split, rows, Protection.WITHHELD)
-        protection = Protection.COUNTED if may_hide_a_change(rows, of_task) else Protection.HASHED
         self._keep(split, remaining, protection, tuple(left_out))
 
     def _least(self, split: str) -> int:
@@ -115,6 +123,8 @@ class RowAgreement:
 
     def _give_up(self, split: str) -> None:
         """Do without a split whose rows can't be left out."""
+        if split in self._if_unselectable:  # five or more have changed, which is never refused
+            return self._keep(split, self._if_unselectable.pop(split), Protection.COUNTED)
         if split == TRAIN or self._job.run_kind is not RunKind.TRAINING:
             raise PrivacyRefusal("policy_min_people", Why.FEW_ROWS_CHANGED(n=self._least(split)))
         self._keep(split, Rows(0), Protection.WITHHELD)

@@ -72,7 +72,14 @@ class Declarations(NamedTuple):
 
     def written_in(self, words: Sequence[str]) -> dict[str, Value]:
         """Return the values that a command line gives, by name."""
-        return {self.name_for(option.flag): value_of(option.value) for option in options_in(words)}
+        options = options_in([*map(self._with_equals_sign, words)])
+        return {self.name_for(option.flag): value_of(option.value) for option in options}
+
+    def _with_equals_sign(self, word: str) -> str:
+        """Turn -b64 into -b=64, as argparse does if it knows -b, and no flag of the whole name."""
+        flags = {flag for declared in self.by_name.values() for flag in declared.flags}
+        is_attached = word[:2] in flags and word.partition("=")[0] not in flags
+        return f"{word[:2]}={word[2:]}" if is_attached else word
 
 
 NO_DECLARATIONS = Declarations({}, ())

@@ -5,7 +5,7 @@ from itertools import combinations
 
 import pytest
 
-from murmur.privacy.row_changes import may_hide_a_change, rows_to_leave_out
+from murmur.privacy.row_changes import may_hide_a_correction, rows_to_leave_out
 from murmur.protocol.row_hashes import Rows
 
 
@@ -94,4 +94,4 @@ def test_rows_that_are_only_counted_change_by_five_too():
 
 def test_a_correction_under_a_scaler_is_not_taken_for_compared():
     before, after = (Rows.of((f"{row * scale}".encode() for row in range(1, 51)), 50) for scale in (1.0, 1.001))
-    assert may_hide_a_change(after, [before]) and not may_hide_a_change(after, [after, before])
+    assert may_hide_a_correction(after, [before]) and not may_hide_a_correction(after, [after, before])

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from types import FrameType
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
@@ -31,10 +32,11 @@ from ...data.sources import is_map_style
 from ...task.check_result import yellow
 from ...task_share import Share
 from ..host import Loop
-from .early_tensors import TensorVariables, Variable, variables_of
+from .early_tensors import TensorVariables, Variable, has_checksum, variables_of
 from .long_loaders import has_opacus
 from .own_loaders import divide_batches, is_own_loader
 from .patches import Patch
+from .row_variables import RowVariables
 from .share_samplers import ShareBatchSampler, ShareSampler
 from .training_data import dataset_of, drawn_rows, is_table, is_tokens, parts_of
 
@@ -84,19 +86,19 @@ class Dividing:
         self._replaced_loaders: list[DataLoader[Any]] = []  # Opacus plans with the length of one that it drops
         self._created_loaders = 0
         self._shortened: list[Any] = []
+        self._found_shapes: list[tuple[int, ...]] = []
 
         stack.enter_context(Patch.NEW_LOADER.replaced_by(self._create_loader))
         if self.plan.tensors is not None:
-            self.plan.tensors.watch(on_complete=self._shorten_together)
+            self.plan.tensors.watch(on_complete=self._shorten_variables)
             stack.callback(sys.settrace, None)
 
     def plan_for(self, loop: Loop) -> Plan:
         """Return the plan with which the script should have been started, now that it has named its data."""
         parts = parts_of(loop.data)
-        if all(isinstance(part, Tensor) for part in parts) and _is_complete(loop):
-            was_found = self.plan.tensors is not None and all(map(self._is_shortened, parts))
-            tensors = self.plan.tensors if was_found else TensorVariables.of(parts, loop.frame)
-            return Plan(tensors=tensors, is_text=is_tokens(loop.data))
+        if all(map(has_checksum, parts)) and _is_complete(loop):
+            tensors = None if self._were_found(parts) else TensorVariables.of(parts, loop.frame)
+            return Plan(tensors=tensors or self.plan.tensors, is_text=is_tokens(loop.data))
 
         loaders: dict[int, bool] = {}
         for part in parts:
@@ -107,6 +109,8 @@ class Dividing:
         """Divide the parts that the plan has not covered. Return False if the data stays whole."""
         if is_own_loader(loop.data):
             return self._share is not None and divide_batches(loop.data, self._share)
+        if self._were_found(parts_of(loop.data)):
+            return True
         planned = [loader.dataset for number, loader in self._loaders.items() if number in self.plan.loaders]
         datasets = map(dataset_of, parts_of(loop.data))
         rest = [dataset for dataset in datasets if not any(dataset is other for other in planned)]
@@ -149,6 +153,20 @@ class Dividing:
             _recount(loader)
         else:
             _restrict_sampler(loader, frozenset(self._kept_rows(drawn_rows(loader), len(dataset))))
+
+    def _shorten_variables(self, parts: list[Any], frame: FrameType) -> None:
+        if all(isinstance(part, Tensor) for part in parts):
+            self._shorten_together(parts)
+        else:  # NumPy can't do that in place, so the variables get new arrays
+            length = len(parts[0])
+            places = _without(range(length), self._kept_rows(range(length), length))
+            shortened = RowVariables(frame).shorten(length, places, data=parts)
+            parts = [shortened.get(id(part), part) for part in parts]
+        self._found_shapes = [part.shape for part in parts]
+
+    def _were_found(self, parts: list[Any]) -> bool:
+        """Return whether these are the planned variables, or later copies such as `x.to(device)`."""
+        return all(map(is_table, parts)) and [part.shape for part in parts] == self._found_shapes
 
     def _shorten_together(self, datasets: list[Any]) -> None:
         if self._share and self.plan.is_text and not self._is_shortened(datasets[0]):

@@ -1,4 +1,4 @@
-"""Finds a script's training tensors as soon as they are complete, before it counts their rows or cuts batches."""
+"""Finds a script's training tensors or arrays once they are complete, before it counts their rows or cuts batches."""
 
 import sys
 from collections import ChainMap
@@ -6,9 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 from typing import Any, NamedTuple
 
+import numpy as np
 from torch import Tensor
 
 from ...model.unsent_tensors import checksum_of
+from .training_data import is_table
 
 
 class Variable(NamedTuple):
@@ -18,9 +20,9 @@ class Variable(NamedTuple):
     all_rows: int
 
     def has_value(self, value: Any) -> bool:
-        if not isinstance(value, Tensor) or value.shape != self.shape:
+        if not has_checksum(value) or value.shape != self.shape:
             return False
-        return checksum_of(value[-1]) == self.last_row and checksum_of(value) == self.all_rows
+        return _checksum(value[-1:]) == self.last_row and _checksum(value) == self.all_rows
 
 
 class TensorVariables(NamedTuple):
@@ -36,18 +38,18 @@ class TensorVariables(NamedTuple):
             return None
         names: dict[int, str] = {}  # of several names for a tensor, the first has its value earliest
         for name, value in variables_of(frame).items():
-            if issubclass(type(value), Tensor) and value.ndim:
+            if has_checksum(value):
                 names.setdefault(id(value), name)
         if not all(id(tensor) in names and len(tensor) for tensor in tensors):
             return None
 
         variables = (
-            Variable(names[id(tensor)], tuple(tensor.shape), checksum_of(tensor[-1]), checksum_of(tensor))
+            Variable(names[id(tensor)], tuple(tensor.shape), _checksum(tensor[-1:]), _checksum(tensor))
             for tensor in tensors
         )
         return TensorVariables(frame.f_code.co_filename, tuple(variables))
 
-    def watch(self, on_complete: Callable[[list[Any]], None]) -> None:
+    def watch(self, on_complete: Callable[[list[Any], FrameType], None]) -> None:
         """Trace this thread, and call a function before the first line at which all variables have these values."""
 
         def on_call(frame: FrameType, *_: object) -> Any:
@@ -58,7 +60,7 @@ class TensorVariables(NamedTuple):
             values = [scope.get(variable.name) for variable in self.variables]
             if all(map(Variable.has_value, self.variables, values, strict=False)):
                 sys.settrace(None)
-                on_complete(values)
+                on_complete(values, frame)
             return on_line
 
         sys.settrace(on_call)
@@ -66,3 +68,12 @@ class TensorVariables(NamedTuple):
 
 def variables_of(frame: FrameType) -> Mapping[str, Any]:
     return ChainMap(frame.f_locals, frame.f_globals)
+
+
+def has_checksum(value: Any) -> bool:
+    kind = type(value)  # `isinstance` would ask proxies and lazy objects for their class
+    return (issubclass(kind, Tensor) or (kind is np.ndarray and not value.dtype.hasobject)) and is_table(value)
+
+
+def _checksum(values: Any) -> int:
+    return checksum_of(values) if isinstance(values, Tensor) else hash(values.tobytes())

@@ -60,14 +60,17 @@ class RowVariables:
         for array in self.with_rows(rows):
             is_order = not any(array is part for part in data) and _has_all_rows(array)
             shortened[id(array)] = _renumbered(array, kept) if is_order else _take(array, kept)
-        for scope, name, value in self._arrays():
-            scope[name] = shortened.get(id(value), value)
+        for scope, name, value in self._holders():
+            if type(value) is tuple:
+                scope[name] = tuple(shortened.get(id(part), part) for part in value)
+            else:
+                scope[name] = shortened.get(id(value), value)
         return shortened
 
     @contextmanager
     def shortened_unless(self, has_broken: Callable[[], bool]) -> Generator[None]:
         """Undo the block if it breaks something, such as a data set that reads these variables."""
-        before = self._arrays()
+        before = self._holders()
         yield
         with suppress(IndexError):
             if not has_broken():
@@ -77,6 +80,11 @@ class RowVariables:
 
     def _arrays(self) -> list[tuple[Scope, str, Any]]:
         return [(scope, name, value) for scope in self._scopes for name, value in scope.items() if _is_array(value)]
+
+    def _holders(self) -> list[tuple[Scope, str, Any]]:
+        """Return the variables with an array, or with a tuple that has one."""
+        tuples = ((scope, *item) for scope in self._scopes for item in scope.items() if type(item[1]) is tuple)
+        return [*self._arrays(), *(holder for holder in tuples if any(map(_is_array, holder[2])))]
 
 
 def _take(array: Any, rows: NDArray[np.int64]) -> Any:

@@ -214,6 +214,11 @@ for epoch in murmur.epochs(range(1), model, data):
 WITH_FURTHER_ARRAY = {
     "tensors": FURTHER_ARRAY.format(data="(x,)", batches="[(x,)]", places=":"),
     "order": FURTHER_ARRAY.format(data="(x,); order = np.arange(len(x))", batches="[(x[order],)]", places="order"),
+    "stored length": FURTHER_ARRAY.format(
+        data="(x := x.numpy(),)\nn = len(x); order = np.flatnonzero(x >= 0)",
+        batches="[(torch.tensor(x[order]).view(n, 1),)]",
+        places="order",
+    ),
     "by position": FURTHER_ARRAY.format(data="DataLoader(Own(x), 100)", batches="data", places=":"),
     "by index": FURTHER_ARRAY.format(
         data="DataLoader(TensorDataset(x, torch.arange(len(x))), 100)", batches="data", places="further[0]"
@@ -226,6 +231,24 @@ def test_the_other_rows_keep_their_order_and_their_values_in_further_arrays(kind
     with closing(Site(tmp_path, WITH_FURTHER_ARRAY[kind])) as site:
         site.train("first", range(11, 51))
         assert np.count_nonzero(site.train("second", range(10, 51))) == (35 if kind == "by index" else 40)
+
+
+SCALED = LOOP.format(data="DataLoader(TensorDataset(x, x / x.float().mean()), 8)", batches="data")
+
+
+def test_a_correction_that_changes_a_mean_in_other_rows_takes_five_with_it(tmp_path: Path):
+    with closing(Site(tmp_path, SCALED)) as site:
+        site.train("first", range(40))
+        corrected, again = (site.train(run, [90, *range(1, 40)]) for run in ("second", "third"))
+        assert np.count_nonzero(corrected) == 35 and ((corrected > 0) == (again > 0)).all()
+
+
+@pytest.mark.parametrize(("source", "rows"), [(COPY, 40), (SCALED, 8)], ids=["copy", "small"])
+def test_five_corrections_are_never_refused(source: str, rows: int, tmp_path: Path, caplog):
+    with closing(Site(tmp_path, source)) as site:
+        site.train("first", range(rows))
+        assert np.count_nonzero(site.train("second", range(5, rows + 5))) == rows
+        assert "can't compare all rows" in caplog.text
 
 
 MEASURES = """

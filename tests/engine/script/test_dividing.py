@@ -120,6 +120,18 @@ def test_a_sampler_of_test_rows_in_the_same_data_set_stays_whole(tmp_path: Path)
     assert counts(set_up, tmp_path, source) == [1] * 18 + [0] * 6
 
 
+def test_arrays_are_divided_together_with_their_earlier_copies(tmp_path: Path):
+    set_up = "x = numpy.arange(1, 25); copy = torch.tensor(x)\ny = x % 2\ndata = x, y; loader = [[copy[: len(y)] - 1]]"
+    assert counts(set_up, tmp_path, COUNTING.replace("rows.clone()", "torch.arange(24)")) == [1] * 24
+
+
+@pytest.mark.matrix(at_most=1)
+@pytest.mark.parametrize("first", ["numpy.arange(1, 25)", "rows + 1"])
+def test_a_tensor_may_be_copied_after_it_has_its_values(first: str, tmp_path: Path):
+    set_up = f"x = {first}\nx = torch.as_tensor(x).clone()\ndata = (x,); loader = [[x - 1]]"
+    assert counts(set_up, tmp_path, COUNTING.replace("rows.clone()", "torch.arange(24)")) == [1] * 24
+
+
 def test_a_loader_that_is_made_in_the_loop_gets_the_share(tmp_path: Path):
     source = COUNTING.replace("for batch in loader", "for batch in DataLoader(data, 4)")
     assert counts("data = Rows(); loader = []", tmp_path, source) == [1] * 24
