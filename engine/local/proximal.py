@@ -24,25 +24,25 @@ class Proximal(LocalRule):
     def __init__(self, parameters: Iterable[nn.Parameter], mu: float) -> None:
         super().__init__()
         self._mu = mu
-        self._weights = {parameter: shard(parameter.detach()) for parameter in parameters}
+        self._parameters = set(parameters)
         self._anchors: dict[nn.Parameter, Tensor] = {}
-        self._anchor([parameter for parameter in self._weights if parameter.requires_grad])
+        self._anchor(parameter for parameter in self._parameters if parameter.requires_grad)
 
     @torch.no_grad()
     def before_clipping(self, parameters: Sequence[nn.Parameter], loss_scale: Tensor | None = None) -> None:
         trained = (parameter for parameter in parameters if parameter.requires_grad or parameter.grad is not None)
-        pulled = [parameter for parameter in trained if parameter in self._weights]
+        pulled = [parameter for parameter in trained if parameter in self._parameters]
         self._anchor(pulled)
         self.was_applied |= bool(pulled)
 
         gradients = [gradient_of(parameter) for parameter in pulled]
         if loss_scale is None and all(map(_is_dense_and_precise, gradients)):
-            add_to_each(gradients, [self._weights[parameter] for parameter in pulled], self._mu)
+            add_to_each(gradients, [_weights_of(parameter) for parameter in pulled], self._mu)
             add_to_each(gradients, [self._anchors[parameter] for parameter in pulled], -self._mu)
             return
 
         for parameter, gradient in zip(pulled, gradients, strict=True):
-            pull = (self._weights[parameter] - self._anchors[parameter]) * self._mu
+            pull = (_weights_of(parameter) - self._anchors[parameter]) * self._mu
             if loss_scale is not None:
                 pull *= loss_scale.to(pull.device)
             gradient += pull.sparse_mask(gradient.coalesce()) if gradient.is_sparse else pull
@@ -54,7 +54,7 @@ class Proximal(LocalRule):
 
     def finish(self, steps: int) -> LocalOutcome:
         """Raise OperatorError if the model has changed without the term."""
-        has_moved = (not self._weights[parameter].equal(anchor) for parameter, anchor in self._anchors.items())
+        has_moved = (not _weights_of(parameter).equal(anchor) for parameter, anchor in self._anchors.items())
         if not self.was_applied and any(has_moved):
             raise OperatorError("FedProx needs a script that trains with an optimizer of torch.optim: use FedAvg")
         return LocalOutcome()
@@ -63,7 +63,12 @@ class Proximal(LocalRule):
         """Give each parameter its anchor. A frozen one gets it in its first step, before which it can't have moved."""
         for parameter in parameters:
             if parameter not in self._anchors:
-                self._anchors[parameter] = self._weights[parameter].clone()
+                self._anchors[parameter] = _weights_of(parameter).clone()
+
+
+def _weights_of(parameter: nn.Parameter) -> Tensor:
+    """Return this rank's part of a parameter. Don't keep it: after `weight.data = ...`, it would have old values."""
+    return shard(parameter.detach())
 
 
 def _is_dense_and_precise(gradient: Tensor) -> bool:

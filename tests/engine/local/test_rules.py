@@ -310,6 +310,18 @@ def test_the_proximal_term_pulls_toward_the_anchor_also_what_has_no_gradient():
     assert idle.grad is not None and idle.grad.tolist() == [1.0]
 
 
+@pytest.mark.parametrize("loss_scale", [None, torch.tensor(1.0)])
+def test_the_proximal_term_follows_a_weight_that_gets_new_storage(loss_scale):
+    weight = nn.Parameter(torch.tensor([1.0]))
+    pull = Proximal([weight], mu=0.5)
+    weight.data = weight.data + 4  # as a max-norm layer does
+    with pytest.raises(OperatorError, match="FedProx needs"):  # it has moved without the term
+        pull.finish(steps=0)
+
+    pull.before_clipping([weight], loss_scale)
+    assert weight.grad is not None and weight.grad.tolist() == [2.0]
+
+
 # Distillation
 
 
