@@ -239,7 +239,7 @@ class AlgorithmServer:
             argument = Tensors(
                 {name: tensor.float() if name in float32_names else tensor for name, tensor in tensors.items()}
             )
-            self._call_seeded("step", lambda: self.algorithm.step(server, argument))
+            self._call_seeded("step", round, lambda: self.algorithm.step(server, argument))
         server.mover = None  # it refers to the server, and this cycle would keep several models in memory
 
         version.model = Tensors(server.model)
@@ -278,7 +278,7 @@ class AlgorithmServer:
         plan ends the run. The version keeps the shapes and dtypes of `previous_layout`.
         """
         server = self._make_server("ask", round, version, state)
-        ask = self._call_seeded("ask", lambda: self.algorithm.ask(server))
+        ask = self._call_seeded("ask", round, lambda: self.algorithm.ask(server))
 
         new_version = Version(model=Tensors(server.model), buffers=version.buffers, sent=server.sent)
         self._check_model(new_version, previous_layout)
@@ -399,8 +399,8 @@ class AlgorithmServer:
 
         return move
 
-    def _call_seeded[T](self, method_name: str, function: Callable[[], T]) -> T:
-        """Call a method of the algorithm with the global random generators seeded by the recipe, then restore them.
+    def _call_seeded[T](self, method_name: str, round: int, function: Callable[[], T]) -> T:
+        """Call a method of the algorithm with the global random generators seeded for that call, then restore them.
 
         Its exceptions become OperatorError, except for a MurmurError, which passes unchanged.
         """
@@ -408,9 +408,10 @@ class AlgorithmServer:
         numpy_state = np.random.get_state()
         python_state = random.getstate()
 
-        torch.manual_seed(self.recipe.seed)
-        np.random.seed(self.recipe.seed & 0xFFFFFFFF)
-        random.seed(self.recipe.seed)
+        seeds = random.Random(f"global/{method_name}/{self.recipe.seed}/{round}")
+        torch.manual_seed(seeds.getrandbits(32))
+        np.random.seed(seeds.getrandbits(32))
+        random.seed(seeds.getrandbits(32))
         try:
             with user_code(self.algorithm, method_name):
                 return function()

@@ -145,7 +145,7 @@ class Server:
         reports: Each client's newest metrics, if `Algorithm.sees` allows it.
         updates: The individual clients' updates, if `Algorithm.sees` allows it.
         weight: The sum of the clients' weights in the round.
-        rng: The only source of random numbers that is reproducible when a round is repeated.
+        rng: Random numbers that are new in each round, and the same when a round is repeated.
         buffers: The model's buffers, such as BatchNorm's statistics. They are averaged automatically.
         mover: The function behind `move`, set by Murmur.
         maker: The function that creates the task's model for `module`, set by Murmur.
