@@ -3,7 +3,8 @@
 import hashlib
 import ssl
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -80,20 +81,26 @@ class Transport:
             MurmurError: The response reports an error.
         """
         used_access = self._access
-        try:
+        with self._explaining_failures():
             response = self._http.request(method, f"/v1/admin{path}", **options)
             has_new_access = response.status_code == 401 and self._has_newer_access(used_access)
             if has_new_access and not hasattr(options.get("content"), "read"):
                 response = self._http.request(method, f"/v1/admin{path}", **options)
+
+        raise_for_error(response)
+        return response
+
+    @contextmanager
+    def _explaining_failures(self) -> Generator[None]:
+        """Raise Unavailable if a connection fails inside the block."""
+        try:
+            yield
         except httpx.TransportError as error:
             address = without_credentials(self.url)
             url = str(self._http.base_url)
             failure = describe_failure(error, url, proxy_for(url), to_trust=TO_TRUST)
             self._reload_access()  # for the next request
             raise Unavailable(f"the coordinator at {address} cannot be reached: {failure}") from None
-
-        raise_for_error(response)
-        return response
 
     def _request_json(self, method: str, path: str, **options: Any) -> Any:
         """Send a request, and return the JSON document in its response."""
@@ -106,7 +113,7 @@ class Transport:
     def _download(self, path: str, target: Path, sha256: str) -> None:
         """Write a response to a file, which appears only if it has this hash."""
         digest = hashlib.sha256()
-        with self._http.stream("GET", f"/v1/admin{path}") as response:
+        with self._explaining_failures(), self._http.stream("GET", f"/v1/admin{path}") as response:
             raise_for_error(response)
             with whole_file(target) as file:
                 for chunk in response.iter_raw(1 << 20):

@@ -1,6 +1,7 @@
 """The Python client while its coordinator is restarted, which replaces the operator's token, and over loopback."""
 
 import json
+from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
@@ -58,6 +59,18 @@ def test_commands_on_the_coordinators_machine_use_loopback_and_its_public_name(c
     assert client.url == "https://coordinator.example:8443"  # as it is shown to people
     assert (request.url.host, request.headers["host"]) == ("127.0.0.1", "coordinator.example:8443")
     assert request.extensions["sni_hostname"] == "coordinator.example"
+
+
+def test_a_download_that_is_cut_off_is_unavailable_and_leaves_no_file(client: Client, tmp_path: Path):
+    def half_a_model() -> Iterator[bytes]:
+        yield b"half"
+        raise httpx.RemoteProtocolError("peer closed connection without sending complete message body")
+
+    transport = httpx.MockTransport(lambda _: httpx.Response(200, content=half_a_model()))
+    client._http = httpx.Client(base_url=client._http.base_url, transport=transport)
+    with pytest.raises(Unavailable, match="cannot be reached"):
+        client.pull("ab" * 32, tmp_path / "model.safetensors")
+    assert not (tmp_path / "model.safetensors").exists()
 
 
 def test_a_restart_with_a_new_token_interrupts_nothing(
