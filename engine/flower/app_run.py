@@ -36,6 +36,11 @@ METRICS_FUNCTIONS = TRAIN_METRICS_FUNCTIONS | {
     "evaluate_metrics_aggr_fn": aggregate_metricrecords,
     "evaluate_metrics_aggregation_fn": None,
 }
+EARLY_STOPPING = Obstacle(
+    problem="its should_stop decides when the run ends, and a coordinator runs no code of an app",
+    remedy="Set stop.target or stop.patience to stop early, or rounds for a fixed number of rounds",
+    unless=("stop.target", "stop.patience", "rounds"),
+)
 
 
 def describe_run(
@@ -75,6 +80,8 @@ def describe_run(
     elif rule.name == "fedavg" and (mu := mu_of(messages.first_config)):
         rule = rule.model_copy(update={"name": "fedprox", "mu": mu})
     obstacles += (strategy_obstacle(problem, rule) for problem in _problems(started, schedule, layers[0], feedback))
+    if started.stops_early:
+        obstacles.append(EARLY_STOPPING)
 
     for wrapper in filter(_is_privacy_wrapper, layers):
         obstacles += strategies.privacy_obstacles(wrapper, rule, changes_noise=schedule.changes_noise)

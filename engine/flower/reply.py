@@ -21,7 +21,7 @@ def read_metrics(reply: Message, kind: str, weight_key: str) -> tuple[int, Total
     """Return the number of examples in a reply to "train" or "evaluate", and its metrics.
 
     The app reports means, which become sums here, so that they can be added over sites. Lists are ignored, and a reply
-    with no examples has no metrics.
+    with no examples has no metrics. A mean that is not finite, such as the AUC of one class, gets the count 0.
 
     Raises:
         OperatorError: The reply does not have exactly one MetricRecord with a whole number of examples.
@@ -40,8 +40,12 @@ def read_metrics(reply: Message, kind: str, weight_key: str) -> tuple[int, Total
 
     numbers = {name: value for name, value in records[0].items() if not isinstance(value, list)}
     means = {name: value for name, value in numbers.items() if name != weight_key}
-    totals = {_metric_name(name): (float(mean) * examples, float(examples)) for name, mean in means.items()}
+    totals = {_metric_name(name): _sum_and_count(mean, examples) for name, mean in means.items()}
     return int(examples), totals
+
+
+def _sum_and_count(mean: float, examples: float) -> tuple[float, float]:
+    return (float(mean) * examples, float(examples)) if math.isfinite(mean) else (0.0, 0.0)
 
 
 def read_query_answer(reply: Message) -> Totals:

@@ -5,9 +5,10 @@ import io
 import os
 import secrets
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stdout
 from dataclasses import dataclass, replace
+from functools import wraps
 from types import FrameType
 from typing import Any, NoReturn
 from unittest.mock import patch
@@ -29,6 +30,8 @@ from .call_sites import may_start_again
 from .drivers import Driver, LegacyDriver, MessageDriver, Sent, StandInGrid, read_messages
 
 FOLDER_RETRIES = 4
+# The arguments of `Strategy.start` that a run follows, or refuses. It names all others, also those of a later flwr.
+KNOWN_ARGUMENTS = {"self", "grid", "initial_arrays", "num_rounds", "train_config", "evaluate_config", "should_stop"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,7 +46,8 @@ class Started:
         own_rounds: What runs the rounds in a way that Murmur can't see, as a clause; empty if the strategy does.
         own_sampling: The name of the app's own class that draws the clients, if any.
         has_masks: Whether it uses Flower's secure aggregation.
-        not_run: Functions of the app, other than its strategy's, that only Flower would call.
+        stops_early: Whether it has a function that decides when the run ends.
+        not_run: Its functions and arguments, other than its strategy's, that only Flower would use.
     """
 
     arrays: ArrayRecord | None
@@ -53,6 +57,7 @@ class Started:
     own_rounds: str = ""
     own_sampling: str = ""
     has_masks: bool = False
+    stops_early: bool = False
     not_run: tuple[str, ...] = ()
 
 
@@ -120,6 +125,7 @@ def _pass_on(strategy: Any, server_round: int, messages: Any) -> Any:
 def _without_central_evaluation(start: Callable[..., Any]) -> Callable[..., Any]:
     """Return a `Strategy.start` that replaces its `evaluate_fn` with one that does nothing."""
 
+    @wraps(start)
     def start_without_evaluation(*args: Any, **kwargs: Any) -> Any:
         call = signature_of(start).bind(*args, **kwargs)
         if call.arguments.get("evaluate_fn"):
@@ -162,8 +168,22 @@ def _find_strategy(messages: Sequence[Message], nodes: int) -> Started:
         rounds = None
         own_rounds = f"its ServerApp starts {type(strategy).__name__} in a loop, or another strategy after it"
 
-    not_run = ("evaluate_fn",) if arguments.get("evaluate_fn") else ()
-    return Started(arrays=arrays, first=first, driver=driver, rounds=rounds, own_rounds=own_rounds, not_run=not_run)
+    return Started(
+        arrays=arrays,
+        first=first,
+        driver=driver,
+        rounds=rounds,
+        own_rounds=own_rounds,
+        stops_early=arguments.get("should_stop") is not None,
+        not_run=tuple(_unused_arguments(arguments)),
+    )
+
+
+def _unused_arguments(arguments: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the names of the arguments of `Strategy.start` that the app has set, and that a run doesn't follow."""
+    for name, parameter in signature_of(Strategy.start).parameters.items():
+        if name not in KNOWN_ARGUMENTS and arguments.get(name, parameter.default) is not parameter.default:
+            yield name
 
 
 def _frames_of_server_app() -> Iterator[FrameType]:

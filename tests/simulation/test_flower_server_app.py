@@ -8,6 +8,8 @@ import pytest
 
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"
 
+from flwr.app import ConfigRecord
+from flwr.serverapp.strategy import Strategy
 from tiny_flower_app import TinyApp
 
 from murmur.aggregation.strategies import fedavg
@@ -375,6 +377,24 @@ def test_a_choice_between_strategies_is_no_second_start(tmp_path: Path):
 def test_the_servers_own_evaluation_is_named_and_not_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     TinyApp(tmp_path, start="strategy.start(grid, arrays, rounds, evaluate_fn=lambda *_: 1 / 0)").simulate(3, rounds=0)
     assert "Not run: evaluate_fn.\n" in capsys.readouterr().err
+
+
+def test_any_other_argument_of_start_is_named(tmp_path: Path, capsys, monkeypatch: pytest.MonkeyPatch):
+    def start(self, grid, initial_arrays, num_rounds=3, timeout=3600, on_round=None, unset=None):
+        grid.push_messages(self.configure_train(1, initial_arrays, ConfigRecord(), grid))
+
+    monkeypatch.setattr(Strategy, "start", start)  # as in a later release of flwr
+    TinyApp(tmp_path, start="strategy.start(grid, arrays, rounds, timeout=5, on_round=print)").simulate(3, rounds=0)
+    assert "Not run: timeout, on_round.\n" in capsys.readouterr().err
+
+
+def test_the_recipe_must_replace_an_apps_early_stopping(tmp_path: Path):
+    app = TinyApp(tmp_path, start="strategy.start(grid, arrays, rounds, should_stop=lambda round, _: round == 2)")
+    with pytest.raises(OperatorError, match=r"should_stop.*Set stop.target or stop.patience to stop early, or rounds"):
+        app.simulate(3)
+    np.testing.assert_allclose(app.in_murmur(3, rounds=2), app.in_flower(3), atol=1e-6)
+    assert app.simulate(3, stop__patience=1).recipe.stop.patience == 1
+    assert len(app.simulate(3, stop__target=1e9).rounds) < 3
 
 
 def test_a_server_app_starts_once_and_again_if_its_folder_exists(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
