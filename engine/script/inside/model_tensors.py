@@ -17,10 +17,9 @@ from ...compute.raw_bytes import have_same_bytes
 from ...model.files import roles_of
 from ...model.tensor_roles import TensorRoles, is_extra
 from ..weights import Part, Role, weights_from
+from .extra_state import COMPILED, ExtraState
 from .frozen_base import FrozenBase, frozen_parameters, keep_packing
 from .modes import Modes
-
-COMPILED = "_orig_mod."  # what torch.compile's wrapper adds to names
 
 
 def as_module(model: Any) -> nn.Module:
@@ -50,6 +49,7 @@ class ModelTensors:
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self.modes = Modes(model)
+        self._extra_state = ExtraState(model)
         keep_packing(model)
         tensors = self.all()
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
@@ -72,7 +72,7 @@ class ModelTensors:
                 raise OperatorError(f"{name!r} of the model has no shape yet: call the model once before the loop")
             if not is_extra(name) and not describes_tensor:
                 tensors[name.replace(COMPILED, "")] = own.get(name, value)
-        return tensors
+        return tensors | self._extra_state.tensors()
 
     def follow(self, sent: Collection[str]) -> None:
         """Take the names of a version's tensors."""
@@ -126,9 +126,11 @@ class ModelTensors:
 
     def load(self, values: Mapping[str, Tensor]) -> None:
         """Give the model's tensors these values. Those that have none stay, such as the second of two tied ones."""
-        with self.modes.as_sent():
+        with self.modes.moving_together(), self.modes.as_sent():
             for name, tensor in self.current().items():
-                if name in values:
+                if name in values and self._extra_state.has_setter(name):
+                    self._extra_state.set(name, values[name])
+                elif name in values:
                     tensor.copy_(values[name])
         torch.clear_autocast_cache()
 

@@ -5,13 +5,13 @@ schedule-free optimizer swaps in the average of its steps, which is its result. 
 a model that trains and of optimizers that don't.
 """
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 
@@ -20,11 +20,13 @@ class Modes:
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
-        self._optimizers = WeakSet[Any]()
+        self._optimizers = WeakKeyDictionary[Any, bool]()  # whether each is in training mode
 
     def note_step(self, optimizer: Optimizer) -> None:
-        if hasattr(optimizer, "eval"):
-            self._optimizers.add(optimizer)
+        """Follow the mode of an optimizer that has one. It trains when it takes its first step."""
+        if optimizer not in self._optimizers and hasattr(optimizer, "eval") and hasattr(optimizer, "train"):
+            self._optimizers[optimizer] = True
+            self._follow(optimizer)
 
     def as_sent(self) -> ExitStack:
         """Give a block the weights in the form of a version."""
@@ -33,12 +35,67 @@ class Modes:
     def evaluating(self) -> ExitStack:
         return self._switched(is_training=False)
 
+    @contextmanager
+    def moving_together(self) -> Generator[None]:
+        """If the block moves an optimizer's result, move the weights with which it trains by as much.
+
+        A schedule-free optimizer derives them from its result. One that only swaps in an average doesn't, so each site
+        would train on alone.
+        """
+        if not self._optimizers:
+            yield
+            return
+
+        weights = [weight for each in self._optimizers for group in each.param_groups for weight in group["params"]]
+        trained_before, results_before = self._both_forms(weights)
+        yield
+        _, results = self._both_forms(weights)
+        with self._optimizers_in(is_training=True):
+            for weight, trained, earlier, result in zip(weights, trained_before, results_before, results, strict=True):
+                if weight.data.cpu().equal(trained):
+                    weight.data.add_((result - earlier).to(weight))
+
+    def _both_forms(self, weights: list[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+        with self._optimizers_in(is_training=True):
+            trained = [weight.data.to("cpu", copy=True) for weight in weights]
+        with self._optimizers_in(is_training=False):
+            return trained, [weight.data.to("cpu", copy=True) for weight in weights]
+
+    def _follow(self, optimizer: Any) -> None:
+        train: Callable[..., object] = optimizer.train
+        evaluate: Callable[..., object] = optimizer.eval
+
+        def noting_train(*arguments: object, **options: object) -> object:
+            result = train(*arguments, **options)
+            self._optimizers[optimizer] = bool(next(iter(arguments), options.get("mode", True)))
+            return result
+
+        def noting_eval(*arguments: object, **options: object) -> object:
+            result = evaluate(*arguments, **options)
+            self._optimizers[optimizer] = False
+            return result
+
+        optimizer.train = noting_train
+        optimizer.eval = noting_eval
+
+    def _is_training(self, optimizer: Any) -> bool:
+        """The package schedulefree has the mode in the optimizer's state, so `load_state_dict` changes it too."""
+        return bool(optimizer.param_groups[0].get("train_mode", self._optimizers[optimizer]))
+
     def _switched(self, *, is_training: bool) -> ExitStack:
         with ExitStack() as modes:
-            for optimizer in filter(_is_training, self._optimizers):
-                optimizer.eval()
-                modes.callback(optimizer.train)
+            modes.enter_context(self._optimizers_in(is_training=False))
             modes.enter_context(self._layers_in(is_training=is_training))
+            return modes.pop_all()
+
+    def _optimizers_in(self, *, is_training: bool) -> ExitStack:
+        with ExitStack() as modes:
+            for optimizer in [each for each in self._optimizers if self._is_training(each) != is_training]:
+                switch, switch_back = (
+                    (optimizer.train, optimizer.eval) if is_training else (optimizer.eval, optimizer.train)
+                )
+                switch()
+                modes.callback(switch_back)
             return modes.pop_all()
 
     @contextmanager
@@ -55,7 +112,3 @@ class Modes:
             for layer, mode in modes:  # parents come first, and also switch their children
                 if layer.training != mode:
                     layer.train(mode)
-
-
-def _is_training(optimizer: Any) -> bool:
-    return bool(optimizer.param_groups[0].get("train_mode", getattr(optimizer, "train_mode", False)))
