@@ -32,7 +32,7 @@ def rows_to_leave_out(
         gap
         for earlier in of_task
         if 0 < (gap := _gap_in_size(rows, earlier)) < min_people
-        and (not rows.content or not earlier.content or min(_changed_people(rows, earlier)) >= min_people)
+        and (not rows.content or not earlier.content or max(_changed_people(rows, earlier)) >= min_people)
     ]
     return rows_at_random(rows, min_people + max(gaps), earlier_sets, min_people) if gaps else []
 

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from murmur.engine.task.job import Job, Result
+from murmur.engine.task.job import Cancelled, Job, Result
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
 from murmur.protocol.messages import OF_TRAINING, SIGNALS
 from murmur.protocol.reasons import Why
@@ -48,7 +48,14 @@ class RowAgreement:
     def run(self, run_job: Callable[[Job], Result]) -> Result:
         """Return the job's result. Raises PrivacyRefusal if a few rows have changed, and can't be left out."""
         for _ in range(MAX_LOOKS):
-            result = self._look(run_job)
+            try:
+                result = self._look(run_job)
+            except Exception as error:  # the code may not bear that rows are missing
+                if not self._if_unselectable or isinstance(error, Cancelled) or getattr(error, "killed", False):
+                    raise
+                for split in [*self._if_unselectable]:
+                    self._give_up(split)
+                continue
             if not result.has_other_rows:
                 return self._finish(result)
             for split, rows in self._found_rows().items():
@@ -102,9 +109,10 @@ class RowAgreement:
         protection = Protection.HASHED if rows.content else Protection.COUNTED
         if not left_out and row_changes.may_hide_a_correction(rows, of_task):
             left_out = row_changes.rows_at_random(rows, least, earlier, least)
-            self._if_unselectable[split] = rows
             if rows.without(left_out).count_people() < least:
                 left_out, protection = [], Protection.COUNTED
+            else:
+                self._if_unselectable[split] = rows
 
         remaining = rows.without(left_out)
         is_too_small = remaining.count_people() < least

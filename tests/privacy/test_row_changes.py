@@ -92,6 +92,12 @@ def test_rows_that_are_only_counted_change_by_five_too():
     ]
 
 
+def test_a_mean_in_four_rows_does_not_make_one_new_row_a_group():
+    site = Site()
+    site.train(range(40))
+    assert len(site.train([*range(4, 41), 100, 101, 102, 103])) == 35
+
+
 def test_a_correction_under_a_scaler_is_not_taken_for_compared():
     before, after = (Rows.of((f"{row * scale}".encode() for row in range(1, 51)), 50) for scale in (1.0, 1.001))
     assert may_hide_a_correction(after, [before]) and not may_hide_a_correction(after, [after, before])

@@ -29,7 +29,7 @@ from .channel import Channel
 from .course import Course, Event, Position
 from .dividing import Dividing, Plan
 from .first_weights import FirstWeights
-from .frames import is_leaving_loop, script_frames
+from .frames import current_instruction, is_leaving_loop, script_frames
 from .interpreter import exit_with_children
 from .late_steps import LateSteps
 from .loader_classes import with_other_workers
@@ -134,10 +134,11 @@ class Execution:
                 return
             self.late_steps.begin_epoch()
             self.long_loaders.forget_measurement()
+            fetched_at = current_instruction(loop.frame)
             try:
                 yield self.course.begin_epoch()
             except GeneratorExit:
-                self._notice_leaving()
+                self._notice_leaving(fetched_at)
                 raise
             self._end_epoch()
 
@@ -309,10 +310,10 @@ class Execution:
         self.long_epochs.forget_loop()
         self.course.advance(Event.EPOCH_ENDS)
 
-    def _notice_leaving(self) -> None:
+    def _notice_leaving(self, fetched_at: int) -> None:
         if self.loop.frame is None:  # a trainer calls `leave` itself
             return
-        if is_leaving_loop(self.loop.frame):
+        if is_leaving_loop(fetched_at, self.loop.frame):
             self.leave()
             return
         # An exception must propagate. If the script catches it, it may load another model next.

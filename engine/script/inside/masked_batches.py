@@ -4,10 +4,11 @@ With 321 rows and batches of 32, an epoch's last step would be one patient with 
 seed of its own, as Trainer has, would give the same update in a run with another seed and other sites.
 """
 
+import sys
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack
 from copy import copy
-from itertools import chain
+from itertools import chain, cycle, islice
 from typing import Any
 
 import torch
@@ -60,18 +61,47 @@ class MaskedBatches:
         ordered = self._in_order_of_run(sampler)
         batches = iterate(ordered)
         if self._must_swap(sampler, is_shuffled=ordered is not sampler):
-            first = next(batches, [])
-            second = next(batches, [])
-            first = with_swapped_rows(first, second, self._min_rows, self._seed)
-            batches = chain(filter(None, (first, second)), batches)
+            batches = self._with_swapped_group([*batches])
+        elif self._must_even_out(sampler):
+            batches = self._evened_out([*batches], sampler)
 
-        first = []
+        first: list[Any] = []
         for batch in batches:
             first = first or batch
             if len(batch) < len(first) and 0 < len(batch) * self._processes_sharing(sampler) < self._min_rows:
                 self.has_filled = True
                 batch = [*batch, *first[len(batch) :]]
             yield batch
+
+    def _with_swapped_group(self, batches: list[list[Any]]) -> Batches:
+        """Let each batch size repeat other rows, in the place of a group of the first batch."""
+        first, *others = batches
+        rest = [row for batch in others for row in batch]
+        places = permutation(len(rest), derive_seed("repeated", self._seed, len(first)))[: self._min_rows].tolist()
+        return iter([with_swapped_rows(first, [rest[place] for place in places], self._min_rows, self._seed), *others])
+
+    def _must_even_out(self, sampler: BatchSampler) -> bool:
+        """Return whether the run's batch size gives a few test rows their own weight in a mean of batches' means."""
+        if (
+            not self._has_batch_size_of_run
+            or self._processes_sharing(sampler)
+            or not isinstance(sampler.sampler, Sized)
+        ):
+            return False
+        batches, rest = divmod(len(sampler.sampler), sampler.batch_size)
+        is_cut_by_library = "accelerate" in sys.modules  # it shortens the last outputs to the rest that it expects
+        return batches > 0 and 0 < rest < self._min_rows and not is_cut_by_library
+
+    def _evened_out(self, batches: list[list[Any]], sampler: BatchSampler) -> Batches:
+        """Give the last batch a whole group, from the batches before it. The rows keep their order."""
+        if sampler.drop_last:
+            return self._with_swapped_group(batches)
+        sizes = [*map(len, batches)]
+        for donor in islice(cycle(range(len(sizes) - 1)), self._min_rows - sizes[-1]):
+            sizes[donor] -= 1
+            sizes[-1] += 1
+        rows = chain.from_iterable(batches)
+        return iter([[*islice(rows, size)] for size in sizes])
 
     def _must_swap(self, sampler: BatchSampler, *, is_shuffled: bool) -> bool:
         """Return whether the sums of two runs could otherwise differ by the few rows that their batches set apart."""

@@ -1,5 +1,6 @@
 """The variables in which a script has a value for each row of its data, such as labels or weights."""
 
+import ast
 from collections.abc import Callable, Generator, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
 from types import FrameType
@@ -11,6 +12,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from ...data.sources import is_map_style
+from .syntax import tree_of
 from .training_data import is_table
 
 Scope = MutableMapping[Any, Any]
@@ -43,12 +45,26 @@ class RowVariables:
         """Return each array of this length once, in the order of the variables."""
         return [*{id(value): value for _, _, value in self._arrays() if len(value) == rows}.values()]
 
-    def data_with_rows(self, rows: int) -> Any:
-        """Return a data set of this length, or else a tuple of such arrays."""
+    def numbers_with_rows(self, rows: int) -> list[Any]:
+        """Return the arrays of this length that have numbers, other than an order of the rows."""
+        arrays = (value if isinstance(value, Tensor) else _as_numbers(value) for value in self.with_rows(rows))
+        return [array for array in arrays if is_table(array) and not _has_all_rows(array)]
+
+    def datasets_with_rows(self, rows: int) -> list[Any]:
         values = (value for scope in self._scopes for value in scope.values())
         datasets = (value for value in values if issubclass(type(value), Dataset) and is_map_style(value))
-        arrays = tuple(filter(is_table, self.with_rows(rows)))
-        return next((dataset for dataset in datasets if len(dataset) == rows), arrays)
+        return [dataset for dataset in datasets if len(dataset) == rows]
+
+    def data_with_rows(self, rows: int) -> Any:
+        """Return a data set of this length, or else a tuple of such arrays."""
+        return next(iter(self.datasets_with_rows(rows)), tuple(filter(is_table, self.with_rows(rows))))
+
+    def recount(self, rows: int, remaining: int) -> None:
+        """Correct each variable with the number of rows, unless the script has written that number itself."""
+        if self._frame is None or any(getattr(node, "value", None) == rows for node in ast.walk(tree_of(self._frame))):
+            return
+        for scope in (self._frame.f_locals, self._frame.f_globals):
+            scope.update({name: remaining for name, value in scope.items() if type(value) is int and value == rows})
 
     def shorten(self, rows: int, places: Sequence[int], data: Sequence[Any] = ()) -> dict[int, Any]:
         """Take these places out of the arrays with so many rows. Return the new arrays by the ids of the old.
@@ -87,8 +103,22 @@ class RowVariables:
         return [*self._arrays(), *(holder for holder in tuples if any(map(_is_array, holder[2])))]
 
 
+def is_row_numbers(value: Any) -> bool:
+    return type(value) is range or (_is_array(value) and _has_all_rows(value))
+
+
 def _take(array: Any, rows: NDArray[np.int64]) -> Any:
     return [array[row] for row in rows] if type(array) is list else getattr(array, "iloc", array)[rows]
+
+
+def _as_numbers(array: Any) -> Any:
+    """Return a list or a table of pandas as an array; None if it has anything but numbers."""
+    if type(array) is list and not all(isinstance(value, int | float | np.number | list) for value in array):
+        return None
+    with suppress(ValueError):  # lists of different lengths
+        numbers = np.asarray(array)
+        return numbers if numbers.dtype.kind in "biuf" else None
+    return None
 
 
 def _is_whole_numbers(array: Any) -> bool:

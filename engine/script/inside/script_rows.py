@@ -11,11 +11,12 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.utils.data import DataLoader, StackDataset
+from torch.utils.data import DataLoader, StackDataset, TensorDataset
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.row_hashes import TEST, TRAIN, UNKNOWN, Rows
 
+from ...compute.raw_bytes import have_same_bytes
 from ...compute.snapshot import is_torch_or_python
 from ...compute.trees import leaves_of, tensors_of
 from ...data.digests import digests
@@ -25,9 +26,18 @@ from .dividing import shorten_loaders
 from .execution import Execution
 from .own_loaders import is_own_loader
 from .repeated_means import may_be_of_training
-from .row_variables import RowVariables
+from .row_variables import RowVariables, is_row_numbers
 from .share_samplers import ShareSampler
-from .training_data import as_dataset, count_examples, dataset_of, drawn_rows, has_examples, is_table, parts_of
+from .training_data import (
+    as_dataset,
+    as_tensor,
+    count_examples,
+    dataset_of,
+    drawn_rows,
+    has_examples,
+    is_table,
+    parts_of,
+)
 
 
 class ScriptRows:
@@ -57,10 +67,13 @@ class ScriptRows:
         if is_divided:
             self._shorten_companions(parts[0], places)
         elif all(map(is_table, parts)) and all(map(self._variables.has, parts)):
-            if any(has_examples(loader, len(parts[0])) for loader in script.long_loaders.early_loaders()):
-                return  # it would keep all rows
             shortened = self._variables.shorten(len(parts[0]), places, data=parts)
+            self._shorten_copies(len(parts[0]), places)
             script.loop = replace(script.loop, data=tuple(shortened.get(id(part), part) for part in parts))
+        else:
+            return
+        remaining = self._count(script.loop.data)
+        self._variables.recount(remaining + len(places), remaining)
 
     def leave_out_held_out(self) -> None:
         for split, places in self._script.command.left_out.items():
@@ -89,8 +102,31 @@ class ScriptRows:
         if split not in self._rows:
             data = self._script.loop.data if split == TRAIN else self.held_out().get(split)
             with self._script.long_loaders.unchanged():
-                self._rows[split] = hash_rows(data, self._count(data), key, expected)
+                with_labels = data
+                with suppress(Exception):  # an array of texts, or an example that can't be read
+                    with_labels = self._with_labels(data)
+                self._rows[split] = hash_rows(with_labels, self._count(data), key, expected)
         return self._rows[split]
+
+    def _with_labels(self, data: Any) -> Any:
+        """Add the further arrays of this length to data that may lack its labels.
+
+        That is data whose examples have a single value, and the arrays that Murmur has found by itself.
+        """
+        loop = self._script.loop
+        parts = parts_of(data)
+        dataset = dataset_of(parts[0])
+        rows = self._count(data)
+        is_named = data is loop.data or data is loop.test
+        if (len(parts) > 1 and is_named) or not is_map_style(dataset) or len(dataset) != rows or not rows:
+            return data
+
+        tables = [as_tensor(part) for part in parts if is_table(part)]
+        further = [*map(as_tensor, self._variables.numbers_with_rows(rows))]
+        further = [array for array in further if not any(have_same_bytes(array, table) for table in tables)]
+        if further and tables:
+            return (*parts, *further)
+        return (parts[0], TensorDataset(*further)) if further and len(digests(dataset, [0])[0]) == 1 else data
 
     def _find_held_out(self) -> Iterator[Any]:
         script = self._script
@@ -175,11 +211,13 @@ class ScriptRows:
             return
         length = len(dataset) + len(places)
         script = self._script
-        others = [script.loop.data, script.loop.test, *script.long_loaders.early_loaders()]
+        loaders = script.long_loaders.early_loaders()
+        others = [script.loop.data, script.loop.test, *([] if is_table(dataset) else loaders)]
         if any(self._count(other) == length for other in others):
             return
         if is_table(dataset):
             self._variables.shorten(length, places)
+            self._shorten_copies(length, places)
             return
 
         last_row = int(np.delete(np.arange(length), places)[-1])
@@ -188,6 +226,13 @@ class ScriptRows:
         last_example = digests(dataset, [len(dataset) - 1])
         with self._variables.shortened_unless(lambda: digests(dataset, [len(dataset) - 1]) != last_example):
             self._variables.shorten(length, places)
+
+    def _shorten_copies(self, length: int, places: Sequence[int]) -> None:
+        """Shorten the data sets and loaders of this length, which a script may have made from its arrays."""
+        loaders = self._script.long_loaders.early_loaders()
+        for copy in (*self._variables.datasets_with_rows(length), *loaders):
+            if self._count(copy) == length:
+                shorten_loaders(copy, loaders, places)
 
     def _count(self, data: Any) -> int:
         """Count a loader of the script's own class only once, because that takes a pass."""
@@ -203,6 +248,8 @@ def hash_rows(data: Any, examples: int, key: str, expected: Rows | None = None) 
     if data is None or isinstance(data, int):
         return Rows(examples)
     parts = _joint_parts(data)
+    if isinstance(parts[0], DataLoader) and is_row_numbers(parts[0].dataset):  # the script looks up the rows itself
+        return Rows(examples)
     workers = Workers(parts[0].num_workers, parts[0].worker_init_fn) if isinstance(parts[0], DataLoader) else NO_WORKERS
     with suppress(TypeError):  # an array of texts
         datasets = [as_dataset(data)] if len(parts) == 1 or all(map(is_table, parts)) else [*map(as_dataset, parts)]

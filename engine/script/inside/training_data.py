@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence, Sized
 from dataclasses import replace
+from mmap import mmap
 from typing import Any, cast
 
 import numpy as np
@@ -126,7 +127,7 @@ def as_dataset(data: Any) -> Any:
     """Return the examples as one data set, or None if they have no index. Of several data sets, the first counts."""
     parts = parts_of(data)
     if all(is_table(part) and len(part) == len(parts[0]) for part in parts):
-        return None if is_tokens(data) else TensorDataset(*map(torch.as_tensor, parts))
+        return None if is_tokens(data) else TensorDataset(*map(as_tensor, parts))
 
     dataset = dataset_of(parts[0])
     has_tokens = issubclass(type(dataset), np.memmap) and dataset.ndim == 1
@@ -138,4 +139,10 @@ def as_dataset(data: Any) -> Any:
 
 def is_table(part: Any) -> bool:
     """Return whether it has a row for each example in memory, unlike a mapped file of tokens."""
-    return (isinstance(part, Tensor) or (type(part) is np.ndarray and part.flags.writeable)) and part.ndim > 0
+    is_array = type(part) is np.ndarray and not isinstance(part.base, np.memmap | mmap)
+    return (isinstance(part, Tensor) or is_array) and part.ndim > 0
+
+
+def as_tensor(table: Any) -> Tensor:
+    """Copy only an array that torch can't share, such as the read-only `values` of pandas."""
+    return table if isinstance(table, Tensor) else torch.as_tensor(np.require(table, requirements="CW"))

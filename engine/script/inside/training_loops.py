@@ -5,7 +5,7 @@ from contextlib import ExitStack, closing
 
 from ...compute.ranks import Ranks
 from .course import Course, Position
-from .frames import is_leaving_loop
+from .frames import current_instruction, is_leaving_loop
 from .loader_classes import Fetching, SizedBatches, loader_classes
 from .own_loaders import has_batches
 from .patches import Patch
@@ -81,6 +81,7 @@ class TrainingLoops:
 
         self.last_loader = loader
         loop = object()
+        fetched_at = current_instruction()
         self._open_loops[loop] = self._progress.training
         try:
             with closing(batches):
@@ -90,7 +91,7 @@ class TrainingLoops:
                     if may_pause and self._has_trained_in(loop) and not self._progress.unused_gradients:
                         self._on_step()
         except GeneratorExit:
-            if is_leaving_loop():  # with `break`, or because another loader of a `zip` has ended
+            if is_leaving_loop(fetched_at):  # with `break`, or because another loader of a `zip` has ended
                 self._end(loop)
             raise
         self._end(loop)

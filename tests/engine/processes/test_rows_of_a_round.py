@@ -103,6 +103,10 @@ WITH_BATCHES = {
 }
 SOURCES = WITH_BATCHES | {
     "tensors": LOOP.format(data="(x,)", batches="[(x,)]"),
+    "stored count": LOOP.format(data="(x,); n = len(read(sys.argv[-1]))", batches="[(x[torch.randperm(n)],)]"),
+    "copy in a loader": LOOP.format(
+        data="(x,); loader = DataLoader(TensorDataset(read(sys.argv[-1])), 100)", batches="loader"
+    ),
     "arrays": LOOP.format(data="(x,)", batches="[(torch.tensor(x),)]").replace("[-1])", "[-1]).numpy()"),
 }
 
@@ -139,7 +143,7 @@ class Site:
         self.record.close()
 
 
-@pytest.mark.parametrize("kind", SOURCES)
+@pytest.mark.parametrize("kind", in_release_but("tensors in a loader", SOURCES))
 def test_a_new_row_waits_and_a_withdrawn_one_takes_four_with_it(kind: str, tmp_path: Path, caplog):
     with closing(Site(tmp_path, SOURCES[kind])) as site:
         assert np.flatnonzero(site.train("first", range(40))).tolist() == [*range(40)]
@@ -243,7 +247,11 @@ def test_a_correction_that_changes_a_mean_in_other_rows_takes_five_with_it(tmp_p
         assert np.count_nonzero(corrected) == 35 and ((corrected > 0) == (again > 0)).all()
 
 
-@pytest.mark.parametrize(("source", "rows"), [(COPY, 40), (SCALED, 8)], ids=["copy", "small"])
+FRAGILE = LOOP.format(data="(x,)", batches="[(x[torch.arange(40)],)]")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("source", "rows"), [(COPY, 40), (SCALED, 8), (FRAGILE, 40)], ids=["copy", "small", "fragile"])
 def test_five_corrections_are_never_refused(source: str, rows: int, tmp_path: Path, caplog):
     with closing(Site(tmp_path, source)) as site:
         site.train("first", range(rows))
@@ -304,6 +312,41 @@ def means_of(source: str, folder: Path, tables: list) -> list[float | None]:
 @pytest.mark.parametrize("kind", in_release_but("loader", WITH_TEST_ROWS))
 def test_a_new_test_row_waits_too(kind: str, tmp_path: Path):
     assert means_of(WITH_TEST_ROWS[kind], tmp_path, [range(30), [90, *range(30)], range(35)]) == [14.5, 14.5, 17]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("labels", ["y", "y.tolist()", "__import__('pandas').Series(y[:, 0])"])
+@pytest.mark.parametrize("inputs", ["[(x,)]", "DataLoader(TensorDataset(x), 8)"])
+def test_a_corrected_label_beside_the_test_inputs_takes_others_with_it(labels: str, inputs: str, tmp_path: Path):
+    data = f"y = {labels}; x = torch.arange(len(x))[:, None] + 50; test = {inputs}"
+    evaluate = "evaluate=lambda: [model(rows) for rows, in test] and {'loss': len(y)}"
+    source = MEASURES.format(data=data, named=evaluate)
+    first, corrected = means_of(source, tmp_path, [range(1, 31), [90, *range(2, 31)]])
+    assert first == 30 and corrected in (25, None)
+
+
+@pytest.mark.release
+def test_a_runs_batch_size_gives_no_test_row_a_batch_of_its_own(tmp_path: Path):
+    evaluate = "evaluate=lambda: {'loss': min(len(rows) for rows, _ in test if model(rows) is not None)}"
+    with closing(Site(tmp_path, MEASURES.format(data="test = DataLoader(Own(x), 10)", named=evaluate))) as site:
+        site.train("first", range(41), arguments={"batch_size": 10})
+    total, count = site.result.metrics["loss"]
+    assert total / count == 5
+
+
+@pytest.mark.release
+def test_neighbouring_batch_sizes_repeat_other_rows(tmp_path: Path):
+    def counted(size: int) -> np.ndarray:
+        with closing(Site(tmp_path, LOOP.format(data=f"DataLoader(Own(x), {size})", batches="data"))) as site:
+            return (size * site.train("run", range(60), arguments={"batch_size": size})).round()
+
+    assert np.count_nonzero(counted(5) != counted(6)) >= 5
+
+
+def test_an_error_of_the_loader_fails_the_round(tmp_path: Path):
+    data = "DataLoader(Own(x), 8, collate_fn=lambda rows: default_collate(rows) if rows[0][0] < 16 else 1 / 0)"
+    with closing(Site(tmp_path, LOOP.format(data=data, batches="data"))) as site, pytest.raises(ZeroDivisionError):
+        site.train("first", range(40))
 
 
 def test_test_rows_that_cannot_be_selected_or_are_too_few_give_no_metrics(tmp_path: Path, caplog):
