@@ -193,7 +193,7 @@ class Session:
         plan = job.parallel
         if not self.mesh.splits_model:
             model_class = partial(ScriptModel, read_layout(job.model)) if is_script(task) else WholeModel
-            return model_class(task, plan, self.ranks, self.sample_inputs, self.findings)
+            return model_class(task, plan, self.ranks, self.sample_inputs)
         from .parallel.split_model import SplitModel
 
         return SplitModel(task, plan, self.mesh, self.sample_inputs, self._cuts)

@@ -22,20 +22,19 @@ from ..task.check_result import CheckResult, green
 from ..task.job import Job
 from ..task.kind import TaskKind, kind_of
 from ..task.task import Task, optional
-from .collate_check import check_added_rows, check_mixing
-from .data_check import check_data, check_full_batches, check_sampling_weights, lacks_full_batch
+from .collate_check import check_added_rows
+from .data_check import check_data, check_sampling_weights
 from .input_check import check_dict_inputs, may_have_dict_inputs
 from .loss_check import ADDS_UP, check_loss
 from .member_check import check_members
 from .metrics_check import check_metrics
 from .random_batches import check_random_batches, may_have_random_batches
 from .split_check import SPLIT_EQUALS_WHOLE, check_split_model
-from .state_check import check_repetition, observe_loss_state
+from .state_check import observe_loss_state
 from .step_check import check_buffers, check_known_loss, check_parts
 from .task_trial import TaskTrial
 
 STATE_IS_KNOWN = "the state of the loss is known"
-STEP_REPEATS = "a step can be repeated"
 METRICS_ADD_UP = "the metrics add up"
 
 
@@ -119,16 +118,13 @@ CHECKS = (
     Check("data", "the data has no common mistake", _in_training_round, check_data),
     Check("data test", "test batches are not random", _measures("test"), check_random_batches),
     Check("data validation", "validation batches are not random", _measures("validation"), check_random_batches),
-    Check("data train", "the data fills a batch", lacks_full_batch, check_full_batches),
     Check("data train", "the task's sampling weights are used", _trains, check_sampling_weights),
     Check("model", "layers train in the same modes as in a script", _in_training_round, _check_layer_modes),
     Check("loss", STATE_IS_KNOWN, _loss_may_keep_state, observe_loss_state),
     Check("loss", ADDS_UP, _needs_sum, check_loss, is_collective=True),
-    Check("loss", STEP_REPEATS, _steps, check_repetition),
     Check("loss", "a step equals a script's", _steps, check_known_loss),
     Check("loss", "the parts of a batch give the step of the whole", _steps_in_parts, check_parts),
     Check("loss", "collate keeps the order of rows", _steps_in_parts, check_added_rows),
-    Check("loss", "collate treats each example by itself", _accumulates, check_mixing),
     Check("model", "micro-batches leave the state of a whole batch", _accumulates, check_buffers),
     Check("model", "a whole copy can take a split model's place", _is_too_large_to_step, _note_large_model),
     Check("model", SPLIT_EQUALS_WHOLE, _steps_with_split_model, check_split_model, is_collective=True),
@@ -178,7 +174,7 @@ def claims_known_of(task: Task) -> frozenset[str]:
     """Return what is known about a task's code without a check. Murmur's tests show it for the built-in tasks."""
     if getattr(task, "is_built_in", False) is not True:
         return frozenset()
-    return frozenset({STATE_IS_KNOWN, ADDS_UP, STEP_REPEATS, METRICS_ADD_UP})
+    return frozenset({STATE_IS_KNOWN, ADDS_UP, METRICS_ADD_UP})
 
 
 def _run(check: Check, trial: TaskTrial) -> None:

@@ -89,7 +89,6 @@ def check_loss(trial: TaskTrial) -> Iterator[CheckResult]:
             adds_up = adds_up and not objective.has_counted_mean
         elif sample is not None:  # otherwise the outputs are on another rank
             adds_up = _probe(trial, sample) and adds_up
-            findings += _check_count(objective, sample)
             findings += _check_probabilities(objective, trial.precision)
 
     if objective.traits.reads_weights and mesh.splits_model:
@@ -97,14 +96,8 @@ def check_loss(trial: TaskTrial) -> Iterator[CheckResult]:
 
     # Several data sets may have the same problem, each with its own numbers.
     yield from {finding.todo: finding for finding in findings}.values()
-    if objective.has_counted_mean:
+    if objective.has_counted_mean or objective.criterion is None:
         trial.learn(adds_up=mesh.ranks.minimum(float(adds_up)) > 0)
-    elif objective.criterion is None and not adds_up:
-        problem = (
-            "the loss of a batch is not the sum of the losses of its parts, so micro-batches and processes change the "
-            "result"
-        )
-        yield yellow("loss", problem, "use the mean of a batch as `criterion` instead of `loss`")
 
 
 def _probe(trial: TaskTrial, sample: _Sample) -> bool:
@@ -351,19 +344,6 @@ def _refuse_mean(loss_of: Probe, select_rows: RowSelector | None, size: int) -> 
             "twice. Call it `criterion` instead of `loss` and leave it as it is, or make it the sum over the batch: "
             'reduction="sum"'
         )
-
-
-def _check_count(objective: Objective, sample: _Sample) -> Iterator[CheckResult]:
-    """Warn about a sum over pixels, tokens or weights that is divided by the number of examples."""
-    _, target = sample.pair
-    torch_loss = objective.torch_loss() if objective.criterion is None and objective.counts_examples() else None
-    if torch_loss is None or torch_loss.reduction != "sum" or not isinstance(target, Tensor):
-        return
-    if (count := torch_loss.count(target)) > sample.size:
-        problem = (
-            f"the loss sums over {count:g} values for {sample.size} examples, which makes steps as many times longer"
-        )
-        yield yellow("loss", problem, "use the mean as `criterion` instead of `loss`, or add count(target)")
 
 
 def _check_probabilities(objective: Objective, precision: Precision) -> Iterator[CheckResult]:

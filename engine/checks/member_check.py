@@ -7,6 +7,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from murmur.protocol.errors import OperatorError
+
 from ..compute.code_names import names_in
 from ..task.check_result import CheckResult, yellow
 from ..task.kind import TaskKind, kind_of
@@ -23,8 +25,8 @@ _REMEDIES = {
 
 def check_members(trial: TaskTrial) -> Iterator[CheckResult]:
     yield from unused_members(trial.task)
-    if not trial.job.train.sets("optimizer"):
-        yield from _unused_model_optimizer(trial.task, trial.session.module)
+    if kind_of(trial.task) is TaskKind.PLAIN and not trial.job.train.sets("optimizer"):
+        _refuse_model_optimizer(trial.task, trial.session.module)
 
 
 def unused_members(task: Task) -> Iterator[CheckResult]:
@@ -45,10 +47,12 @@ def unused_members(task: Task) -> Iterator[CheckResult]:
             yield yellow("task", f"the task's {name} is not used", _REMEDIES[meaning])
 
 
-def _unused_model_optimizer(task: Task, module: nn.Module) -> Iterator[CheckResult]:
+def _refuse_model_optimizer(task: Task, module: nn.Module) -> None:
     if optimizer_of(task) is None and "configure_optimizers" in _own_members(module):
-        remedy = "give the task `def optimizer(self, model): return model.configure_optimizers()`"
-        yield yellow("task", "the model's configure_optimizers is not used", remedy)
+        raise OperatorError(
+            "the model has configure_optimizers, but the task would train it with SGD: give the task "
+            "`def optimizer(self, model): return model.configure_optimizers()`"
+        ).without_data()
 
 
 def _own_members(value: object) -> dict[str, Any]:

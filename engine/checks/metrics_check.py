@@ -1,7 +1,7 @@
 """Checks that a task's metrics are sums and counts, which can be added over batches and sites."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -23,7 +23,6 @@ from ..loss.state import loss_parts
 from ..loss.task_attributes import TaskAttributes
 from ..parallel.whole_batch import Pair
 from ..session import Session
-from ..task.check_result import CheckResult, yellow
 from ..task.task import Task, optional
 from .loss_check import row_selector
 from .task_trial import TaskTrial
@@ -34,8 +33,8 @@ HALF_PRECISION_TOLERANCE = 0.02  # a sum in bf16 has a relative error of up to 0
 
 
 @torch.no_grad()
-def check_metrics(trial: TaskTrial) -> Iterator[CheckResult]:
-    """Warn about metrics whose sum or count for a batch is not that of its two halves together."""
+def check_metrics(trial: TaskTrial) -> None:
+    """Raise OperatorError for a metric of the run whose value depends on how a batch is divided."""
     dataset = trial.measured
     if dataset is None or isinstance(dataset, Stream) or not example_count(dataset):
         return
@@ -44,21 +43,25 @@ def check_metrics(trial: TaskTrial) -> Iterator[CheckResult]:
     # The model runs once, so that its own randomness and rounding make no difference.
     (output, target), *others = forward_rows(trial.session, dataset, rows, trial.precision)
     select_rows = row_selector(output, target, len(rows))
-    if others or select_rows is None or not _can_be_halved(output, target, len(rows)):
+    if others or select_rows is None or not _can_be_divided(output, target, len(rows)):
         return
 
     positions = torch.arange(len(rows))
-    pairs = [select_rows(part) for part in (positions, positions, *positions.chunk(2))]
+    quarter = max(1, len(rows) // 4)  # equal parts would hide a mean with the count 1
+    pairs = [select_rows(part) for part in (positions, positions, positions[:quarter], positions[quarter:])]
     with autocast(trial.precision, trial.device):
-        whole, repeated, *halves = measure_pairs(trial.task, pairs)
+        whole, repeated, *parts = measure_pairs(trial.task, pairs)
 
     has_half_outputs = any(tensor.dtype in (torch.float16, torch.bfloat16) for tensor in tensors_of(output))
     tolerance = HALF_PRECISION_TOLERANCE if has_half_outputs or trial.precision != "fp32" else TOLERANCE
-    repeatable = [name for name in whole if _adds_up(name, whole, [repeated], tolerance)]
-    if not_additive := [name for name in repeatable if not _adds_up(name, whole, halves, tolerance)]:
-        problem = f"{', '.join(not_additive)} does not add up over two halves of a batch"
-        remedy = "give the sum over the batch and what it is divided by: (correct.sum(), len(target))"
-        yield yellow("metrics", problem, remedy)
+    reported = [name for name in whole if name in trial.job.metrics]
+    repeatable = [name for name in reported if _adds_up(name, whole, [repeated], tolerance)]
+    if not_additive := [name for name in repeatable if not _adds_up(name, whole, parts, tolerance)]:
+        raise OperatorError(
+            f"{', '.join(not_additive)} does not add up over the parts of a batch, so its value would be wrong: give "
+            "the sum over the batch and what it is divided by, as in (correct.sum(), len(target)), or compute it from "
+            "all examples in scores(outputs, targets)"
+        )
 
 
 @torch.no_grad()
@@ -94,7 +97,7 @@ def checked_pairs(measured: Any) -> dict[str, tuple[Tensor | float, float]]:
     raise OperatorError("the task's metrics must be a dict of pairs: {name: (sum, count)}")
 
 
-def _can_be_halved(output: Any, target: Any, size: int) -> bool:
+def _can_be_divided(output: Any, target: Any, size: int) -> bool:
     """Return whether all that may belong to the examples is in tensors with a row for each."""
     has_list_of_examples = sum(not isinstance(leaf, Tensor) for leaf in leaves_of(target)) >= size
     has_only_rows = all(tensor.shape[:1] == (size,) for tensor in tensors_of(output))
@@ -102,10 +105,9 @@ def _can_be_halved(output: Any, target: Any, size: int) -> bool:
 
 
 def _adds_up(name: str, whole: Totals, parts: Sequence[Totals], tolerance: float) -> bool:
-    """Return whether a metric's sum and count are those of the parts added up, apart from rounding."""
+    """Return whether the parts' sums and counts give the metric's value for the whole, apart from rounding."""
     total, count = whole[name]
     pairs = [part[name] for part in parts if name in part]
     parts_total = sum(part_total for part_total, _ in pairs)
     parts_count = sum(part_count for _, part_count in pairs)
-    totals_agree = math.isclose(total, parts_total, rel_tol=tolerance, abs_tol=1e-6)
-    return totals_agree and math.isclose(count, parts_count, rel_tol=tolerance, abs_tol=1e-6)
+    return math.isclose(total * parts_count, parts_total * count, rel_tol=tolerance, abs_tol=1e-6)

@@ -1,7 +1,6 @@
 """Observes what a step changes, to find state that evaluations would not restore."""
 
-import math
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -15,13 +14,9 @@ from ..compute.snapshot import Snapshot
 from ..compute.undo import untraced
 from ..data.sources import spread_rows
 from ..loss.task_attributes import observe_state
-from ..task.check_result import CheckResult, yellow
 from .step_check import script_loss
 from .task_trial import TaskTrial
 from .trial_memory import activations_on_cpu
-
-# The relative difference between two equal passes. On a GPU, the order of additions may change.
-TOLERANCES = {"cpu": 1e-6, "cuda": 1e-4}
 
 
 def observe_loss_state(trial: TaskTrial) -> None:
@@ -38,23 +33,6 @@ def observe_loss_state(trial: TaskTrial) -> None:
                 _loss_of(trial, output, target)
 
         trial.learn(observed_state=observe_state(trial.task, compute_loss))
-
-
-def check_repetition(trial: TaskTrial) -> Iterator[CheckResult]:
-    """Compute the same loss twice, with all known state restored in between, and warn if the results differ."""
-    losses: list[float] = []
-    for _ in range(2):
-        with _forward_pass(trial) as (inputs, target):
-            losses.append(_loss_of(trial, trial.whole_model.module(inputs), target))
-
-    if all(map(math.isfinite, losses)) and not math.isclose(*losses, rel_tol=TOLERANCES[trial.device.type]):
-        problem = (
-            "the same batch gives another loss when it is repeated. The model, the loss or collate draws from a "
-            "generator without a seed, or has state that Murmur can't restore, such as an iterator. So runs can't be "
-            "repeated, or evaluations and checks change the training"
-        )
-        remedy = "use the global generators of torch or NumPy, and keep state in numbers or tensors of the task"
-        yield yellow("loss", problem, remedy)
 
 
 @contextmanager

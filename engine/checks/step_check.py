@@ -32,6 +32,11 @@ INDIVISIBLE = (
     "The output for an example depends on the others or on padding, or the batch is not its first dimension: change "
     "the model, or train with train.micro_batch = 0 in one process"
 )
+NO_SUM = (
+    "the loss of a batch is not the sum of the losses of its parts, so micro-batches and processes would change the "
+    "model: use the mean of a batch as `criterion` instead of `loss`, or train with train.micro_batch = 0 in one "
+    "process"
+)
 
 
 def check_known_loss(trial: TaskTrial) -> None:
@@ -72,8 +77,10 @@ def check_parts(trial: TaskTrial) -> None:
     The model is in evaluation mode, so that dropout and BatchNorm make no difference. Nothing is compared for other
     randomness.
     """
-    if trial.objective.criterion is None:
+    has_criterion = trial.objective.criterion is not None
+    if not has_criterion and trial.objective.traits.adds_up:
         return
+    problem = INDIVISIBLE if has_criterion else NO_SUM
 
     model = trial.whole_model
     rows = spread_rows(trial.examples, min(EXAMPLES, max(2, trial.examples_per_fp32_pass)))[0]
@@ -82,9 +89,12 @@ def check_parts(trial: TaskTrial) -> None:
     if len(rows) < 2 or any(norm.running_mean is None for norm in norms):
         return
 
+    def whole_step() -> Tensor:
+        return _script_step(trial, rows) if has_criterion else _engine_step(trial, rows, parts=1)
+
     model.train(False)
-    expected = _fingerprint(trial, lambda: _script_step(trial, rows), seed=0)
-    with_other_seed = _fingerprint(trial, lambda: _script_step(trial, rows), seed=1)
+    expected = _fingerprint(trial, whole_step, seed=0)
+    with_other_seed = _fingerprint(trial, whole_step, seed=1)
     if not expected.isfinite().all() or not repeats(expected, with_other_seed):
         return
 
@@ -93,9 +103,9 @@ def check_parts(trial: TaskTrial) -> None:
     except (RuntimeError, ValueError) as error:
         if out_of_memory(error):
             raise
-        raise OperatorError(INDIVISIBLE) from error
+        raise OperatorError(problem) from error
     if _steps_differ(expected, in_parts):
-        raise OperatorError(INDIVISIBLE)
+        raise OperatorError(problem)
 
 
 def _batches(trial: TaskTrial, rows: Tensor, parts: int) -> list[Any]:

@@ -135,7 +135,7 @@ class TaskTrial:
         if self._whole_copy is None:
             self._has_built_copy = True
             alone = Ranks.alone(str(self.device))
-            copy = WholeModel(self.task, Parallel(), alone, session.sample_inputs, session.findings)
+            copy = WholeModel(self.task, Parallel(), alone, session.sample_inputs)
             copy.load(self.job)
             self._whole_copy = copy
         return self._whole_copy

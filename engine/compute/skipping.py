@@ -8,11 +8,9 @@ import torch
 
 from murmur.protocol.errors import OperatorError
 
-from ..task.check_result import CheckResult, green, log_finding, yellow
+from ..task.check_result import CheckResult, green, log_finding
 from ..task.error_text import headline
 from .ranks import out_of_memory
-
-_MORE_MEMORY = 'run `murmur client check` once with CUDA_VISIBLE_DEVICES="", or on a larger GPU'
 
 
 @contextmanager
@@ -32,11 +30,9 @@ def skipped_if_failing(
     except OperatorError:
         raise
     except Exception as error:  # training reports the error if it happens there too
-        if out_of_memory(error):
-            report(yellow(subject, f"there is too little memory to check that {claim}", _MORE_MEMORY))
-        else:
-            reason = f"a trial with a few examples failed: {headline(error)}"
-            report(green(subject, f"it was not checked that {claim}, because {reason}"))
+        failure = f"a trial with a few examples failed: {headline(error)}"
+        reason = "there is too little memory" if out_of_memory(error) else failure
+        report(green(subject, f"it was not checked that {claim}, because {reason}"))
 
 
 @contextmanager

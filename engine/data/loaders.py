@@ -1,6 +1,6 @@
 """Takes a task's DataLoader apart: into its examples, and what it says about their batches."""
 
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -24,9 +24,9 @@ from murmur.protocol.errors import OperatorError
 
 from ..compute.devices import CPU
 from ..compute.randomness import seeded
-from ..task.check_result import CheckResult, yellow
 
-_OWN_LOOP = "write train(context) if that matters: see docs/custom-loops.md"
+_OWN_LOOP = "write train(context): see docs/custom-loops.md"
+_KNOWN_SAMPLERS = (SequentialSampler, RandomSampler, WeightedRandomSampler, DistributedSampler)  # they take all rows
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -38,7 +38,7 @@ class LoaderSettings:
         batch_size: 0 if its batches have no fixed size.
         collate: Its `collate_fn`, unless that is torch's default.
         weights: The weights of its WeightedRandomSampler, one for each example.
-        unused: Warnings about what Murmur's loop can't follow.
+        obstacle: What Murmur's loop can't follow, with the remedy; empty if there is nothing like that.
         original: The loader itself; None for a part of its examples.
     """
 
@@ -49,7 +49,7 @@ class LoaderSettings:
     workers: int = 0
     collate: Callable[[list[Any]], Any] | None = None
     weights: Tensor | None = None
-    unused: tuple[CheckResult, ...] = ()
+    obstacle: str = ""
     original: DataLoader[Any] | None = None
 
 
@@ -121,64 +121,50 @@ def take_apart(loader: DataLoader[Any], split: str) -> tuple[Dataset[Any], Loade
         shuffles=not isinstance(sampler, SequentialSampler),
         workers=loader.num_workers,
         collate=None if loader.collate_fn is default_collate else loader.collate_fn,
-        unused=tuple(_unused_code(loader, split)),
+        obstacle=_own_iteration(loader, split),
         original=loader,
     )
     if isinstance(dataset, IterableDataset):
         return dataset, settings
 
-    rows = _rows_of(sampler, len(dataset))
     if type(sampler) is WeightedRandomSampler and split == "train":
-        settings = replace(settings, weights=sampler.weights)
-    if warning := _unused_sampling(sampler, split, len(dataset), len(rows)):
-        settings = replace(settings, unused=(*settings.unused, warning))
+        is_shuffle = not sampler.replacement and sampler.num_samples == len(dataset)
+        settings = replace(settings, weights=None if is_shuffle else sampler.weights)
+    if type(sampler) is SubsetRandomSampler:
+        return LoaderRows(dataset, [int(row) for row in sampler.indices], settings), settings
+
+    rows: Sequence[int] = range(len(dataset))
+    if type(sampler) not in _KNOWN_SAMPLERS:
+        drawn = _one_pass(sampler, seed=0)
+        rows = sorted(set(drawn)) or rows
+        selects_by_epoch = hasattr(sampler, "set_epoch") and len(rows) < len(dataset)
+        only_orders = drawn == rows == _one_pass(sampler, seed=1) and not selects_by_epoch
+        if split == "train" and not only_orders:
+            settings = replace(settings, obstacle=_own_sampling(sampler))
     return LoaderRows(dataset, rows, settings), settings
 
 
-def _rows_of(sampler: Any, examples: int) -> Sequence[int]:
-    """Return the rows that a sampler draws from. For an unknown sampler, those are the rows of one pass of it."""
-    if type(sampler) is SubsetRandomSampler:
-        return [int(row) for row in sampler.indices]
-    draws_from_all = (SequentialSampler, RandomSampler, WeightedRandomSampler, DistributedSampler)
-    if type(sampler) in draws_from_all or not isinstance(sampler, Sized):
-        return range(examples)
-
-    drawn: Any = sampler
-    with seeded(seed=0, device=CPU):
-        rows = [row for rows in drawn for row in torch.as_tensor(rows).flatten().tolist()]
-    return sorted(set(rows))
+def _one_pass(sampler: Any, seed: int) -> list[int]:
+    """Return the rows that a sampler draws in one pass, sorted. One without a length may never end, and gives none."""
+    if not hasattr(sampler, "__len__"):
+        return []
+    with seeded(seed, device=CPU):
+        return sorted(row for rows in sampler for row in torch.as_tensor(rows).flatten().tolist())
 
 
-def _unused_sampling(sampler: Any, split: str, examples: int, rows: int) -> CheckResult | None:
-    """Return a warning unless Murmur draws examples as the sampler does, apart from their order."""
-    subject = f"data {split}"
-    name = type(sampler).__name__
-    if type(sampler) is WeightedRandomSampler and split == "train":
-        if sampler.replacement and sampler.num_samples == examples:
-            return None
-        problem = f"an epoch has as many draws as examples, with replacement, unlike the DataLoader's {name}"
-        return yellow(subject, problem, "set train.steps for another number of draws")
-
-    is_permutation = type(sampler) is RandomSampler and not sampler.replacement and len(sampler) == examples
-    reads_each_once = type(sampler) in (SequentialSampler, SubsetRandomSampler, DistributedSampler, list, range)
-    if is_permutation or reads_each_once:
-        return None
-    which = "each example" if rows == examples else "each example of one pass of it"
-    problem = f'the {name} of data("{split}") is not used, and Murmur reads {which} once per epoch'
-    remedy = "return a Subset or define sampling_weights(split)" if split == "train" else "return a Subset"
-    return yellow(subject, problem, f"{remedy}, or {_OWN_LOOP}")
+def _own_sampling(sampler: Any) -> str:
+    return (
+        f'the {type(sampler).__name__} of data("train") does not draw the same examples once in each pass, as Murmur '
+        f"would: remove it, and return a Subset or define sampling_weights(split), or {_OWN_LOOP}"
+    )
 
 
-def _unused_code(loader: DataLoader[Any], split: str) -> Iterator[CheckResult]:
-    """Warn about the user's code that only runs if the loader itself loads."""
-    subject = f"data {split}"
+def _own_iteration(loader: DataLoader[Any], split: str) -> str:
+    """Return an obstacle if the user's code may change the batches, which only happens if the loader itself loads."""
     is_from_library = type(loader).__module__.startswith(("torch.", "torchdata.", "monai."))
-    if type(loader).__iter__ is not DataLoader.__iter__ and not is_from_library:
-        problem = f'the __iter__ of the {type(loader).__name__} of data("{split}") is not used'
-        yield yellow(subject, problem, "move what it does with a batch to collate(items)")
-
-    initialize = loader.worker_init_fn
-    name = getattr(initialize, "__name__", "")
-    if initialize and loader.num_workers and "seed" not in name and not type(loader).__module__.startswith("monai."):
-        problem = f'the worker_init_fn of data("{split}") is not called'
-        yield yellow(subject, problem, "remove it if it only sets seeds, as Murmur does; else move it to the data set")
+    if type(loader).__iter__ is DataLoader.__iter__ or is_from_library:
+        return ""
+    return (
+        f'the {type(loader).__name__} of data("{split}") has its own __iter__, but Murmur makes the batches: return a '
+        f"plain DataLoader, and move what it does with a batch to collate(items), or {_OWN_LOOP}"
+    )

@@ -13,7 +13,7 @@ from .sources import Sets, as_tensors
 OVERLAP = "the task's training and test data have examples in common"
 OVERLAP_REMEDY = (
     "if data() calls random_split or another shuffle, call it once in __init__ instead, or give it a fixed seed, "
-    "because each call divides the data differently"
+    "because each call divides the data differently. Otherwise, remove these examples from the test data"
 )
 COMPARED_ROWS = 16  # of those that two subsets have in common
 MAX_HASHED_ROWS = 4096  # of each split that is made of tensors

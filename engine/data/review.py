@@ -36,12 +36,14 @@ class DataReview:
         warnings: Its likely mistakes. They quote no data, and are the same at all sites that have them.
         omitted: The exact numbers of examples that the task has left out or cut.
         loader: The `batch_size` and `drop_last` of the training data's DataLoader, if there is one.
+        obstacle: Why the site can't train with this data, with the remedy; empty if it can. It quotes no data.
     """
 
     names: Mapping[NameKind, Names]
     warnings: tuple[CheckResult, ...]
     omitted: Omitted
     loader: LoaderSettings | None = None
+    obstacle: str = ""
 
     def found_names(self, kinds: tuple[NameKind, ...]) -> FoundNames:
         """Return the names of these kinds in the form in which sites compare them."""
@@ -62,12 +64,13 @@ def review_data(task: Task, train: Dataset[Any] | None, test: Dataset[Any] | Non
     contract = contract_of(task)
     if contract and (train is not None or test is not None):
         warnings += _unverified_rules(contract, names, train)
-    warnings += _compare_examples(train, test)
-    if kind_of(task) is TaskKind.PLAIN:  # a custom loop uses its loaders itself
-        warnings += [
-            warning for settings in map(loader_settings, (train, test)) if settings for warning in settings.unused
-        ]
-    return DataReview(names=names, warnings=tuple(warnings), omitted=read_omitted(task), loader=_batches_of(train))
+    return DataReview(
+        names=names,
+        warnings=tuple(warnings),
+        omitted=read_omitted(task),
+        loader=_batches_of(train),
+        obstacle=next(_find_obstacles(task, train, test), ""),
+    )
 
 
 def _batches_of(train: Dataset[Any] | None) -> LoaderSettings | None:
@@ -92,26 +95,26 @@ def _compare_parts(
         yield yellow("names", f"{parts} differ in their {kind}", HOW_TO_ALIGN[kind])
 
 
-def _compare_examples(train: Dataset[Any] | None, test: Dataset[Any] | None) -> Iterator[CheckResult]:
-    """Warn if test examples are also training examples. Data that can't be compared may still train."""
+def _find_obstacles(task: Task, train: Dataset[Any] | None, test: Dataset[Any] | None) -> Iterator[str]:
+    """Yield what would make the model or its metrics wrong. Data that can't be compared may still train."""
+    if kind_of(task) is TaskKind.PLAIN:  # a custom loop uses its loaders itself
+        for settings in map(loader_settings, (train, test)):
+            if settings and settings.obstacle:
+                yield settings.obstacle
+
     try:
         has_overlap = splits_overlap(train, test)
     except Exception as error:
         log.info("training and test examples not compared", extra={"why": type(error).__name__})
         return
     if has_overlap:
-        yield yellow("data test", f"{OVERLAP}, so the test metrics are too good", OVERLAP_REMEDY)
+        yield f"{OVERLAP}, so the test metrics would be too good: {OVERLAP_REMEDY}"
 
 
 def _unverified_rules(
     contract: Contract, names: Mapping[NameKind, Names], train: Dataset[Any] | None
 ) -> Iterator[CheckResult]:
     """Warn about what a contract seems to guarantee, but can't without the names in the data."""
-    for kind in NAME_KINDS:
-        if getattr(contract, kind) and kind not in names:
-            problem = f"the contract names its {kind} and the data doesn't, so another order would not be noticed"
-            yield yellow("contract", problem, HOW_TO_REPORT[kind])
-
     if contract.labels and not contract.classes and "classes" not in names and _lacks_last_label(train, contract):
         problem = (
             "the training data lacks the contract's highest label, as it would if it lacked any class and numbered "

@@ -32,11 +32,6 @@ class Sampler(Protocol):
         """Number of batches per epoch."""
         ...
 
-    @property
-    def fills_a_batch(self) -> bool:
-        """Whether an epoch has enough rows for a whole batch; of each data set, if their batches alternate."""
-        ...
-
     def batches(self, epoch: int, first: int = 0) -> Iterator[Tensor]:
         """Yield the rows of each batch over all ranks, from batch number `first` on."""
         ...
@@ -222,10 +217,6 @@ class Mixed:
     @property
     def steps(self) -> int:
         return sum(self.job.train.batches_of(rows, size) for rows, size in self._rows_and_batch_sizes)
-
-    @property
-    def fills_a_batch(self) -> bool:
-        return not any(0 < rows < size for rows, size in self._rows_and_batch_sizes)
 
     @property
     def _rows_and_batch_sizes(self) -> list[tuple[int, int]]:

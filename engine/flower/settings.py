@@ -96,7 +96,11 @@ class AppSettings:
         changed: dict[str, Any] = {}
         for setting in TRAIN_SETTINGS:
             value = self._of_run[setting]
-            is_changed = value != self._own[setting] if setting in self._own else job.train.sets(setting)
+            is_changed = job.train.sets(setting)
+            if setting in self._own:
+                # A run that knows the app has taken its values, so that even a default there is somebody's choice.
+                is_chosen = is_changed or bool(job.train.flower)
+                is_changed = is_chosen and value != self._own[setting]
             if is_changed and not (setting == "epochs" and job.train.steps):  # an app can't count steps instead
                 changed[setting] = value
         if job.mu != mu_of(self.messages.first_config):
@@ -135,14 +139,6 @@ class AppSettings:
         if self._changed.get("mu") and "mu" not in settings_read:
             unread.append("strategy.mu")
         return unread
-
-    def replaced_by_defaults(self, train: Train) -> Iterator[tuple[str, Any]]:
-        """Yield each setting and the app's own value that a default of Murmur's replaces, although nobody chose it."""
-        site_settings = train_settings_of_app(self._site_run_config, self._site_config)
-        for setting, own_value in self._own.items():
-            is_default = not train.sets(setting) and not train.flower
-            if setting in self._changed and is_default and setting not in site_settings:
-                yield setting, own_value
 
 
 def _with_changes(app_config: Mapping[str, Any], changed: Mapping[str, Any]) -> dict[str, Any]:

@@ -349,9 +349,9 @@ class FlowerTask:
     ) -> tuple[int, Totals, Context]:
         """Let the app evaluate the job's version, unless it has no evaluate function or the first model is empty.
 
-        As in Flower, a simulation continues if an evaluation fails; `findings` then gets a warning. So does a real site
-        for the first model, which Flower never evaluates. Training starts from a fresh context after such a failure,
-        and after an evaluation that the ServerApp does not ask for.
+        As in Flower, a simulation continues if an evaluation fails; `findings` then gets a warning. Any site continues
+        without a word for the first model, which Flower never evaluates. Training starts from a fresh context after a
+        failure, and after an evaluation that the ServerApp does not ask for.
 
         Returns:
             The number of examples, the metrics under both the app's and Murmur's names, and the context for training.
@@ -375,9 +375,9 @@ class FlowerTask:
             if job.secret and job.metrics and not is_first_model:  # or a sum might hold the metrics of one site alone
                 error.add_note("to train without evaluation, set metrics = [] in the recipe")
                 raise
-            model = "the first model" if is_first_model else "the model"
-            problem = f"the app could not evaluate {model} and continues: {type(error).__name__}: {error}"
-            findings.append(yellow("evaluation", problem, ""))
+            if not is_first_model:
+                problem = f"the app could not evaluate the model and continues: {type(error).__name__}: {error}"
+                findings.append(yellow("evaluation", problem, ""))
             return 0, {}, self._make_context(job, settings)
         if is_unasked:
             context = self._make_context(job, settings)
@@ -514,13 +514,9 @@ def flower_clients(
 
 
 def _check_settings(job: Job, settings: AppSettings) -> Iterator[CheckResult]:
-    """Warn about settings that the app has not read in this job, and about defaults that replace the app's own."""
+    """Warn about settings that the app has not read in this job."""
     if unread := settings.unread(job.train):
         yield yellow("round", f"the Flower app never reads {', '.join(unread)}", "changing this has no effect")
-    for name, app_value in settings.replaced_by_defaults(job.train):
-        default = getattr(job.train, name)
-        problem = f"the run has train.{name} = {default}, Murmur's default; the Flower app's own is {app_value}"
-        yield yellow("round", problem, f"set train.{name} in the recipe")
 
 
 def _read_model_layout(model: Path) -> Layout:

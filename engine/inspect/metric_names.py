@@ -1,7 +1,7 @@
 """The default metrics of a simulation: those that the task measures."""
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ from ..loss.state import set_evaluation_mode
 from ..model.files import build_model
 from ..parallel.whole_batch import join_pairs
 from ..session import Session
-from ..task.check_result import CheckResult, Report, yellow
+from ..task.check_result import Report
 from ..task.job import Job
 from ..task.kind import TaskKind, kind_of
 from ..task.task import Task, optional, task_imports
@@ -64,12 +64,6 @@ def metric_names(task: Task) -> tuple[str, ...]:
     if optional(task, "metrics") and not engine_names:  # as for a stream; a recipe's default then still applies
         engine_names = Recipe.model_fields["metrics"].default
     return tuple(dict.fromkeys((*engine_names, *_names_of_evaluate(task))))
-
-
-def unreported_metrics(names: Iterable[str]) -> CheckResult:
-    """Return the warning for metrics that the task measures and the recipe does not name."""
-    remedy = f"name these in the recipe's metrics: {', '.join(sorted(names))}"
-    return yellow("metrics", "the task measures more than is reported", remedy)
 
 
 def _names_of_engine(task: Task) -> tuple[str, ...]:

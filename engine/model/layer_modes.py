@@ -1,4 +1,4 @@
-"""Finds layers that may train in another mode than in the user's script.
+"""Finds layers that may train in another mode than the task's author has set.
 
 The engine calls `train()` on the model, as a script does. Then it puts the layers with frozen buffers in evaluation
 mode, because their changes could not be sent.
@@ -13,48 +13,31 @@ from ..task.task import Task
 from .files import roles_of
 from .tensor_roles import local_of, modules_with_frozen_buffers
 
-_KEEP_IN_TRAIN = "override the model's train() so that it calls eval() on the layer"
-
 
 def mode_warnings(module: nn.Module, frozen_layers: Sequence[nn.Module]) -> list[CheckResult]:
-    """Return a warning for each way in which the modes of layers in training may surprise the task's author.
+    """Return a warning if `train()` undoes an `eval()` in the task's `model()`.
 
     Args:
         module: The model as `model()` returned it. Its modes are the same afterwards.
         frozen_layers: The layers that the engine keeps in evaluation mode.
     """
-    frozen = set(frozen_layers)
-    chosen = _chosen_for_evaluation(module)
-    # A frozen layer that model() has put in evaluation mode does what its author wants.
-    names = {layer: name for name, layer in module.named_modules() if (layer in frozen) != (layer in chosen)}
-    training = _layers_that_train(module) if names else set[nn.Module]()
-    affected = [layer for layer in names if layer in training and _depends_on_mode(layer)]
+    chosen = _chosen_for_evaluation(module).difference(frozen_layers)
+    undone = chosen & _layers_that_train(module) if chosen else chosen
+    affected = [(name, layer) for name, layer in module.named_modules() if layer in undone and _depends_on_mode(layer)]
+    if not affected:
+        return []
 
-    def describe(layers: list[nn.Module]) -> str:
-        others = f", and {len(layers) - 1} more" if len(layers) > 1 else ""
-        return f"{names[layers[0]]!r} ({type(layers[0]).__name__}{others})"
-
-    warnings: list[CheckResult] = []
-    if held := [layer for layer in affected if layer in frozen]:
-        # In a model that is already in evaluation mode, another eval() would not show what its author wants.
-        confirm = "call eval() on the layer in model()" if held[0].training else _KEEP_IN_TRAIN
-        problem = (
-            f"the frozen layer {describe(held)} stays in evaluation mode and keeps its initial statistics, whereas "
-            "model.train() in a script would use and update those of the batches"
-        )
-        remedy = (
-            "to do as a script does, leave requires_grad on and give the frozen parameters the factor 0 in "
-            f"train.lr_factors. Otherwise, {confirm}"
-        )
-        warnings.append(yellow("model", problem, remedy))
-    if switched := [layer for layer in affected if layer in chosen]:
-        problem = (
-            f"model() puts the layer {describe(switched)} in evaluation mode, but Murmur calls train() on the model, "
-            "which undoes that"
-        )
-        remedy = f"to keep the mode, {_KEEP_IN_TRAIN}. Otherwise, remove eval() from model()"
-        warnings.append(yellow("model", problem, remedy))
-    return warnings
+    name, layer = affected[0]
+    others = f", and {len(affected) - 1} more" if len(affected) > 1 else ""
+    problem = (
+        f"model() puts the layer {name!r} ({type(layer).__name__}{others}) in evaluation mode, but Murmur calls "
+        "train() on the model, which undoes that"
+    )
+    remedy = (
+        "to keep the mode, override the model's train() so that it calls eval() on the layer. Otherwise, remove "
+        "eval() from model()"
+    )
+    return [yellow("model", problem, remedy)]
 
 
 def log_mode_warnings(task: Task, module: nn.Module) -> None:

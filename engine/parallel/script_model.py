@@ -11,7 +11,6 @@ from murmur.protocol.tensors import Layout, read_layout
 
 from ..compute.ranks import Ranks
 from ..model.files import layout_of, map_model
-from ..task.check_result import Report
 from ..task.job import Job
 from ..task.kind import is_script
 from ..task.task import Task
@@ -21,12 +20,10 @@ from .whole_model import WholeModel
 class ScriptModel(WholeModel):
     """A script's `Weights`, with which the engine checks that a version fits. Their values stay in its file."""
 
-    def __init__(
-        self, version: Layout, task: Task, plan: Parallel, ranks: Ranks, inputs: Callable[[], Any], findings: Report
-    ) -> None:
+    def __init__(self, version: Layout, task: Task, plan: Parallel, ranks: Ranks, inputs: Callable[[], Any]) -> None:
         """The version decides which frozen tensors are the script's base."""
         self._version = version
-        super().__init__(task, plan, ranks, inputs, findings)
+        super().__init__(task, plan, ranks, inputs)
 
     def is_for(self, version: Layout) -> bool:
         return version.base == self._version.base

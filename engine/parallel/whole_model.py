@@ -34,7 +34,6 @@ from ..model.local_state import read_local
 from ..model.side_effects import kept_parts
 from ..model.tensor_roles import TensorRoles, extra_state, local_of, modules_with_frozen_buffers, set_extra_state
 from ..model.unsent_tensors import UnsentTensors, renormalizes
-from ..task.check_result import Report, yellow
 from ..task.job import Job
 from ..task.task import Task
 from .batch_norm import batch_norms
@@ -62,16 +61,14 @@ class WholeModel:
 
     placement = pipeline = None
 
-    def __init__(self, task: Task, plan: Parallel, ranks: Ranks, inputs: Callable[[], Any], findings: Report) -> None:
+    def __init__(self, task: Task, plan: Parallel, ranks: Ranks, inputs: Callable[[], Any]) -> None:
         """Build the task's model, and record its initial state, so that each job can start from it.
 
         Args:
             inputs: Returns the inputs of a few training examples, on the host.
-            findings: Gets a warning if training changes a buffer that the saved model lacks.
         """
         self._ranks = ranks
         self._sample_inputs = inputs
-        self._findings = findings
         self.module = self._build(task)
         self._loan = lend(self.module, ranks.device)
         if plan.activation_checkpoint:
@@ -83,6 +80,7 @@ class WholeModel:
         self.roles = self._initial_roles
         self.mode_warnings = mode_warnings(self.module, modules_with_frozen_buffers(self.module, self.roles))
         self._kept_buffers = KeptBuffers(self.module)
+        self._unsaved_statistic: str | None = None
         self._trained_names = {name for name, parameter in self.module.named_parameters() if parameter.requires_grad}
         self.has_load_hooks = has_load_hooks(self.module)
 
@@ -185,22 +183,16 @@ class WholeModel:
         return tensors
 
     def check_unsent(self, job: Job) -> None:
-        """Raise OperatorError if training made a change that is lost, and warn of one that only this site keeps."""
+        """Raise OperatorError if training made a change that is lost, or that the saved model needs and lacks."""
         self.unsent.check()
-        statistic = self._kept_buffers.find_statistic(self._trial_inputs, self._ranks.device)
-        if statistic is None:
-            return
-
-        if job.parallel.model > 1:  # this is the whole copy on which a split model is checked
+        # A buffer is judged only once, but the job may be repeated.
+        statistic = self._unsaved_statistic or self._kept_buffers.find_statistic(self._trial_inputs, self._ranks.device)
+        if statistic is not None:
+            self._unsaved_statistic = statistic
             raise OperatorError(
-                f"training changes {statistic!r}, which a split model resets in each round: register the buffer with "
-                "persistent=True"
+                f"training changes {statistic!r}, and the model's output depends on it, but the saved model would "
+                "have its initial value: register the buffer with persistent=True"
             )
-        problem = (
-            f"training changed {statistic!r}, and the model's output depends on it. Each site keeps its own value, but "
-            "the saved model has the initial one, so it will give other results than the sites measure"
-        )
-        self._findings.add(yellow("model", problem, "register the buffer with persistent=True"))
 
     def _trial_inputs(self) -> Any:
         self._graphs.off()  # the compiler would record the trial's passes

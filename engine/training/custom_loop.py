@@ -30,7 +30,6 @@ from ..model.files import named_tensors
 from ..parallel.script_model import ScriptModel
 from ..session import Session
 from ..task.check_result import Report as Findings
-from ..task.check_result import yellow
 from ..task.job import Cancelled, Job, JobProgress, Result
 from ..task.kind import TaskKind, input_kind_of, is_script, kind_of
 from ..task.task import Task, optional
@@ -227,8 +226,6 @@ def _uncorrected_outcome(session: Session, job: Job) -> LocalOutcome:
     """Return what a loop sends that has corrected no gradients. Whoever started the run may not have known its kind."""
     if not job.method.has_controls_file or session.ranks.rank:
         return LocalOutcome()
-    problem = "a task with train(context) takes its own steps, so it trains as with FedAvg instead of auto"
-    session.findings.add(yellow("training", problem, 'set strategy.name = "fedavg", which sends half as much'))
     return LocalOutcome(tensors=Correction(job, {}).finish(steps=0).tensors)
 
 

@@ -13,10 +13,12 @@ from typing import Any, Protocol
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from murmur.protocol.errors import OperatorError
+
 from ..compute.randomness import derive_seed, secretly_seeded
 from ..compute.ranks import Ranks
 from ..session import Session
-from ..task.check_result import CheckResult, Report, yellow
+from ..task.check_result import Report, yellow
 from ..task.job import Job
 
 NOISE_IS_SIMULATED = yellow(
@@ -38,7 +40,7 @@ class Process(Protocol):
 def own_randomness(
     session: Process, job: Job, purpose: str, *, numpy_noise: bool = False, has_own_generators: bool = False
 ) -> Generator[None]:
-    """Give the block secret random numbers if the job has a secret, and warn if its privacy noise is not secret.
+    """Give the block secret random numbers if the job has a secret. Without one, warn if the block adds privacy noise.
 
     Args:
         session: This rank's session.
@@ -46,6 +48,9 @@ def own_randomness(
         purpose: Names the call within the job, so that no two calls share numbers.
         numpy_noise: Whether the block is known to draw privacy noise from NumPy. Opacus' noise is noticed here.
         has_own_generators: Whether Opacus has secret ones, so that a seed does no harm.
+
+    Raises:
+        OperatorError: The job has a secret, but the block draws privacy noise from a seed of its own.
     """
     if not job.secret:
         with _watching_opacus() as opacus:
@@ -59,15 +64,14 @@ def own_randomness(
         yield
         for library, drew_noise in (("torch", opacus.has_stepped and not has_own_generators), ("numpy", numpy_noise)):
             if drew_noise and was_reseeded(library):
-                session.findings.add(noise_is_seeded(library))
+                raise _seeded_noise(library)
 
 
-def noise_is_seeded(library: str) -> CheckResult:
-    problem = (
+def _seeded_noise(library: str) -> OperatorError:
+    return OperatorError(
         f"the task sets the seed of {library}'s global generator, and then draws privacy noise from it. Whoever knows "
-        "that seed can subtract the noise"
-    )
-    return yellow("privacy", problem, "remove the call that sets it")
+        "that seed could subtract the noise, so this site sends nothing: remove the call that sets it"
+    ).without_data()
 
 
 def own_seed(session: Session, job: Job, purpose: str) -> int:

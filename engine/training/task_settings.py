@@ -81,10 +81,9 @@ def review_settings(recipe: Recipe, task: Task, findings: Report, loader: Loader
     created = try_optimizer(task)
     train = recipe.train
     if loader:
-        findings.add(*_unused_loader_settings(train, loader, rules))
         train = _with_loader(train, loader, rules, task)
     if created:
-        findings.add(*_unused_optimizer_settings(train, created, rules, compares_lr=True))
+        findings.add(*_unused_optimizer_settings(train, created, rules))
         train = _with_optimizer(train, created, rules)
     return _describe(train, created, rules) if kind_of(task) is TaskKind.PLAIN else ""
 
@@ -98,7 +97,6 @@ def complete_job(session: Session, job: Job) -> Job:
     rules = RunRules.of(job)
     train = job.train
     if (loader := loader_settings(session.loaded.data_if_read("train"))) and loader.is_loader:
-        session.findings.add(*_unused_loader_settings(train, loader, rules))
         train = _with_loader(train, loader, rules, session.task)
 
     if job.kind == "train" and optimizer_of(session.task):
@@ -106,9 +104,7 @@ def complete_job(session: Session, job: Job) -> Job:
         job = replace(job, round_lr=job.round_lr or job.train.lr)
         if job.run_lr:  # whether the recipe sets a rate shows only before the schedule
             train = train.model_copy(update={"lr": job.run_lr})
-        # Whoever has written `overrides` has compared the rates, which may since have changed with the round.
-        compares_lr = "lr" not in train.overrides
-        session.findings.add(*_unused_optimizer_settings(train, created, rules, compares_lr=compares_lr))
+        session.findings.add(*_unused_optimizer_settings(train, created, rules))
         train = _with_optimizer(train, created, rules)
         if job.run_lr:
             train = train.model_copy(update={"lr": job.train.lr * (train.lr / job.run_lr)})
@@ -122,6 +118,8 @@ def uses_optimizer(train: Train, created: TaskOptimizer, rules: RunRules) -> boo
 
 
 def usable_schedulers(train: Train, created: TaskOptimizer, rules: RunRules) -> list[Scheduler]:
+    if _has_schedule(train):
+        return []
     return [scheduler for scheduler in created.schedulers if not _why_unused(scheduler, train, created, rules)]
 
 
@@ -184,40 +182,18 @@ def _common_options(created: TaskOptimizer) -> dict[str, float | bool]:
     return {name: value for name, value in options.items() if name in OPTIMIZERS[created.name]}
 
 
-def _unused_loader_settings(train: Train, loader: LoaderSettings, rules: RunRules) -> Iterator[CheckResult]:
-    if loader.batch_size not in (0, train.batch_size):
-        if train.sets("batch_size"):
-            yield _recipe_wins(f"train.batch_size = {train.batch_size}", f"the DataLoader's {loader.batch_size}")
-        elif rules.is_private:
-            problem = f"DP-SGD uses train.batch_size = {train.batch_size}, not the DataLoader's {loader.batch_size}"
-            yield yellow("data train", problem, "set train.batch_size")
-    if loader.drop_last and train.sets("drop_last") and not train.drop_last:
-        yield _recipe_wins("train.drop_last = false", "the DataLoader's drop_last")
-
-
-def _unused_optimizer_settings(
-    train: Train, created: TaskOptimizer, rules: RunRules, *, compares_lr: bool
-) -> Iterator[CheckResult]:
+def _unused_optimizer_settings(train: Train, created: TaskOptimizer, rules: RunRules) -> Iterator[CheckResult]:
+    """Warn about parts of the task's optimizer that the run drops, unless the recipe replaces them on purpose."""
     if names_another(train, created.name):
-        schedule = " and its schedule" if created.schedulers else ""
-        yield _recipe_wins(f'train.optimizer = "{train.optimizer}"', f"the task's {created.name}{schedule}")
         return
 
-    if compares_lr and train.sets("lr") and train.lr != created.lr:
-        if created.lr:
-            yield _recipe_wins("train.lr", f"the task's learning rate {created.lr:g}")
-        else:
-            yield yellow("optimizer", f"the task's {created.name} has no rate for train.lr to replace", "give it one")
-    groups = created.optimizer.param_groups
-    for name, value in train.optimizer_options.items():
-        if any(group.get(name) != value for group in groups) and _common_options(created).get(name) != value:
-            yield _recipe_wins(f"train.optimizer_options.{name}", "the task's value")
-
-    if len(groups) > 1 and not uses_optimizer(train, created, rules):
-        cause = rules.even_steps or "train.lr_factors or weight_decays"
-        yield yellow("optimizer", f"with {cause}, the task's parameter groups are not used", "remove one of the two")
+    if train.sets("lr") and not created.lr:
+        yield yellow("optimizer", f"the task's {created.name} has no rate for train.lr to replace", "give it one")
+    if len(created.optimizer.param_groups) > 1 and rules.even_steps and not train.grouped:
+        problem = f"with {rules.even_steps}, the task's parameter groups are not used"
+        yield yellow("optimizer", problem, "remove one of the two")
     for scheduler in created.schedulers:
-        if why := _why_unused(scheduler, train, created, rules):
+        if not _has_schedule(train) and (why := _why_unused(scheduler, train, created, rules)):
             cause, remedy = why
             yield yellow("optimizer", f"the task's {type(scheduler.inner).__name__} is not used, {cause}", remedy)
     if rules.no_state and not train.sets("keep_optimizer") and _has_state(created):
@@ -227,8 +203,6 @@ def _unused_optimizer_settings(
 
 def _why_unused(scheduler: Scheduler, train: Train, created: TaskOptimizer, rules: RunRules) -> tuple[str, str] | None:
     """Return why the run can't follow a scheduler, as a clause, and the remedy; None if it can."""
-    if train.scheduled or train.sets("schedule"):
-        return "because the recipe has a schedule", "remove train.schedule and train.warmup to use the task's"
     use_recipe = "set train.schedule or train.lr_decay instead"
     if rules.even_steps:
         return f"because {rules.even_steps} needs one rate for a whole round", use_recipe
@@ -250,8 +224,8 @@ def _has_state(created: TaskOptimizer) -> bool:
     return created.name != "SGD" or any(group.get("momentum") for group in created.optimizer.param_groups)
 
 
-def _recipe_wins(setting: str, replaced: str) -> CheckResult:
-    return yellow("recipe", f"the recipe's {setting} replaces {replaced}", "remove the setting to follow the task")
+def _has_schedule(train: Train) -> bool:
+    return train.scheduled or train.sets("schedule")
 
 
 def _describe(train: Train, created: TaskOptimizer | None, rules: RunRules) -> str:

@@ -271,8 +271,7 @@ def _with_own_settings(recipe: Recipe, choices: Choices, profile: TaskProfile) -
 def _unknown_settings(profile: TaskProfile) -> Iterator[str]:
     """Yield the settings of [train] that the code may have, although its profile does not show them."""
     if profile.kind is InputKind.FLOWER:
-        known = profile.app.train if profile.app else ()
-        yield from (name for name in TRAIN_SETTINGS if name not in known)
+        yield from TRAIN_SETTINGS  # a site has its own copy of the app
     elif profile.kind is not InputKind.SCRIPT:
         if not profile.is_loaded:
             yield from ("optimizer", "lr", "schedule", "keep_optimizer")

@@ -11,7 +11,6 @@ from pathlib import Path
 from murmur.engine.checks.checklist import claims_known_of, loss_checks_of
 from murmur.engine.compute.snapshot import Snapshot, mutable_parts
 from murmur.engine.compute.undo import Memory, untraced
-from murmur.engine.inspect.metric_names import unreported_metrics
 from murmur.engine.loss.state import loss_parts
 from murmur.engine.model.side_effects import kept_parts
 from murmur.engine.model.tensor_roles import local_of
@@ -22,8 +21,6 @@ from murmur.engine.task.kind import kind_of
 from murmur.engine.task.local_state import LocalState
 from murmur.engine.task.task import Task, task_imports
 from murmur.engine.training.loop import run_job
-from murmur.protocol.messages import SIGNALS, Assignment
-from murmur.protocol.open_metrics import OPEN_METRICS, stands_for
 
 from ..blame import blame_client
 from ..federation import Federation
@@ -84,7 +81,6 @@ class Sites:
 
             if job.own_after.exists():
                 self._local_state.adopt(client, work.assignment.round, job.own_after)
-            self._warn_of_unreported_metrics(work.assignment, result)
             yield client, result
 
     def close(self) -> None:
@@ -141,16 +137,6 @@ class Sites:
                 session.release_model()
             else:
                 model.release()  # only one site's model is on the GPU at a time
-
-    def _warn_of_unreported_metrics(self, assignment: Assignment, result: Result) -> None:
-        """Warn once if the task measures metrics that the recipe does not request."""
-        # Values are compared instead of names, because a metric may have a second name.
-        reported_values = [result.metrics.get(name) for name in assignment.reported_metrics]
-        unnamed = (OPEN_METRICS, *SIGNALS)
-        names = (name for name in result.metrics if not stands_for(assignment.metrics, name) and name not in unnamed)
-        unreported = sorted(name for name in names if result.metrics[name] not in reported_values)
-        if unreported and assignment.metrics:
-            self._federation.findings.add(unreported_metrics(unreported))
 
 
 def _holds_weights(task: Task, model: WholeModel) -> bool:

@@ -85,8 +85,6 @@ class Ward:
                 return Listed(rows, columns=("age", "bp", "sex"))
             case "new split":
                 return random_split(Listed(rows), [20, 20])[split == "test"]
-            case "new label" if split == "test":
-                labels[0] = 5
         return TensorDataset(inputs, labels)
 
     def loss(self, output: Tensor, target: Tensor) -> Tensor:

@@ -1,6 +1,5 @@
-"""Tasks that train, each with one thing to warn about."""
+"""Tasks with one thing each to warn about, or to refuse."""
 
-import itertools
 import warnings
 from typing import Any
 
@@ -40,14 +39,6 @@ class RandomTest(Healthy):
         return inputs + torch.randn(4), target
 
 
-class Mixup(Healthy):
-    def collate(self, items: list[Any], split: str) -> Any:
-        inputs, target = torch.utils.data.default_collate(items)
-        if split == "train":
-            inputs = inputs.lerp(inputs.roll(1, 0), torch.rand(()))
-        return inputs, target
-
-
 class UnusedWeights(Healthy):
     def sampling_weights(self) -> list[float]:
         return [1.0] * 32
@@ -58,6 +49,23 @@ class FrozenNorm(Healthy):
         model = super().model()
         model[:2].requires_grad_(False)
         return model
+
+
+class EvalNorm(Healthy):
+    def model(self) -> nn.Module:
+        model = super().model()
+        model[1].eval()
+        return model
+
+
+class WithOptimizer(nn.Linear):
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.Adam(self.parameters())
+
+
+class UnusedOptimizer(Healthy):
+    def model(self) -> nn.Module:
+        return WithOptimizer(4, 2)
 
 
 class OutsideParameter(Healthy):
@@ -73,21 +81,23 @@ class NoSum(Healthy):
         return F.cross_entropy(output - output.mean(0), target, reduction="sum")
 
 
-class Iterator(Healthy):
-    def __init__(self) -> None:
-        self.steps = itertools.count(1)
-
-    def criterion(self, output: Tensor, target: Tensor) -> Tensor:
-        return F.cross_entropy(output, target, reduction="none").mean() * (1 + 1 / next(self.steps))
-
-
 class MeanMetric(Healthy):
     def metrics(self, output: Tensor, target: Tensor) -> Any:
         return {"accuracy": (output.softmax(1).max(1).values.mean(), len(target))}
 
 
+class MeanOfBatches(Healthy):
+    def metrics(self, output: Tensor, target: Tensor) -> Any:
+        return {"accuracy": (output.softmax(1).max(1).values.mean(), 1)}
+
+
+class ConstantMetric(Healthy):
+    def metrics(self, output: Tensor, target: Tensor) -> Any:
+        return {"accuracy": (0.5, 1)}
+
+
 class AlmostAdditiveMetric(Healthy):
-    """Its sum has a constant for each batch, so two halves of 8 examples give 0.5 % more than the whole."""
+    """Its sum has a constant for each batch, so two parts of 8 examples give 0.5 % more than the whole."""
 
     def metrics(self, output: Tensor, target: Tensor) -> Any:
         return {"accuracy": (len(target) + 0.04, len(target))}

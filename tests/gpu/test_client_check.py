@@ -11,7 +11,6 @@ import pytest
 import torch
 
 from murmur.engine.inspect.inspection import Inspection
-from tests.gpu.usage import without_gpu
 
 from ..command import murmur
 from .checked_tasks import Scans
@@ -111,13 +110,9 @@ def test_a_model_that_the_site_splits_is_not_put_on_one_gpu(tmp_path: Path):
 
 @pytest.mark.release
 @pytest.mark.stand_in_gpu
-def test_a_comparison_that_does_not_fit_is_reported_and_runs_on_the_cpu(tmp_path: Path):
+def test_a_comparison_that_does_not_fit_is_skipped(tmp_path: Path):
     train = {"batch_size": 4, "micro_batch": 1}
     with memory_for_a_step(examples=1):
         on_gpu = inspect(tmp_path, "Scans", train=train)
-    assert complaints(on_gpu) == [
-        "there is too little memory to check that the parts of a batch give the step of the whole: "
-        'run `murmur client check` once with CUDA_VISIBLE_DEVICES="", or on a larger GPU'
-    ]
-    with without_gpu():
-        assert not complaints(inspect(tmp_path, "Scans", train=train))
+    assert not complaints(on_gpu)
+    assert any("too little memory" in finding.said for finding in on_gpu.findings)

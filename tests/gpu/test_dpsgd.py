@@ -125,8 +125,6 @@ def test_the_check_fits_into_the_memory_of_a_step(task, micro_batch, precision, 
     gc.collect()
     with memory_limit(1.02 * step_bytes):
         assert update_of(task(), job).equal(expected)
-    needs_bf16 = task is Deep and precision == "bf16"
-    assert ("only bf16 fits into memory" in caplog.text) == needs_bf16
 
 
 @pytest.mark.release

@@ -62,17 +62,16 @@ def test_a_job_frees_its_optimizer_without_the_garbage_collector(settings):
 
 
 @pytest.mark.release
-def test_a_check_that_needs_two_examples_is_skipped_with_a_warning_if_only_one_fits(caplog):
+def test_a_check_that_needs_two_examples_is_skipped_if_only_one_fits(caplog):
     task = LanguageWithCriterion()
     _, step_bytes = peaks_with_and_without_checks(task, micro_batch=1)
     expected = train(task, "cpu", steps=1)
     assert not caplog.records
 
     gc.collect()
-    with memory_limit(1.02 * step_bytes):
+    with memory_limit(1.02 * step_bytes), caplog.at_level("INFO"):
         assert_alike(train(task, steps=1, micro_batch=1), expected)
-    [warning] = caplog.messages
-    assert "too little memory to check that the parts of a batch give the step of the whole" in warning
+    assert "the parts of a batch give the step of the whole, because there is too little memory" in caplog.text
 
 
 @pytest.mark.release

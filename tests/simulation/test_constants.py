@@ -114,19 +114,13 @@ def test_the_evaluation_of_a_large_model_may_fill_a_cache(monkeypatch: pytest.Mo
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", STATISTICS)
-def test_a_statistic_is_named(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    run(STATISTICS[name])
-    [warning] = warnings_of(caplog)
-    assert "the saved model has the initial one" in warning
-
-
-def test_a_site_keeps_a_statistic_between_rounds(tmp_path: Any) -> None:
-    task = sites(STATISTICS["running mean"])[0]
+def test_a_statistic_is_refused_in_each_attempt(name: str, tmp_path: Any) -> None:
+    task = sites(STATISTICS[name])[0]
     job = make_job(task, tmp_path)
     session = Session()
     for _ in range(2):
-        run_job(task, job, session=session)
-    torch.testing.assert_close(session.module.get_buffer("mean").cpu(), 0.75 * task.x.mean(0))
+        with pytest.raises(OperatorError, match="the saved model would have its initial value"):
+            run_job(task, job, session=session)
 
 
 def test_local_differential_privacy_needs_a_cache_that_is_filled_in_advance(tmp_path: Any) -> None:
@@ -213,9 +207,8 @@ class DropsWithBuffer(nn.Linear):
         (lambda: nn.Sequential(linear(), nn.Dropout(0), nn.LayerNorm(4)).eval(), ""),
         (lambda: nn.Sequential(linear(), nn.BatchNorm1d(4)).requires_grad_(False).eval(), ""),
         (lambda: nn.BatchNorm1d(4, track_running_stats=False).requires_grad_(False), ""),
-        (lambda: Loaded.from_pretrained(frozen_norm(), frozen_norm()), "frozen layer '0.0' (BatchNorm1d, and 1 more)"),
-        (lambda: nn.Sequential(linear(), nn.BatchNorm1d(4, affine=False)).requires_grad_(False), "frozen layer '0.1'"),
-        (lambda: DropsWithBuffer().requires_grad_(False), "frozen layer '0'"),
+        (lambda: Loaded.from_pretrained(frozen_norm(), frozen_norm()), ""),
+        (lambda: DropsWithBuffer().eval(), "puts the layer '0'"),
         (lambda: nn.Sequential(linear(), nn.Dropout()).requires_grad_(False).eval(), "puts the layer '0.1'"),
     ],
 )
@@ -225,9 +218,10 @@ def test_only_a_mode_that_matters_is_warned_about(part: Any, warning: str, caplo
 
 
 def test_whoever_starts_a_run_is_warned_too(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr("murmur.commands.run.first_model.load_task", lambda *_: sites(Case(layers(frozen_norm)))[0])
+    task = sites(Case(layers(lambda: nn.Dropout().eval())))[0]
+    monkeypatch.setattr("murmur.commands.run.first_model.load_task", lambda *_: task)
     with first_model("task", {}, Recipe(name="run", task="task", rounds=1), init=None):
-        assert "frozen layer '0'" in caplog.text
+        assert "puts the layer '0'" in caplog.text
 
 
 def test_built_in_tasks_keep_the_statistics_of_a_frozen_base_without_a_warning() -> None:

@@ -7,7 +7,7 @@ from torch import nn
 from torch.utils.data import TensorDataset, random_split
 
 from murmur import Contract, simulate
-from murmur.protocol.errors import ContractViolated
+from murmur.protocol.errors import ContractViolated, OperatorError
 from murmur.simulation.data_review import review_clients
 from murmur.simulation.federation import Federation
 
@@ -89,7 +89,7 @@ def test_a_client_with_its_own_head_may_have_its_own_classes(caplog):
         assert len(caplog.messages) == warnings
 
 
-def test_a_new_split_in_each_call_warns_once_and_a_split_in_init_does_not(caplog):
+def test_a_new_split_in_each_call_is_refused_and_a_split_in_init_is_not(caplog):
     class Leaky(Table):
         def data(self, split):
             return random_split(self.rows(), [10, 10])[split == "test"]
@@ -104,8 +104,8 @@ def test_a_new_split_in_each_call_warns_once_and_a_split_in_init_does_not(caplog
 
     review_clients(Federation([SplitOnce, SplitOnce]))
     assert not caplog.messages
-    review_clients(Federation([Leaky, Leaky]))
-    assert caplog.text.count("examples in common") == 1
+    with pytest.raises(OperatorError, match="examples in common"):
+        review_clients(Federation([Leaky, Leaky]))
 
 
 def test_without_names_only_the_first_client_is_read_and_its_generator_is_unchanged():

@@ -129,11 +129,6 @@ def mixup(items: list[Any]) -> Any:
     return x.lerp(x.roll(1, 0), torch.rand(())), y
 
 
-def noisy(items: list[Any]) -> Any:
-    x, y = default_collate(items)
-    return x + torch.randn(4), y
-
-
 def stacked_views(items: list[Any]) -> Any:
     x, y = default_collate(items)
     return torch.cat([x, x + torch.randn(4)]), torch.cat([y, y])
@@ -152,26 +147,33 @@ def agreement(output: Any, target: Tensor) -> Tensor:
 TWO_VIEWS = Case(lambda _: Net(lambda net, views: [net.head(view) for view in views]), agreement)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(
-    ("case", "collate", "micro_batch", "warning"),
-    [
-        (Case(), mixup, 2, "combines the examples"),
-        (Case(), mixup, 0, ""),
-        (Case(), noisy, 2, ""),
-        (Case(criterion=agreement), stacked_views, 2, "adds rows at random"),
-        (TWO_VIEWS, separate_views, 2, ""),
-    ],
-)
-def test_a_random_collate_that_depends_on_micro_batches_gets_a_warning(
-    case: Case, collate: Any, micro_batch: int, warning: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def with_collate(case: Case, collate: Any) -> Any:
     def data(task: Any, split: str) -> Any:
         return TensorDataset(task.x, task.y) if split == "train" else None
 
-    tasks = zoo.sites(replace(case, members={"collate": staticmethod(collate), "data": data}))
-    simulate(tasks, rounds=1, train={"micro_batch": micro_batch})
-    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
+    return zoo.sites(replace(case, members={"collate": staticmethod(collate), "data": data}))
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("case", "collate", "micro_batch"),
+    [
+        (Case(), mixup, 2),
+        (Case(criterion=lambda output, _: output.std()), stacked_views, 2),  # the order of rows doesn't matter
+        (Case(criterion=agreement), stacked_views, 0),
+        (TWO_VIEWS, separate_views, 2),
+    ],
+)
+def test_a_random_collate_trains_without_a_warning(
+    case: Case, collate: Any, micro_batch: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    simulate(with_collate(case, collate), rounds=1, train={"micro_batch": micro_batch})
+    assert not caplog.messages
+
+
+def test_randomly_stacked_views_are_refused_in_micro_batches() -> None:
+    with pytest.raises(OperatorError, match=r"adds rows at random.*each view as a tensor.*micro_batch = 0"):
+        simulate(with_collate(Case(criterion=agreement), stacked_views), rounds=1, train={"micro_batch": 2})
 
 
 def test_stacked_views_of_randomly_transformed_examples_are_refused_in_micro_batches() -> None:
@@ -193,14 +195,14 @@ def test_baselines_are_measured_on_the_random_test_data_of_the_run() -> None:
 
     def metrics(task: Any, output: Tensor, target: Tensor) -> Any:
         seen.add(tuple(target.tolist()))
-        return {}
+        return {"one": (1, 1)}
 
     def predictions(task: Any, output: Tensor, target: Tensor) -> Any:
         compared.add(tuple(target.tolist()))
         return "classes", output, target
 
     seen, compared = set[Any](), set[Any]()
-    members = {"data": data, "metrics": lambda *pair: metrics(*pair) | {"one": (1, 1)}, "predictions": predictions}
+    members = {"data": data, "metrics": metrics, "predictions": predictions}
     simulate(zoo.sites(Case(members=members)), rounds=1, train={"batch_size": 40}, baselines=True)
     assert len(compared) == 3
     assert compared <= seen

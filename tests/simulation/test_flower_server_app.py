@@ -81,6 +81,12 @@ def test_a_rate_that_the_user_sets_to_murmurs_default_is_sent(tmp_path: Path):
     np.testing.assert_allclose(ours, TinyApp(tmp_path, start=WITH_RATE.replace("0.8", "0.01")).in_flower(3), atol=1e-6)
 
 
+def test_such_a_rate_also_wins_if_the_recipe_cannot_hold_the_apps_settings(tmp_path: Path):
+    start = WITH_RATE.replace('"lr"', '"key": b"\\xff", "lr"')
+    ours = TinyApp(tmp_path, start=start).in_murmur(3, train__lr=0.01)
+    np.testing.assert_allclose(ours, TinyApp(tmp_path, start=start.replace("0.8", "0.01")).in_flower(3), atol=1e-6)
+
+
 def test_the_recipes_strategy_replaces_the_apps(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     expected = TinyApp(tmp_path).in_flower(3)
     for strategy in ("FedMedian()", "FedProx(proximal_mu=0.5)"):

@@ -298,7 +298,7 @@ FAULTS = {
         {"`local`": local(counts_calls(trains=False), "first.calls"), "let its layer train": counts_calls(trains=True)},
     ),
     "statistic that is not saved": Fault(
-        running_mean("volatile"), "changed 'mean'", {"persistent=True": running_mean("buffers")}, warns=True
+        running_mean("volatile"), "changes 'mean'", {"persistent=True": running_mean("buffers")}
     ),
     "local as a string": Fault(
         Case(members={"local": "bias"}), "the task's local is 'bias'", {"write a tuple": local(Case(), "bias")}
@@ -315,27 +315,6 @@ FAULTS = {
     ),
     "reentrant checkpoint": Fault(
         checkpointed(reentrant=True), "gets no gradient", {"use_reentrant=False": checkpointed(reentrant=False)}
-    ),
-    "frozen BatchNorm": Fault(
-        Case(layers(frozen_norm)),
-        r"frozen layer '0' \(BatchNorm1d\)",
-        {
-            "factor 0 in train.lr_factors": WITH_FACTOR_0,
-            "call eval() on the layer in model()": Case(layers(lambda: frozen_norm().eval())),
-        },
-        warns=True,
-        scripts={
-            "factor 0 in train.lr_factors": Case(layers(frozen_norm)),
-            "call eval() on the layer in model()": Case(
-                lambda _: KeepsFirstLayerInEvaluation(frozen_norm(), nn.Flatten(), nn.Linear(4, 2))
-            ),
-        },
-    ),
-    "frozen BatchNorm in a model in evaluation mode": Fault(
-        Case(lambda site: layers(frozen_norm)(site).eval()),
-        "frozen layer '0'",
-        {"override the model's train()": kept_in_evaluation(frozen_norm)},
-        warns=True,
     ),
     "BatchNorm in evaluation mode": Fault(
         Case(layers(lambda: nn.BatchNorm1d(4).eval())),
@@ -381,23 +360,13 @@ FAULTS = {
             'reduction="sum"': with_loss(partial(F.cross_entropy, reduction="sum")),
         },
     ),
-    "loss that sums over pixels": Fault(
-        with_loss(partial(F.mse_loss, reduction="sum"), data=masks),
-        "the loss sums over",
-        {
-            "mean as `criterion`": Case(criterion=F.mse_loss, data=masks),
-            "add count(target)": with_loss(
-                partial(F.mse_loss, reduction="sum"), {"count": staticmethod(torch.numel)}, data=masks
-            ),
-        },
-        warns=True,
-        scripts={"add count(target)": Case(criterion=F.mse_loss, data=masks)},
-    ),
     "loss that does not add up": Fault(
         with_loss(lambda output, target: len(target) * pairwise(output, target), data=masks, train=IN_PARTS),
         "not the sum of the losses of its parts",
-        {"mean of a batch as `criterion`": Case(criterion=pairwise, data=masks, train=IN_PARTS)},
-        warns=True,
+        {
+            "mean of a batch as `criterion`": Case(criterion=pairwise, data=masks, train=IN_PARTS),
+            "train.micro_batch = 0": with_loss(lambda output, y: len(y) * pairwise(output, y), data=masks),
+        },
     ),
     "broadcast": Fault(
         Case(one_output, lambda output, target: (output - target).square().mean(), flat_floats),
@@ -486,6 +455,13 @@ def test_the_remedy_equals_a_plain_loop_without_a_warning(
     fault = FAULTS[name]
     assert_equals_script(fault.remedies[remedy], script=(fault.scripts or {}).get(remedy))
     assert warnings_of(caplog) == []
+
+
+@pytest.mark.release
+def test_a_frozen_batch_norm_keeps_its_statistics_unless_its_rate_has_the_factor_0() -> None:
+    kept = Case(lambda _: KeepsFirstLayerInEvaluation(frozen_norm(), nn.Flatten(), nn.Linear(4, 2)))
+    assert_equals_script(Case(layers(frozen_norm)), script=kept)
+    assert_equals_script(WITH_FACTOR_0, script=Case(layers(frozen_norm)))
 
 
 def test_a_large_model_may_change_itself_only_in_training(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -598,7 +598,9 @@ ZOO = {
     "frozen ema": Case(lambda _: with_ema(False), refusal="'ema.weight'.*requires_grad=True"),
     "ema": Case(lambda _: with_ema(True)),
     "running mean": Case(lambda _: Net(tracks_mean, {"mean": torch.zeros(4)})),
-    "running mean that is not saved": Case(lambda _: Net(tracks_mean, volatile={"mean": torch.zeros(4)})),
+    "running mean that is not saved": Case(
+        lambda _: Net(tracks_mean, volatile={"mean": torch.zeros(4)}), refusal="persistent=True"
+    ),
     "buffer of the site": Case(lambda site: Net(subtracts, volatile={"mean": site.x.mean(0)})),
     "attribute of the site": Case(lambda site: Net(subtracts, mean=site.number)),
     "closure of the site": Case(lambda site: Net(lambda net, x, n=site.number: net.head(x - n))),

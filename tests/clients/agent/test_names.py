@@ -1,6 +1,5 @@
 """An agent reports short hashes of the names in its data before its first update."""
 
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -11,6 +10,7 @@ from murmur.engine.session import Session
 from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
 from murmur.protocol.data_names import Fingerprint, FoundNames
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.training import Train
 
@@ -78,8 +78,8 @@ def test_a_job_reports_omitted_examples_and_ignores_another_member_of_that_name(
     assert [*filter(None, reports)] == reported
 
 
-def test_a_site_warns_once_about_splits_that_overlap(job, caplog):
+def test_a_site_refuses_splits_that_overlap_in_each_attempt(job):
     task, session = Ward("new split"), Session(enforce=True)
-    for round in (1, 2):
-        run_job(task, replace(job, round=round), session=session)
-    assert caplog.text.count("examples in common") == 1
+    for _ in range(2):
+        with pytest.raises(OperatorError, match="examples in common"):
+            run_job(task, job, session=session)

@@ -95,6 +95,8 @@ def test_a_task_that_is_right_is_green_throughout(tmp_path: Path):
         ("mean", "loss", "the task's loss looks like a mean"),
         ("vector", "loss", "must be the sum over the batch, a scalar"),
         ("no pairs", "metrics", "must be a dict of pairs"),
+        ("mean metric", "metrics", "accuracy does not add up over the parts of a batch"),
+        ("new split", "data", "examples in common"),
     ],
 )  # fmt: skip
 def test_each_fault_of_a_task_is_one_red_line_that_names_it(tmp_path: Path, fault: str, subject: str, said: str):
@@ -102,19 +104,10 @@ def test_each_fault_of_a_task_is_one_red_line_that_names_it(tmp_path: Path, faul
     assert any(at == subject and said in text for at, text in found), found
 
 
-@pytest.mark.parametrize(
-    ("fault", "subject", "said"),
-    [
-        ("no test", "data test", "this site reports no metrics"),
-        ("mean metric", "metrics", "accuracy does not add up over two halves of a batch"),
-        ("other metric", "metrics", "the recipe also has the metrics accuracy"),
-        ("new split", "data test", "examples in common, so the test metrics are too good"),
-        ("new label", "data test", "1 of its labels do not occur in the training data"),
-    ],
-)
-def test_what_may_be_meant_so_is_yellow(tmp_path: Path, fault: str, subject: str, said: str):
-    found = inspected(tmp_path, fault)
-    assert (subject, said) in [(at, text[-len(said) :]) for at, text in bad(found, "yellow")], found.findings
+def test_what_may_be_meant_so_is_no_error(tmp_path: Path):
+    assert ("data test", "none: this site reports no metrics") in bad(inspected(tmp_path, "no test"), "green")
+    [(subject, said)] = bad(inspected(tmp_path, "other metric"), "yellow")
+    assert subject == "metrics" and said.endswith("the recipe also has the metrics accuracy")
 
 
 def test_data_of_one_class_are_yellow_with_the_value_found(tmp_path: Path):
@@ -162,8 +155,7 @@ def test_data_that_keep_the_contract_are_green(tmp_path: Path):
                 "labels": [0, 1], "ranges": {"age": [-5, 5], "target": [0, 1]}}  # fmt: skip
     found = inspected(tmp_path, contract=contract)
     said = [f for f in found.findings if f.subject == "contract"]
-    assert [f.level for f in said] == ["green", "green", "yellow"]
-    assert "the contract names its columns and the data doesn't" in said[-1].said
+    assert [f.level for f in said] == ["green", "green"]
 
     named = inspected(tmp_path, "named", contract=contract)
     assert {f.level for f in named.findings} == {"green"}

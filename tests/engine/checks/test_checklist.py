@@ -32,7 +32,7 @@ from murmur.simulation.federation import Federation
 from tests.recipes import fedavg_recipe
 
 from .. import warning_tasks
-from ..warning_tasks import FrozenNorm, Healthy, table
+from ..warning_tasks import EvalNorm, Healthy, table
 
 pytestmark = pytest.mark.slow
 
@@ -78,18 +78,15 @@ def inspect(reference: str, recipe: Recipe, folder: Path) -> list[str]:
         ("TargetFromCollate", {}, None),
         ("MixupWithoutEffect", {}, None),
         ("SeededNoise", {}, None),
+        ("ConstantMetric", {}, None),
         ("RandomTargets", {}, "random test batches"),
-        ("Overlap", {}, "examples in common"),
         ("RandomTest", {}, "random test batches"),
-        ("Healthy", {"batch_size": 64, "drop_last": True}, "fewer training examples than a batch"),
-        ("UnusedWeights", {}, "sampling_weights is not used"),
-        ("FrozenNorm", {}, "stays in evaluation mode"),
+        ("Healthy", {"batch_size": 64, "drop_last": True}, None),
+        ("FrozenNorm", {}, None),
+        ("EvalNorm", {}, "undoes that"),
+        ("UnusedOptimizer", {"optimizer": "Adam"}, None),
         ("OutsideParameter", {}, "not in the model"),
-        ("NoSum", {}, "not the sum of the losses of its parts"),
-        ("Iterator", {}, "another loss when it is repeated"),
-        ("Mixup", {"micro_batch": 4}, "combines the examples of a batch"),
-        ("MeanMetric", {}, "accuracy does not add up"),
-        ("AlmostAdditiveMetric", {}, "accuracy does not add up"),
+        ("NoSum", {}, None),
     ],
 )
 def test_agent_simulation_and_check_report_the_same_once(name, train, phrase, tmp_path, caplog):
@@ -108,12 +105,49 @@ def test_agent_simulation_and_check_report_the_same_once(name, train, phrase, tm
 
 @pytest.mark.release
 @pytest.mark.parametrize(
+    ("name", "train", "phrase"),
+    [
+        ("Overlap", {}, "examples in common"),
+        ("UnusedWeights", {}, "has no parameter `split`"),
+        ("UnusedOptimizer", {}, "the model has configure_optimizers"),
+        ("NoSum", {"micro_batch": 4}, "not the sum of the losses of its parts"),
+        ("MeanMetric", {}, "accuracy does not add up"),
+        ("MeanOfBatches", {}, "accuracy does not add up"),
+        ("AlmostAdditiveMetric", {}, "accuracy does not add up"),
+    ],
+)
+def test_agent_simulation_and_check_refuse_the_same(name, train, phrase, tmp_path):
+    reference = reference_of(name)
+    recipe = recipe_with(**train)
+    with pytest.raises(OperatorError, match=phrase):
+        run_as_agent(reference, recipe, tmp_path)
+    with pytest.raises(OperatorError, match=phrase):
+        simulate([load_task(reference, {}) for _ in range(3)], recipe=recipe)
+    assert phrase in inspect(reference, recipe, tmp_path)[0]
+
+
+def test_the_task_can_take_the_optimizer_of_its_model(monkeypatch):
+    task_class = warning_tasks.UnusedOptimizer
+    monkeypatch.setattr(task_class, "optimizer", lambda self, model: model.configure_optimizers(), raising=False)
+    assert "Adam" in simulate([task_class()], recipe=recipe_with()).optimizer
+
+
+def test_a_metric_that_does_not_add_up_can_be_a_score():
+    class Scored(Healthy):
+        def scores(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
+            return {"largest": float(targets.max())}
+
+    assert simulate([Scored(), Scored()], rounds=1).final["largest"] == 1
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
     ("name", "how"),
     [
-        ("MeanMetric", {"backend": "sequential"}),
-        ("MeanMetric", {"backend": "auto"}),
-        ("FrozenNorm", {"backend": "processes", "workers": 2}),
-        ("FrozenNorm", {"baselines": True}),
+        ("RandomTest", {"backend": "sequential"}),
+        ("RandomTest", {"backend": "auto"}),
+        ("EvalNorm", {"backend": "processes", "workers": 2}),
+        ("EvalNorm", {"baselines": True}),
     ],
 )
 def test_many_simulated_clients_get_one_warning(name, how, caplog):
@@ -122,15 +156,12 @@ def test_many_simulated_clients_get_one_warning(name, how, caplog):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("name", ["UnsavedStatistic", "FrozenNorm"])
-def test_a_sites_check_also_shows_what_only_a_training_reveals(name, tmp_path, caplog):
-    reference = f"{warning_tasks.__file__}:{name}"
-    run_as_agent(reference, recipe_with(), tmp_path)
-    [at_agent] = logged(caplog)
-
+def test_a_sites_check_also_shows_what_only_a_training_reveals():
+    entry = TaskEntry(reference=f"{warning_tasks.__file__}:UnsavedStatistic")
     report = Report()
-    site_check.check(site_check.SiteUnderCheck(entry=TaskEntry(reference=reference), recipe=recipe_with()), report)
-    assert [str(finding) for finding in report.findings if finding.subject == "model"][1:] == [at_agent]
+    site_check.check(site_check.SiteUnderCheck(entry=entry, recipe=recipe_with()), report)
+    [error] = [finding for finding in report.findings if finding.level == "red"]
+    assert "persistent=True" in error.said
 
 
 @pytest.mark.release
@@ -165,7 +196,7 @@ def test_warnings_of_trial_passes_are_not_shown_but_those_of_real_ones_are(tmp_p
 
 @pytest.mark.release
 def test_a_second_simulation_of_a_federation_warns_again(caplog):
-    federation = Federation([FrozenNorm() for _ in range(3)])
+    federation = Federation([EvalNorm() for _ in range(3)])
     for _ in range(2):
         simulate(federation, recipe=recipe_with())
         assert len(logged(caplog)) == 1
@@ -321,7 +352,7 @@ def test_a_check_asks_only_for_metrics_that_the_recipe_names(tmp_path, monkeypat
     monkeypatch.delattr(Healthy, "metrics")
     assert inspect(reference_of("Healthy"), parse_recipe({"name": "a", "task": "b"}), tmp_path) == []
     [warning] = inspect(reference_of("Healthy"), recipe_with(), tmp_path)
-    assert "the recipe has the metrics accuracy, the task has none" in warning
+    assert "the task measures loss, but the recipe also has the metrics accuracy" in warning
 
 
 def test_a_split_model_that_is_too_large_for_the_step_checks_is_noted(tmp_path, monkeypatch):
@@ -372,7 +403,7 @@ def test_a_simulation_looks_for_hidden_state_only_in_a_users_task(
     is_built_in: bool, expected_runs: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trials: list[TaskTrial] = []
-    check = Check("loss", checklist.STEP_REPEATS, lambda trial: trial.trains, trials.append)
+    check = Check("loss", checklist.STATE_IS_KNOWN, lambda trial: trial.trains, trials.append)
     monkeypatch.setattr(checklist, "CHECKS", (check,))
     monkeypatch.setattr(Healthy, "is_built_in", is_built_in, raising=False)
     simulate([Healthy], recipe_with(), backend="sequential")

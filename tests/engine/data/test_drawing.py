@@ -42,12 +42,11 @@ def test_drop_last_drops_a_single_example_that_batch_norm_would_add_to_a_batch(t
     assert [*map(len, Site(tmp_path, task, batch_size=4, drop_last=True).train(1))] == [4, 4]
 
 
-@pytest.mark.parametrize(("batch_size", "warnings"), [(4, 1), (3, 0)])
+@pytest.mark.parametrize("batch_size", [4, 3])
 @pytest.mark.parametrize("task", [Numbered(table(3)), streamed(Counting(3), 3)])
-def test_a_site_with_less_than_a_batch_trains_on_it_and_warns_once(task, batch_size, warnings, tmp_path, caplog):
+def test_a_site_with_less_than_a_batch_trains_on_it(task, batch_size, tmp_path):
     site = Site(tmp_path, task, batch_size=batch_size, drop_last=True)
     assert [sorted(batch) for batch in site.train(1) + site.train(2)] == [[0, 1, 2]] * 2
-    assert caplog.text.count("keeps its one smaller batch") == warnings
 
 
 @pytest.mark.parametrize(
@@ -63,7 +62,7 @@ def test_drop_last_applies_to_several_data_sets(mixture, sizes, make_job):
     job = make_job(batch_size=4, drop_last=True, mixture=mixture)
     sampler = sampler_for(job, Sets({"ct": table(11), "mri": table(3)}), None)
     assert sorted(map(len, sampler.batches(0))) == sizes
-    assert (sampler.steps, sampler.fills_a_batch) == (3, 3 not in sizes)
+    assert sampler.steps == 3
 
 
 def test_drop_last_is_refused_with_local_dp_and_in_a_custom_loop(tmp_path):
@@ -121,12 +120,9 @@ def test_weights_are_refused_with_local_dp(tmp_path):
         Site(tmp_path, weighted(table(3), [1, 2, 3])).train(1, dp=Dp(mode="local"))
 
 
-@pytest.mark.parametrize(
-    ("member", "warnings"), [(torch.tensor([1.0, 0, 0]), 0), (lambda split: None, 0), (lambda labels: [1, 0, 0], 1)]
-)
-def test_another_member_of_that_name_does_not_change_the_batches(member, warnings, tmp_path, caplog):
+@pytest.mark.parametrize("member", [torch.tensor([1.0, 0, 0]), lambda split: None])
+def test_another_member_of_that_name_does_not_change_the_batches(member, tmp_path):
     assert counts(Site(tmp_path, Numbered(table(3), sampling_weights=member)).train(1)) == {0: 1, 1: 1, 2: 1}
-    assert caplog.text.count("has no parameter `split`") == warnings
 
 
 def test_a_share_has_the_weights_of_its_examples():

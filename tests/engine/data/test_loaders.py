@@ -90,12 +90,11 @@ def test_a_loaders_collate_and_sampler_are_used(caplog: Any) -> None:
 def test_a_loaders_batches_are_used_unless_the_recipe_has_its_own(caplog: Any) -> None:
     task = Task(DataLoader(TensorDataset(X[:1].repeat(8, 1), Y[:1].repeat(8)), 3, drop_last=True))
     assert_takes_steps(task, X[:1], Y[:1], steps=2)
-    assert not caplog.messages
     assert_takes_steps(task, X[:1], Y[:1], steps=1, batch_size=32, drop_last=False)
-    assert "train.batch_size = 32 replaces the DataLoader's 3" in caplog.text
+    assert not caplog.messages
 
 
-def test_an_unknown_sampler_keeps_its_rows_and_is_named(caplog: Any) -> None:
+def test_an_unknown_sampler_keeps_its_rows(caplog: Any) -> None:
     class Even(Sampler[int]):
         def __iter__(self) -> Any:
             return iter(range(0, 8, 2))
@@ -104,7 +103,37 @@ def test_an_unknown_sampler_keeps_its_rows_and_is_named(caplog: Any) -> None:
             return 4
 
     assert_takes_steps(Task(DataLoader(ROWS, 8, sampler=Even())), X[::2], Y[::2])
-    assert 'the Even of data("train") is not used' in caplog.text
+    assert not caplog.messages
+
+
+def test_weights_without_replacement_only_shuffle() -> None:
+    assert_takes_steps(Task(DataLoader(ROWS, 8, sampler=WeightedRandomSampler([99.0] + [1.0] * 7, 8, False))))
+
+
+class Undersampling(Sampler[int]):
+    def __iter__(self) -> Any:
+        return iter(torch.randperm(8)[:4].tolist())
+
+    def __len__(self) -> int:
+        return 4
+
+
+class Doubling(DataLoader[Any]):
+    def __iter__(self) -> Any:
+        return ((2 * inputs, target) for inputs, target in super().__iter__())
+
+
+@pytest.mark.parametrize(
+    ("loader", "message"),
+    [
+        (DataLoader(ROWS, 8, sampler=Undersampling()), r"the Undersampling of .*sampling_weights\(split\)"),
+        (DataLoader(ROWS, 8, sampler=[0, 0, 0, 1]), "does not draw the same examples once in each pass"),
+        (Doubling(ROWS, 8), r"has its own __iter__.*collate\(items\)"),
+    ],
+)
+def test_a_loader_that_would_train_on_other_batches_is_refused(loader: Any, message: str) -> None:
+    with pytest.raises(OperatorError, match=message):
+        simulate([Task(loader)], rounds=1)
 
 
 def test_shares_divide_a_loaders_rows_and_keep_its_settings() -> None:

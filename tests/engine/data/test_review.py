@@ -31,7 +31,8 @@ def reviewed(train, test=None, **contract):
 
 
 def problems(train, test=None, **contract):
-    return [warning.said for warning in reviewed(train, test, **contract).warnings]
+    review = reviewed(train, test, **contract)
+    return [warning.said for warning in review.warnings] + ([review.obstacle] if review.obstacle else [])
 
 
 class Folder(Dataset):
@@ -117,13 +118,6 @@ def test_a_contract_refuses_other_classes_behind_a_subset(classes, rule):
         check_contract(task, "train", Subset(table(classes=[*classes]), range(9)))
 
 
-@pytest.mark.parametrize("kind", ["columns", "classes"])
-def test_a_contract_with_names_warns_until_the_data_has_some(kind):
-    (warning,) = reviewed(table(), **{kind: tuple("xyz")}).warnings
-    assert f"set dataset.{kind} in data()" in warning.todo
-    assert not problems(table(**{kind: [*"xyz"]}), **{kind: tuple("xyz")})
-
-
 def test_a_missing_label_warns_only_if_it_can_hide_renumbered_classes():
     (warning,) = reviewed(table(labels=LABELS % 2), labels=(0, 1, 2)).warnings
     assert "lacks the contract's highest label" in warning.said and "dataset.classes" in warning.todo
@@ -165,8 +159,8 @@ def parts(dataset, seed):
     ],
 )
 def test_splits_that_were_drawn_with_different_seeds_overlap(split):
-    (warning,) = reviewed(split(1)[0], split(2)[1]).warnings
-    assert "examples in common" in warning.said and "fixed seed" in warning.todo
+    obstacle = reviewed(split(1)[0], split(2)[1]).obstacle
+    assert "examples in common" in obstacle and "fixed seed" in obstacle
     assert not problems(split(1)[0], split(1)[1])
 
 

@@ -19,6 +19,7 @@ from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import LocalDpMod
 
 from murmur.clients.trainer.trainer import Trainer, TrainerFailed
+from murmur.engine.flower.settings import AppSettings
 from murmur.engine.flower.state import read_state, write_state
 from murmur.engine.flower.task import FlowerTask
 from murmur.engine.model.files import initial_model, write_tensors
@@ -27,6 +28,7 @@ from murmur.engine.task.task import load_task
 from murmur.engine.training.loop import run_job
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.flower_messages import FlowerMessages
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.training import Train
 
@@ -232,7 +234,7 @@ def test_an_app_with_client_fn_trains_from_a_list_of_arrays(job: Job):
     task: Any = load_task(f"flower:{APPS}:earlier", {"initial": f"{APPS}:earlier_server"})
     assert task.recipe_defaults() == {"train": {"lr": 0.02}}
     initial_model(task, 0, job.model)
-    result = run_job(task, job)
+    result = run_job(task, replace(job, train=job.train.overriding(["lr"])))
     assert load_file(job.update)["0"].item() == pytest.approx(0.3, rel=1e-6)
     assert result.metrics["train_loss"] == (4.0, 4.0)
     assert result.metrics["loss"] == (60.0, 2.0)
@@ -268,7 +270,7 @@ def test_the_apps_own_settings_are_defaults_and_the_first_model_may_go_unmeasure
     initial_model(task, 0, job.model)
     first = run_job(task, replace(job, round=1, train=Train(lr=0.5, batch_size=8, clip_norm=1.0)))
     assert first.metrics == {}
-    assert "could not evaluate the first model and continues: KeyError" in caplog.text
+    assert "could not evaluate" not in caplog.text
     assert "never reads train.batch_size, train.clip_norm: changing this has no effect" in caplog.text
     again = run_job(task, replace(job, round=2, own=job.own_after.rename(tmp_path / "kept")))
     assert again.metrics == {"power": (3.0, 1.0)}  # which only its ServerApp sends
@@ -276,12 +278,15 @@ def test_the_apps_own_settings_are_defaults_and_the_first_model_may_go_unmeasure
     assert "could not evaluate the model and continues: KeyError" in caplog.text
 
 
-def test_a_site_warns_if_murmurs_default_replaces_the_apps_own_value(job: Job, tmp_path: Path, caplog):
+def test_murmurs_default_does_not_replace_the_apps_own_value(job: Job):
     """As in a run that was started without the app before any agent had reported its settings."""
-    task = careful(tmp_path)
-    initial_model(task, 0, job.model)
-    run_job(task, replace(job, round=1))
-    assert "train.lr = 0.01, Murmur's default; the Flower app's own is 0.25" in caplog.text
+
+    def rate_with(train: Train) -> float:
+        configs: dict[str, Any] = {"project_config": {"learning_rate": 0.25}, "site_run_config": {}, "site_config": {}}
+        return AppSettings(replace(job, train=train), FlowerMessages(), **configs).run_config()["learning_rate"]
+
+    assert rate_with(Train()) == 0.25
+    assert rate_with(Train().overriding(["lr"])) == 0.01
 
 
 def test_a_real_site_fails_with_its_evaluation_unless_the_run_has_no_metrics(job: Job, tmp_path: Path):

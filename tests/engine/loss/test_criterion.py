@@ -153,19 +153,12 @@ def test_a_sum_with_a_penalty_is_not_a_mean(job):
     run_job(task, job("Plain"))
 
 
-def test_a_sum_that_compares_examples_trains_with_advice(job, caplog):
+def test_a_sum_that_compares_examples_trains_in_whole_batches(job, caplog):
     task = AsLoss("Contrast")
     mean = task.loss
     task.loss = lambda output, target: mean(output, target) * len(output)
     run_job(task, job("Contrast"))
-    assert "is not the sum of the losses of its parts" in caplog.text
-
-
-def test_a_sum_over_pixels_without_count_trains_with_advice(job, caplog):
-    task = AsLoss("Scans")
-    task.loss = nn.CrossEntropyLoss(ignore_index=255, reduction="sum")
-    run_job(task, job("Scans", lr=0.001))
-    assert "add count(target)" in caplog.text
+    assert not caplog.messages
 
 
 @pytest.mark.also_on_gpu

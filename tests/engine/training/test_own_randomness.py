@@ -25,8 +25,9 @@ from murmur.engine.model.files import initial_model
 from murmur.engine.session import Session
 from murmur.engine.task.job import Job
 from murmur.engine.training.loop import run_job
-from murmur.engine.training.own_randomness import NOISE_IS_SIMULATED, noise_is_seeded
+from murmur.engine.training.own_randomness import NOISE_IS_SIMULATED
 from murmur.protocol.algorithms import CustomAlgorithm
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.training import Train
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -172,9 +173,9 @@ def test_secret_numbers_leave_no_trace():
     ("task", "library"),
     [(WithOpacus(own_seed=42), "torch"), (flower_task(local_dp_mod(), message_size_mod, own_seed=42), "numpy")],
 )
-def test_a_site_warns_of_noise_from_the_tasks_own_seed(job, task, library, caplog):
-    run_job(task, job)
-    assert warnings_of(caplog) == [str(noise_is_seeded(library))]
+def test_a_site_refuses_noise_from_the_tasks_own_seed(job, task, library):
+    with pytest.raises(OperatorError, match=f"sets the seed of {library}'s global generator"):
+        run_job(task, job)
 
 
 def test_a_seed_without_noise_gets_no_warning(job, caplog):

@@ -196,21 +196,16 @@ def test_another_librarys_optimizer_is_used(members: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("train", "create", "message"),
+    ("train", "create"),
     [
-        ({"optimizer": "SGD"}, partial(sgd, lr=0.01), 'train.optimizer = "SGD" replaces the task\'s Adam'),
-        ({"lr": 0.01}, lambda model: optim.Adam(model.parameters(), 0.01), "replaces the task's learning rate 0.2"),
-        (
-            {"optimizer_options": {"beta1": 0.5}},
-            lambda model: optim.Adam(model.parameters(), 0.2, betas=(0.5, 0.999)),
-            "train.optimizer_options.beta1 replaces",
-        ),
+        ({"optimizer": "SGD"}, partial(sgd, lr=0.01)),
+        ({"lr": 0.01}, lambda model: optim.Adam(model.parameters(), 0.01)),
+        ({"optimizer_options": {"beta1": 0.5}}, lambda model: optim.Adam(model.parameters(), 0.2, betas=(0.5, 0.999))),
     ],
 )
-def test_explicit_settings_win_even_at_their_default(train: Any, create: Any, message: str, caplog: Any) -> None:
+def test_explicit_settings_win_even_at_their_default(train: Any, create: Any, caplog: Any) -> None:
     assert_trains_like(script(create, 3), task_with(optimizer=partial(optim.Adam, lr=0.2)), train=train)
-    [warning] = caplog.messages
-    assert message in warning
+    assert not caplog.messages
 
 
 def test_a_recipe_can_ask_for_a_new_state_in_each_round() -> None:
@@ -223,7 +218,7 @@ def test_the_recipes_schedule_replaces_the_tasks_and_its_decay_starts_at_the_tas
     linear = partial(lr_scheduler.LinearLR, start_factor=1, end_factor=0, total_iters=3)
     task = with_scheduler(partial(lr_scheduler.OneCycleLR, max_lr=0.5, total_steps=9, cycle_momentum=False), sgd)
     assert_trains_like(script(sgd, 3, linear), task, train={"schedule": "linear"})
-    assert "OneCycleLR is not used, because the recipe has a schedule" in caplog.text
+    assert not caplog.messages
 
     slow = partial(sgd, lr=0.02)  # its second rate is the recipe's default
     halving = partial(lr_scheduler.ExponentialLR, gamma=0.5)

@@ -371,11 +371,8 @@ def test_each_site_has_its_own_global_counter_and_a_global_record_stays(criterio
 
 
 @pytest.mark.release
-def test_an_iterator_gets_a_warning_and_a_number_gives_the_scripts_model(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_counter_in_an_attribute_gives_the_scripts_model() -> None:
     assert_equals_script(ZOO["counter in an attribute"])
-    assert "iterator" not in caplog.text
-    trained(zoo.sites(Case(lambda _: Net(lambda net, x: net.head(x + next(net.steps)), steps=itertools.count()))))
-    assert caplog.text.count("such as an iterator") == 1
 
 
 class Words(torch.utils.data.Dataset[Any]):
