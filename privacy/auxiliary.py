@@ -1,19 +1,19 @@
 """The auxiliary block: what is summed in addition to the model, as 64-bit integers with their own masks.
 
-It contains the number of clients, the total weight, the number of clipped values, the metrics as sums and counts, and
-the integer tensors of the model. One client's numbers could reveal a lot about it, so they are always masked.
+It contains the number of clients, the total weight, whether any update was too large, the metrics as sums and counts,
+and the integer tensors of the model. One client's numbers could reveal a lot about it, so they are always masked.
 
-A long block continues with the clipped values of each tensor, the statistics of normalization layers, and the high
+A long block continues with a request for each tensor's range, the statistics of normalization layers, and the high
 words of statistics and metrics. A high word is 0 if the low one suffices, so it then reveals nothing.
 
 The parts of a block, in order, with their numbers of words:
 
-    clients, weight, clipped values     3
+    clients, weight, clipped            3
     (sum, count) of each metric         2 per metric; the low words in a long block
     integer tensors                     I
     capped                              1; this part and those below are only in a long block
     checksum of the ring vector         1; only in a scaled round
-    clipped values of each tensor       T
+    request for each tensor's range     T
     low words of the statistics         S
     high words of the statistics        S
     high words of the metrics           2 per metric
@@ -45,10 +45,10 @@ class Totals:
     Attributes:
         clients: The number of clients in the sum.
         weight: The sum of their weights.
-        clipped: The number of values that they clipped.
+        clipped: Not 0 if an update did not fit its range. With differential privacy, the bits of adaptive clipping.
         metrics: The (sum, count) of each metric, by name.
         integers: The summed integer tensors, (I,) int64.
-        clipped_T: The number of clipped values in each tensor, int64. Only in a long block.
+        requests_T: The summed requests for each tensor's range, uint64: see `ranges`. Only in a long block.
         statistics: The summed statistics, (S,) float64. Only in a long block.
         capped: The number of clients whose weight was capped. Only in a long block.
         checksum: The sum of the clients' checksums, modulo 2^64. Only in a scaled round.
@@ -59,7 +59,7 @@ class Totals:
     clipped: int
     metrics: dict[str, tuple[float, float]]
     integers: Array
-    clipped_T: Array = field(default_factory=lambda: np.zeros(0, np.int64))
+    requests_T: Array = field(default_factory=lambda: np.zeros(0, AUX))
     statistics: Array = field(default_factory=lambda: np.zeros(0))
     capped: int = 0
     checksum: int = 0
@@ -70,7 +70,7 @@ class _LongParts(NamedTuple):
 
     capped_1: Array
     checksum: Array
-    clipped_T: Array
+    requests_T: Array
     statistics_low_S: Array
     statistics_high_S: Array
     metrics_high: Array
@@ -86,7 +86,7 @@ class Block:
         clients: The largest cohort whose sum can't wrap; one client's numbers are bounded by 2^63 / clients. A smaller
             number allows larger metrics: 67 million each for the default, 9e11 for ten clients.
         long: Whether this is a long block. Its metrics have a second word, which allows 1e21 and more.
-        tensors: T, the number of tensors whose clipped values a long block counts.
+        tensors: T, the number of tensors for whose range a long block has a request.
         statistics: S, the number of statistics in a long block.
         has_checksum: Whether a long block has a word for `scaled.Checksum`.
     """
@@ -136,7 +136,7 @@ class Block:
         clipped: int,
         metrics: Mapping[str, tuple[float, float]],
         integers: Array | None = None,
-        clipped_T: Array | None = None,
+        requests_T: Array | None = None,
         statistics: Array | None = None,
         capped: bool = False,
         checksum: int = 0,
@@ -145,11 +145,11 @@ class Block:
 
         Args:
             weight: The weight of the client's update.
-            clipped: The number of values that the client clipped.
+            clipped: The client's part of `Totals.clipped`, any int64. Their sum may wrap.
             metrics: The (sum, count) of each metric, by name. Missing metrics count as (0, 0); those that the block
                 does not contain are not sent.
             integers: Each integer tensor's weight * delta in the layout's order, (I,) int64.
-            clipped_T: The number of clipped values in each tensor. Only for a long block.
+            requests_T: The words of `ranges.request_words`. Only for a long block.
             statistics: The weight * delta of the statistics, (S,). Only for a long block.
             capped: Whether the client's weight was capped. Only for a long block.
             checksum: That of the client's ring vector, below 2^64. Only for a block that has one.
@@ -161,7 +161,7 @@ class Block:
         block[:_HEAD] = (
             1,  # adds up to the number of clients
             _check_range(weight, self._word_limit, "the weight"),
-            _check_range(clipped, self._word_limit, "the count of clipped values"),
+            clipped,
         )
         self._write_metrics(block, metrics)
         self._write_integers(block, integers)
@@ -169,7 +169,7 @@ class Block:
             parts = self._long_parts(block)
             parts.capped_1[:] = capped
             parts.checksum.view(AUX)[:] = checksum
-            parts.clipped_T[:] = 0 if clipped_T is None else clipped_T
+            parts.requests_T.view(AUX)[:] = 0 if requests_T is None else requests_T
             self._write_statistics(parts, statistics)
         return block.view(AUX)
 
@@ -197,7 +197,7 @@ class Block:
             clipped=int(clipped),
             metrics=metrics,
             integers=block[self._integer_span].copy(),
-            clipped_T=parts.clipped_T.copy(),
+            requests_T=parts.requests_T.view(AUX).copy(),
             statistics=(parts.statistics_low_S + parts.statistics_high_S * self._high_unit) / STATISTIC_SCALE,
             capped=int(parts.capped_1.sum()),
             checksum=int(parts.checksum.view(AUX).sum()),

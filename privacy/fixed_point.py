@@ -3,7 +3,7 @@
 A value is clipped, multiplied by its client's weight and by a common scale, and rounded. Negative numbers use two's
 complement, so sums need no special treatment. Arithmetic is modulo 2^32 or 2^64. The ring's size divides that, so the
 top bytes can be dropped at any time, as they are in uploads. docs/reference/secure-aggregation.md explains
-the scale.
+the scale. An update with a clipped value is never sent: see `ranges`.
 
     K = clients in the cohort, D = elements of the update, R = bits of the ring, B = bits of one value with its sign
 """

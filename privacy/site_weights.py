@@ -22,7 +22,7 @@ class SiteWeights(NamedTuple):
         cap: The largest weight; 1 if all sites count the same.
         has_equal_steps: Whether a site's update does not grow with its number of rows.
         algorithm: The name of an installed algorithm that runs at the sites, and may scale them as it likes.
-        clip_value: The bound of an update's values, which may only affect one site.
+        clip_value: The narrowest range of an update. With many of them, sums would find one site's largest value.
         batch_size: The examples of a step.
         drops_last: Whether an epoch's last batch is left out if it is not full.
         has_short_round: Whether it is the first of an epoch's rounds, in which only small sites train on all rows.

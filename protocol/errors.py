@@ -15,6 +15,7 @@ MurmurError
 │   ├── BadRequest              malformed body
 │   ├── TooManyTries            too many attempts; nothing was checked (429)
 │   └── BadUpdate               an invalid update
+│       ├── RangeTooNarrow      an update didn't fit into a masked sum; repeated with a wider range
 │       └── SumTooLarge         a masked sum that may have wrapped; repeated with more bits
 ├── PrivacyRefusal              continuing could reveal private data (see `privacy`)
 ├── OperatorError               invalid settings or files; the message says what to change
@@ -182,6 +183,21 @@ class BadUpdate(PeerError):
     code = "bad_update"
     status = 422
     title = "Invalid update"
+
+
+class RangeTooNarrow(BadUpdate):
+    code = "range_too_narrow"
+    title = "An update did not fit into the masked sum"
+
+    @property
+    def widening(self) -> dict[str, int]:
+        """`SecureTerms.widening` for the next attempt."""
+        return self.facts["widening"]
+
+    @property
+    def group(self) -> int:
+        """The number of the group whose sum it was; 0 without groups."""
+        return self.facts.get("group", 0)
 
 
 class SumTooLarge(BadUpdate):

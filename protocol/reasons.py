@@ -4,13 +4,14 @@
 never by the text. You may reword a template. Never rename a code or a value, because databases store them.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum, unique
 from string import Formatter
 from typing import Any, Self
 
 Value = str | int | float
+MAX_NAMED_CLIENTS = 5  # in a reason
 
 
 @unique
@@ -69,6 +70,27 @@ class Why(Enum):
         "the round needs {clients}, because a sum without them could be subtracted from one of run {run}"
     )
     TOO_FEW_NAMED = "cohort.clients leaves {n} sites, {needed} are needed: name more, or lower cohort.min"
+    # why sites can't train one model
+    COLUMNS_DISAGREE = (
+        "the columns at {clients} are in another order than at {others}, which would give a wrong model. In {place}, "
+        "select them by one list of names, as in table = table[COLUMNS]"
+    )
+    CLASSES_DISAGREE = (
+        "the classes at {clients} have other numbers than at {others}, which would give a wrong model. Number them by "
+        "one fixed list, and set dataset.classes to that list"
+    )
+    CODES_DISAGREE = (
+        "in {place}, classes or categories get other codes at {clients} than at {others}, which would give a wrong "
+        "model. Instead, {what}"
+    )
+    SHARE_ENCODER = "create the encoder within murmur.shared, as in murmur.shared(LabelEncoder())"
+    SHARE_CATEGORIES = (
+        "first write df[c] = pd.Categorical(df[c], murmur.shared(sorted(df[c].dropna().unique()), c)) for each such "
+        "column c, and use its codes"
+    )
+    SHARE_NAMES = (
+        "number murmur.shared(sorted(set(labels))) or murmur.shared(Counter(words)), with the label of every row"
+    )
     # what helps if clients refuse a sum
     STOP_OTHER_RUN = "stop the run {run}, which will also train from this model"
     USE_NEW_SEED = "start the run with another seed"
@@ -277,6 +299,8 @@ class Why(Enum):
         "read: remove secure.degree and secure.corrupt from the recipe"
     )
     TENSORS_WOKEN = "weights have changed that were frozen, so the sites send their updates again, with all tensors"
+    RANGE_WIDENED = "an update has large values, so the sites send their updates again, with a wider range"
+    RANGE_OUTGROWN = "an update has values that are too large for a masked sum"
     SCALE_OUTGROWN = "the model changed more than 16 bits can hold, so the round is repeated with more bits"
     SUMMED_BEFORE = "{what} was already summed with {n} sites; a sum with others could reveal it"
     WEIGHTS_DIFFER = "run {run} had another {setting}, so the difference between the sums could reveal one site"
@@ -474,6 +498,14 @@ class Reason(str):
         for value in self.values.values():
             if isinstance(value, Reason):
                 yield from value.with_nested()
+
+
+def listed(clients: Iterable[str]) -> str:
+    """Return the first few names in order, for a reason."""
+    names = sorted(clients)
+    if len(names) > MAX_NAMED_CLIENTS:
+        names[MAX_NAMED_CLIENTS:] = ["..."]
+    return ", ".join(names)
 
 
 def fill(template: str, values: Mapping[str, Value]) -> str:

@@ -1,6 +1,6 @@
 """Chooses the number format of a masked round, for the coordinator and for simulations."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from murmur.privacy.fixed_point import weight_bound
@@ -8,6 +8,14 @@ from murmur.privacy.scaled import fits_scaled_ring
 from murmur.privacy.terms import may_widen
 from murmur.protocol.messages import Kind
 from murmur.protocol.recipe import Recipe
+
+# `SecureTerms.widening` by the number of a group, which is 0 without groups. Each has its own, because one poisoned
+# update could otherwise widen the ranges until all others round to zero.
+WideningByGroup = dict[int, dict[str, int]]
+
+
+def widening_from_json(stored: Mapping[str, dict[str, int]] | None) -> WideningByGroup:
+    return {int(group): widening for group, widening in (stored or {}).items()}
 
 
 class PreviousSum(NamedTuple):

@@ -12,6 +12,7 @@ from murmur.engine.task.late_result import late_result
 from murmur.engine.task.updates import clip_held_update, clip_update, weight_of
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.privacy.dp.local_training import training_event
+from murmur.protocol.errors import RangeTooNarrow
 from murmur.protocol.messages import Assignment
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.tensors import Layout, read_layout, write_chunks
@@ -29,6 +30,7 @@ from .backends.base import CohortJob, CohortTrainer, has_plain_rounds
 from .backends.jobs import metric_totals
 from .blame import blame_client
 from .federation import Federation
+from .kept_results import KeptResults
 from .masking import Keys, MaskedRound
 from .progress import SUM_FOLDER_PREFIX
 from .worlds.runner import WorldRunner, group_by_work, mean_of_parts, split_where_work_changes
@@ -95,11 +97,14 @@ class CohortRunner:
         undiscounted_jobs = [(part, 1.0) for part in group_by_work(job, partial_work)]
         return mean_of_parts(self._trainer.mean, undiscounted_jobs, self._world_runner.weight)
 
-    def masked_mean(self, job: CohortJob, model_layout: Layout, plan: Plan | None = None) -> Mean:
+    def masked_mean(self, job: CohortJob, model_layout: Layout, kept: KeptResults, plan: Plan | None = None) -> Mean:
         """Run clients whose uploads are masked and summed together, and return the mean from their unmasked sum.
 
         All clients of the job exchange key shares. In a simulated world, `plan` says which of them then deliver an
-        upload, and after how much work; the others drop out.
+        upload, and after how much work; the others drop out. If `kept` has the results of a first sum, nobody trains.
+
+        Raises:
+            RangeTooNarrow: The sum must be repeated.
         """
         layout = job.assignment.sent_layout(model_layout)
         masked_round = MaskedRound(job.assignment, layout, self._keys)
@@ -110,14 +115,19 @@ class CohortRunner:
             job = replace(job, cohort=plan.cohort)
             partial_work = plan.partial
 
-        for client, result in self._run_clients(job, partial_work):
+        for client, result in kept.by_client.items() or self._run_clients(job, partial_work):
             with blame_client(client, job.assignment):
                 masked_round.upload(client, job.assignment, result)
-            if result.update is not None:
-                result.update.unlink()
+            kept.take(client, result)
 
         ring_sum, aux_sum = masked_round.unmask()  # the floating-point values; the weights, metrics and integers
-        return mean_of_sum(ring_sum, aux_sum, job.assignment, self._recipe, layout, summed=len(job.cohort))
+        try:
+            return mean_of_sum(ring_sum, aux_sum, job.assignment, self._recipe, layout, summed=len(job.cohort))
+        except RangeTooNarrow:
+            if not kept.by_client:  # real sites would not train again, so only one training counts
+                for client in self.spent.keys() & job.cohort:
+                    self.spent[client].pop()
+            raise
 
     def _add_capped_count(self, mean: Mean, job: CohortJob) -> Mean:
         """Add the number of clients above `max_weight` to the mean's facts, because backends do not report it."""

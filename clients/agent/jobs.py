@@ -84,7 +84,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         disclosure=disclosure_limits,
         algorithm=assignment.algorithm,
         controls=work.controls if assignment.controls else None,
-        clip_value=assignment.secure.clip_value if assignment.secure else 0.0,
+        is_masked=assignment.secure is not None,
         train_s=settings.train_s,
         custom=assignment.custom,
         code=installed(settings.algorithms)[assignment.custom.name] if assignment.custom else None,

@@ -271,7 +271,7 @@ def work_digest(assignment: Assignment, settings: Settings) -> str:
     inputs = {
         "client": settings.name,
         "training": training_digest(assignment.model_copy(update={"model_change": None}), settings),
-        "clip_value": assignment.secure.clip_value if assignment.secure else None,
+        "is_masked": assignment.secure is not None,
         "holder": None if belongs_to_round(assignment) else (assignment.id, assignment.fence),
     }
     return _digest(inputs)

@@ -134,9 +134,8 @@ def _send_event(sink: Sink, source: Source, pull: Pull, event: EventView, runs: 
             sink.measured(detail.run, version, event.at, values)
     elif event.kind == "model":
         detail = runs.detail(event.run)
-        # The number of clients, and for a masked sum the largest share of clipped values in a tensor and the relative
-        # rounding error.
-        names = ("contributors", "clipped", "rounding")
+        # The number of clients, and for a masked sum the relative rounding error.
+        names = ("contributors", "rounding")
         values = {name: float(event.data[name]) for name in names if name in event.data}
         sink.measured(detail.run, event.data["version"], event.at, values)
     elif event.kind == "run" and state in OVER:

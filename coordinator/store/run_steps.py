@@ -22,6 +22,7 @@ from murmur.protocol.messages import ModelChange
 from murmur.protocol.reasons import Why, as_reason, reason_fields
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.provenance import Provenance
+from murmur.rounds.masked_format import WideningByGroup
 
 from .access.audit import append_audit_entry
 from .attempts import Outcome, erase_inline_updates, same_attempt
@@ -160,6 +161,7 @@ def open_round(
     clip_norm: float | None = None,
     plan: RoundPlan | None = None,
     shifts: tuple[int, ...] = (),
+    widening: WideningByGroup | None = None,
     change: ModelChange | None = None,
     resting: str | None = None,
 ) -> None:
@@ -177,10 +179,17 @@ def open_round(
     transaction.execute(
         insert(round_).values(run=run_id, n=n, kind=kind, attempt=1, opened_at=transaction.now, **settings)
     )
-    open_attempt(transaction, run_id, n, 1)
+    open_attempt(transaction, run_id, n, 1, widening=widening)
 
 
-def open_attempt(transaction: Transaction, run_id: str, round_n: int, n: int, ends_with: int | None = None) -> None:
+def open_attempt(
+    transaction: Transaction,
+    run_id: str,
+    round_n: int,
+    n: int,
+    ends_with: int | None = None,
+    widening: WideningByGroup | None = None,
+) -> None:
     """Open attempt `n` of a round, which begins by selecting clients, and make it the round's current one.
 
     Attempts that a restore has lost are stored as failed, and the next free number is taken instead.
@@ -193,7 +202,8 @@ def open_attempt(transaction: Transaction, run_id: str, round_n: int, n: int, en
         transaction.execute(insert(attempt).values(**values, **lost))
         n += 1
 
-    values |= {"n": n, "state": "selecting", "ends_with": ends_with}
+    widened_groups = {group: steps for group, steps in (widening or {}).items() if steps}
+    values |= {"n": n, "state": "selecting", "ends_with": ends_with, "widening": widened_groups or None}
     transaction.execute(insert(attempt).values(**values))
     this_round = (round_.c.run == run_id, round_.c.n == round_n)
     transaction.execute(update(round_).where(*this_round).values(attempt=n))

@@ -46,7 +46,7 @@ def rule_for(
     if method.has_controls_file:
         return _correction(job, parameters)
     if method.has_controls_in_version and own_steps:
-        if job.clip_value:
+        if job.is_masked:
             raise OperatorError(Why.SUMS_DIFFER_BY_STEPS()).without_data()
         return ScriptScaffold(job, parameters)
     if method.has_controls_in_version:
@@ -71,14 +71,14 @@ def _scaffold_of_task(job: Job, layout: Layout, parameters: Mapping[str, nn.Para
     version = map_tensors(job.model, layout)
     round_lr = job.round_lr or job.train.lr
     make_variates = variates_class(job.method)
-    variates = make_variates(version, layout, job.own, job.train, round_lr=round_lr, clip_value=job.clip_value)
+    variates = make_variates(version, layout, job.own, job.train, round_lr=round_lr, is_masked=job.is_masked)
     return Scaffold(parameters, version, variates)
 
 
 def _correction(job: Job, parameters: Mapping[str, nn.Parameter]) -> Correction:
     if job.parallel.has_common_steps:
         return Correction(job, parameters)
-    if job.clip_value:  # the sum of the control variates would lack only this site
+    if job.is_masked:  # the sum of the control variates would lack only this site
         raise OperatorError(
             "auto would reveal the update of a site that splits its model or averages locally: remove [parallel] "
             "from this site's client.toml, or train with --strategy fedavg"

@@ -155,10 +155,6 @@ class Correction(LocalRule):
             elif self._steps[place]:
                 own[name] = self._sums[name].div_(self._steps[place])
 
-        if limit := self._job.clip_value:  # if the masks clipped a value unnoticed, the offsets would not cancel
-            for tensor in own.values():
-                tensor.clamp_(-limit, limit)
-
         kept = own | {name + OFFSET: self._offsets[name] for name in own}
         kept[CORRECTED_ROUND] = torch.tensor(self._job.round)
         if self._distances.any():

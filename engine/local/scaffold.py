@@ -67,16 +67,15 @@ class ControlVariates:
         train: Train,
         *,
         round_lr: float,
-        clip_value: float,
+        is_masked: bool,
     ) -> None:
         """Read c from the version's tensors, and c_i from the file with the site's local state.
 
         Args:
             round_lr: The learning rate that the server knows. `train` may have a task's own.
-            clip_value: That of the masks, or 0.
         """
         self._round_lr = round_lr
-        self._clip_value = clip_value
+        self._is_masked = is_masked
         self._shared = {spec.name: version[spec.name] for spec in controls_for(layout)}
         self._own = _read_site_controls(state, layout)
         self._train = train
@@ -91,7 +90,7 @@ class ControlVariates:
         Raises:
             OperatorError: The round is masked.
         """
-        if self._clip_value:
+        if self._is_masked:
             raise OperatorError(Why.SUMS_DIFFER_BY_STEPS()).without_data()
 
         sent = dict(self._shared)

@@ -12,7 +12,6 @@ With equal steps, x' is the paper's too. Every round weighs the sites alike, so 
 two sums.
 """
 
-import math
 from collections.abc import Mapping
 
 from torch import Tensor
@@ -36,10 +35,9 @@ class DerivedVariates(ControlVariates):
     def after(self, changes: Mapping[str, Tensor], steps: int) -> LocalOutcome:
         distance = effective_steps(steps, self._train) * self._train.lr
         scale = 1 / distance if distance else 1.0  # without a step, the update is zero
-        limit = self._clip_value or math.inf
 
         kept = dict(self._own)
         for name, change in changes.items():
-            sent = (change * scale).clamp_(-limit, limit)  # as the masks will sum it
+            sent = change * scale
             kept[CONTROL + name] = -sent - self.offset(name)
         return LocalOutcome(local_state=kept, scale=scale, effective_steps=distance / self._round_lr)

@@ -191,9 +191,8 @@ class TaskRunner:
 
 def _adds_training_data(job: Job, result: Result) -> bool:
     """Return whether a job's result goes into a masked sum whose training examples the site's journal compares."""
-    is_masked = bool(job.clip_value)
     is_compared = job.run_kind in (RunKind.TRAINING, RunKind.SCANS) and job.dp.mode != "local"
-    return is_masked and is_compared and job.kind == "train" and result.examples > 0
+    return job.is_masked and is_compared and job.kind == "train" and result.examples > 0
 
 
 def _min_people(job: Job) -> int:

@@ -67,7 +67,7 @@ class Job:
         own: The file with the client's local state from its last round, if any.
         algorithm: The local algorithm.
         controls: The file with the mean gradient of all sites, if the method has one; None in round 1.
-        clip_value: The largest value that a masked update can have; 0 without masks.
+        is_masked: Whether the result goes into a masked sum.
         train_s: A time limit for training, or 0. After it and at least one step, the current model is sent.
         rounds: The run's number of rounds.
         timetable: How they map to epochs. Before round 1, it is what the coordinator expects.
@@ -122,7 +122,7 @@ class Job:
     own: Path | None = None
     algorithm: Algorithm = "plain"
     controls: Path | None = None
-    clip_value: float = 0.0
+    is_masked: bool = False
     train_s: float = 0.0
     rounds: int = 0
     timetable: Timetable = field(default_factory=Timetable)

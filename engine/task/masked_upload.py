@@ -3,6 +3,7 @@
 D = elements of all floating-point tensors, T = floating-point tensors, A = elements of the auxiliary block
 """
 
+import secrets
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Protocol
@@ -12,8 +13,9 @@ import numpy as np
 from murmur.privacy.dp.mechanisms import Noise, l2_norm
 from murmur.privacy.dp.plan import round_encoding
 from murmur.privacy.dp.ring import DpQuantizer
-from murmur.privacy.fixed_point import Encoder, count_clipped, tensor_views
+from murmur.privacy.fixed_point import Encoder, tensor_views
 from murmur.privacy.masks import AUX, Array
+from murmur.privacy.ranges import STEP_BITS, range_of, request_words
 from murmur.privacy.scaled import ScaledQuantizer
 from murmur.privacy.terms import block_of, context_of, find_statistic_spans, float_spans
 from murmur.protocol.errors import NoTrainingData
@@ -22,6 +24,8 @@ from murmur.protocol.tensors import Layout, masked_layout
 
 from .job import Result, Update
 from .updates import float_pieces, largest_magnitude, metrics_of, weight_of, weighted_integers
+
+_RANDOM_PIECE_BYTES = 1 << 22
 
 
 class Masker(Protocol):
@@ -51,12 +55,17 @@ def write_masked(
         file.write(file_layout.header())
         file.seek(offsets["ring"])
         file.writelines(upload.ring)
+        if not upload.fits():
+            file.seek(offsets["ring"])
+            file.writelines(upload.random_ring())
         file.seek(offsets["aux"])
         file.write(upload.block().data)
 
 
 class MaskedUpload:
-    """A trainer's result under a session's masks. Read all of `ring` first, because `block` describes its values.
+    """A trainer's result under a session's masks. Read all of `ring` first, because the methods describe its values.
+
+    Unless the update `fits`, `ring` has clipped values and must not leave the site. Send `random_ring` instead.
 
     Args:
         session: This client's session of secure aggregation, which has the masks.
@@ -81,6 +90,8 @@ class MaskedUpload:
         if result.only_measured:  # its zeros would count towards the minimum number of updates without hiding anyone
             raise NoTrainingData().without_data()
 
+        self._terms = terms
+        self._layout = layout
         self._block = block_of(assignment, layout, terms)
         self._weight = weight_of(assignment, result)
         self._is_capped = assignment.weighting == "examples" and 0 < self._weight < result.examples
@@ -101,19 +112,32 @@ class MaskedUpload:
         )
         self._mask_A = np.frombuffer(next(self.ring), AUX)
 
+    def fits(self) -> bool:
+        """Return whether `ring` has the whole update, without a clipped value."""
+        assert next(self.ring, None) is None, "it depends on all values"
+        return self._values.fits()
+
+    def random_ring(self) -> Iterator[bytes]:
+        """Yield as many random bytes as `ring` has. They look like a masked update, and make the whole sum random."""
+        remaining_bytes = self._layout.float_numel * self._terms.ring_bits // 8
+        while remaining_bytes:
+            piece_bytes = min(remaining_bytes, _RANDOM_PIECE_BYTES)
+            yield secrets.token_bytes(piece_bytes)
+            remaining_bytes -= piece_bytes
+
     def block(self) -> Array:
-        """Return the masked auxiliary block: weight, metrics, counts of clipped values, and the small tensors."""
-        assert next(self.ring, None) is None, "the block depends on all values"
+        """Return the masked auxiliary block: weight, metrics, requests for ranges, and the small tensors."""
         values = self._values
+        checksum = values.checksum() if self.fits() else secrets.randbits(64)
         block_A = self._block.encode(
             weight=self._weight,
             clipped=values.clipped(),
             metrics=self._metrics,
             integers=values.integers,
-            clipped_T=values.clipped_T(),
+            requests_T=values.requests_T(),
             statistics=values.statistics(),
             capped=self._is_capped,
-            checksum=values.checksum(),
+            checksum=checksum,
         )
         return block_A + self._mask_A
 
@@ -130,10 +154,13 @@ class _Values:
     def pieces(self) -> Iterable[Array]:
         return ()
 
+    def fits(self) -> bool:
+        return True
+
     def clipped(self) -> int:
         return 0
 
-    def clipped_T(self) -> Array | None:
+    def requests_T(self) -> Array | None:
         return None
 
     def statistics(self) -> Array | None:
@@ -161,7 +188,7 @@ class _PrivateValues(_Values):
 class _WeightedValues(_Values):
     """An update that counts with its site's weight.
 
-    With a long block, small buffers such as BatchNorm's statistics move to the block, and are not clipped.
+    With a long block, small buffers such as BatchNorm's statistics move to the block, and need no range.
     """
 
     def __init__(self, update: Update, assignment: Assignment, layout: Layout, weight: int, rounding: bytes) -> None:
@@ -170,10 +197,11 @@ class _WeightedValues(_Values):
         self._update = update
         self._layout = layout
         self._weight = weight
-        self._clip_value = terms.clip_value
+        self._terms = terms
         self._spans = float_spans(layout)
         self._statistic_spans = find_statistic_spans(layout)
-        self._clipped_counts = dict.fromkeys(self._spans, 0)
+        self._widened_spans = {name: span for name, span in self._spans.items() if name in terms.widening}
+        self._peaks = dict.fromkeys(self._spans, 0.0)  # the largest magnitudes, where they matter for the range
         self._statistics = [np.zeros(0)]  # np.concatenate needs at least one array
 
         self.integers = weighted_integers(update, layout, weight)
@@ -186,25 +214,44 @@ class _WeightedValues(_Values):
     def pieces(self) -> Iterator[Array]:
         position = 0
         for piece in float_pieces(self._update, self._layout):
-            has_clipped_values = largest_magnitude(piece, position, self._layout) > self._clip_value
+            has_large_values = largest_magnitude(piece, position, self._layout) > self._terms.clip_value
             piece = self._take_statistics(piece, position)
-            if has_clipped_values:
-                for name, view in tensor_views(piece, position, self._spans):
-                    self._clipped_counts[name] += count_clipped(view, self._clip_value)
+            for name, view in tensor_views(piece, position, self._spans if has_large_values else self._widened_spans):
+                peak = max(float(view.max(initial=0)), -float(view.min(initial=0)))
+                self._peaks[name] = max(self._peaks[name], peak)
+            yield self._narrowed(piece, position)
             position += len(piece)
-            yield piece
+
+    def fits(self) -> bool:
+        # The quantizer clips a site that alone outweighs the bound on the total weight. The sum's weight shows that.
+        is_too_heavy = 0 < self._terms.total_weight < self._weight
+        return not is_too_heavy and not self._exceeds_range()
 
     def clipped(self) -> int:
-        return sum(self._clipped_counts.values())
+        # It is random, so that the sum doesn't count the sites.
+        return int.from_bytes(secrets.token_bytes(8), signed=True) if self._exceeds_range() else 0
 
-    def clipped_T(self) -> Array:
-        return np.array([*self._clipped_counts.values()], np.int64)
+    def requests_T(self) -> Array:
+        return request_words(self._peaks, self._terms)
 
     def statistics(self) -> Array:
         return np.concatenate(self._statistics) * self._weight
 
     def checksum(self) -> int:
         return self.encoder.checksum.value if isinstance(self.encoder, ScaledQuantizer) else 0
+
+    def _exceeds_range(self) -> bool:
+        return any(peak > range_of(name, self._terms) for name, peak in self._peaks.items())
+
+    def _narrowed(self, piece: Array, position: int) -> Array:
+        """Return a piece with its widened tensors scaled to `clip_value`. A piece that has some is copied."""
+        if not any(tensor_views(piece, position, self._widened_spans)):
+            return piece
+
+        piece = piece.copy()
+        for name, view in tensor_views(piece, position, self._widened_spans):
+            np.ldexp(view, -STEP_BITS * self._terms.widening[name], out=view)
+        return piece
 
     def _take_statistics(self, piece: Array, position: int) -> Array:
         """Keep the statistics in a piece, and return it with zeros instead. A piece that has some is copied."""

@@ -9,17 +9,10 @@ from ..thresholds import CORRUPT, MaskGraph, holders, mask_graph, min_remaining_
 from .base import Section
 
 RINGS = (16, 24, 32)  # the possible bits of an element of a masked update
-CLIPPED = 1e-3  # share of a tensor's values; a warning is logged if more are clipped
-CLIPPED_IN = "clipped."  # prefix of a round's fact that names the tensor with the largest share
 ROUNDING = 0.01  # rounding error relative to a tensor's mean change; a warning is logged above it
 ROUNDING_IN = "rounding."  # prefix of a round's fact that names the tensor with the largest error, if it is above that
 LEAST_BITS = 8  # minimum per value, including the sign; with fewer, the rounding is as large as the update
 SMALLEST_SUM = 3  # in a sum of two, each client could compute the other's update; and a median needs three groups
-
-
-def clipped_tensors(facts: Mapping[str, Any]) -> str:
-    """Return the names of the most clipped tensors in a round's facts; empty if they are unknown."""
-    return ", ".join(key.removeprefix(CLIPPED_IN) for key in facts if key.startswith(CLIPPED_IN))
 
 
 def coarse_tensors(facts: Mapping[str, Any]) -> str:
@@ -42,7 +35,9 @@ class Secure(Section):
         le=100_000,
         description="Shares needed to unmask the sum; 0: chosen automatically, about two thirds",
     )
-    clip_value: float = Field(default=8.0, gt=0, le=1e6, description="Values of an update are clipped to this size")
+    clip_value: float = Field(
+        default=8.0, gt=0, le=1e6, description="Range of an update's values; it widens if they need more"
+    )
     ring_bits: Literal[16, 24, 32] = Field(
         default=32,
         description="Bits per value in transfer; below 32, clip_value and strategy.max_weight must be close to "

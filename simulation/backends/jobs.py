@@ -44,7 +44,7 @@ def make_job(
         own=state_file,
         algorithm=assignment.algorithm,
         controls=work.controls,
-        clip_value=assignment.secure.clip_value if assignment.secure else 0.0,
+        is_masked=assignment.secure is not None,
         custom=assignment.custom,  # describes the run's custom algorithm, if it runs at sites
         code=algorithm,
     )

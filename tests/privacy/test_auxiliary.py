@@ -67,7 +67,6 @@ def test_the_largest_numbers_of_a_whole_cohort_do_not_wrap():
         ({"metrics": {"m": (1e12, 1)}}, "sum of the metric 'm' is too large"),
         ({"metrics": {"m": (0, -1e300)}}, "count of the metric 'm' is too large"),
         ({"weight": 1 << 62}, "the weight is too large"),
-        ({"clipped": 1 << 62}, "the count of clipped values is too large"),
         ({"integers": np.array([0, 1 << 60])}, "integer element 1 "),
         ({"integers": np.array([-(1 << 63), 0])}, "integer element 0 "),
     ],
@@ -92,12 +91,12 @@ def test_vectors_of_another_shape_are_errors():
 @settings(max_examples=50, derandomize=True)
 def test_a_long_block_sums_numbers_of_any_ordinary_size(values: list[float]):
     block = Block(metrics=("loss",), integers=1, clients=len(values), long=True, tensors=2, statistics=1)
-    fixed = {"weight": 1, "clipped": 3, "integers": np.array([-1]), "clipped_T": np.array([0, 3])}
+    fixed = {"weight": 1, "clipped": 3, "integers": np.array([-1]), "requests_T": np.array([0, 3])}
     blocks = [block.encode(metrics={"loss": (v, 1)}, statistics=np.array([v]), capped=v > 0, **fixed) for v in values]
     totals, n = block.decode(np.sum(blocks, 0)), len(values)
     near = pytest.approx(sum(values), abs=1e-5 + 1e-14 * max(map(abs, values)))
     assert (totals.metrics["loss"], totals.statistics[0]) == ((near, n), near)
-    assert ([*totals.clipped_T], [*totals.integers], totals.capped) == ([0, 3 * n], [-n], sum(v > 0 for v in values))
+    assert ([*totals.requests_T], [*totals.integers], totals.capped) == ([0, 3 * n], [-n], sum(v > 0 for v in values))
 
 
 def test_high_words_of_small_numbers_are_zero_and_huge_statistics_are_refused():

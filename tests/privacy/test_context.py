@@ -55,6 +55,7 @@ def test_every_field_of_the_terms_changes_the_digest(context):
         "threshold": 4,
         "min_clients": 3,
         "clip_value": 2.0,
+        "widening": (0, 1),
         "max_weight": 1001,
         "ring_bits": 24,
         "degree": 2,

@@ -128,7 +128,7 @@ def test_a_site_sends_no_second_sum_under_masks(tmp_path: Path):
     first_version(model, write_tensors({"w": torch.zeros(2)}, model), METHODS["scaffold"], model)
     fields = {"id": "job", "kind": "train", "mu": 0.0, "metrics": (), "seed": 0, "round": 1, "client": "a"}
     job = Job(**fields, model=model, update=tmp_path / "update", train=Train(steps=5), algorithm="scaffold")
-    masked = replace(job, clip_value=8.0)
+    masked = replace(job, is_masked=True)
     parameters = {"w": torch.nn.Parameter(torch.zeros(2))}
 
     assert rule_for(job, parameters).finish(steps=4).tensors.keys() == {"control/w"}

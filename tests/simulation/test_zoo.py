@@ -51,7 +51,6 @@ from .zoo import (
     layers,
     linear,
     masks,
-    prices,
     sites,
     twice,
     weighted_mean,
@@ -293,12 +292,6 @@ def test_sites_weigh_by_size_or_the_run_says_so(
     history = simulate(tasks, strategy=Strategy(**cap), rounds=1, train={"lr": 0.5, "steps": 1}, **WAYS[way])
     assert history.state_dict()["weight"].item() == pytest.approx(share, abs=1e-6)  # each site reaches its target
     assert ("max_weight" in caplog.text) == bool(cap)
-
-
-def test_clipping_in_a_small_tensor_is_named(caplog: pytest.LogCaptureFixture) -> None:
-    case = Case(lambda _: Net(lambda net, x: net.head(0 * x), wide=nn.Linear(100, 100)), nn.MSELoss(), prices)
-    assert simulate(sites(case), rounds=1, secure="ideal").rounds[0].clipped == 1
-    assert "values of head.bias were clipped" in caplog.text
 
 
 @pytest.mark.matrix(at_most=1)

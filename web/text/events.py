@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from murmur.protocol.reasons import EXCUSES, Why
-from murmur.protocol.recipes.privacy import CLIPPED, clipped_tensors, coarse_tensors
+from murmur.protocol.recipes.privacy import coarse_tensors
 from murmur.protocol.views import EventView
 from murmur.protocol.views.notifications import NOTIFICATIONS_SINK
 
@@ -72,16 +72,6 @@ EVENTS = {
     ("phase", "prepared"): ("mute", "{where}: the sites have answered"),
     ("model", "first"): ("ok", "Version 0 created by {client}"),
     ("model", "chosen"): ("ok", "Version 0 created from the chosen model"),
-    ("model", "clipped"): (
-        "warn",
-        "Version {version} created from {contributors} updates; {clipped} of their values were clipped to "
-        "secure.clip_value",
-    ),
-    ("model", "tensor_clipped"): (
-        "warn",
-        "Version {version} created from {contributors} updates; {clipped} of the values of {tensor} were clipped to "
-        "secure.clip_value",
-    ),
     ("model", "capped"): (
         "warn",
         "Version {version} created from {contributors} updates; the weight of large participants was capped. Set "
@@ -179,9 +169,6 @@ def _event_values(view: EventView, *, is_final_evaluation: bool) -> dict[str, st
         values["by"] = _("the coordinator")
     if isinstance(data.get("cohort"), list):
         values["cohort"] = f"{len(data['cohort']):,}"
-    if view.kind == "model" and "clipped" in data:
-        values["clipped"] = f"{data['clipped']:.2%}"
-        values["tensor"] = clipped_tensors(data)
     if view.kind == "model" and "rounding" in data:
         values["rounding"] = f"{data['rounding']:.0%}"
         values["coarse"] = coarse_tensors(data)
@@ -256,9 +243,6 @@ def _event_variant(view: EventView, *, is_final_evaluation: bool) -> str:
             return "chosen"
         if "unmoved" in data:
             return "unmoved"
-        # "clipped" is the largest share of one tensor's values that were clipped. Above `CLIPPED`, it is a warning.
-        if data.get("clipped", 0.0) > CLIPPED:
-            return "tensor_clipped" if clipped_tensors(data) else "clipped"
         if "capped" in data:
             return "capped"
         if coarse_tensors(data):

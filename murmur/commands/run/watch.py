@@ -22,11 +22,10 @@ from murmur.commands.run.round_lines import RoundLines
 from murmur.protocol.errors import MurmurError, Unavailable
 from murmur.protocol.reasons import SCRIPT_LIMITS
 from murmur.protocol.recipes.auto import DRIFT_WARNING
-from murmur.protocol.recipes.privacy import CLIPPED, clipped_tensors, coarse_tensors
+from murmur.protocol.recipes.privacy import coarse_tensors
 from murmur.protocol.run_length import describe_progress, expected_rounds, remaining_s
 from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
 from murmur.web.run.attention import REASONS_NAMING_STATE, describe_failure, describe_run_state
-from murmur.web.run.site_warnings import name_warning
 from murmur.web.run.summary import describe_preparation
 from murmur.web.run.wait_log import outlook_lines
 from murmur.web.text.events import describe_event
@@ -217,12 +216,6 @@ def _new_version_line(data: Mapping[str, Any]) -> str:
         return f"first model created by {plain(data['client'])}"
     if "unmoved" in data:
         return f"[yellow]round {data['version']}[/] changed no weight: check the task's training"
-
-    clipped_share = data.get("clipped", 0.0)
-    if clipped_share > CLIPPED:
-        tensor_names = clipped_tensors(data)
-        of_tensors = f" of {plain(tensor_names)}" if tensor_names else ""
-        return f"[yellow]round {data['version']}[/]: {clipped_share:.2%} of the values{of_tensors} were clipped"
     if "capped" in data:
         return f"[yellow]round {data['version']}[/]: the weight of large clients was capped: see strategy.max_weight"
     if tensor_names := coarse_tensors(data):
@@ -290,10 +283,6 @@ def _live_view(client: Client, detail: RunDetail, screen: Console, data: Path | 
     def refresh() -> None:
         with suppress(MurmurError):  # the coordinator may be unavailable for a while, as for the events
             latest = fetch()
-            for warning in map(name_warning, latest.run.other_names):
-                if warning not in printed_warnings:
-                    printed_warnings.add(warning)
-                    screen.print(f"[yellow]warning[/]: {plain(warning)}", soft_wrap=True)
             suggestion = "" if latest.run.over else instead_of_waiting(latest, data)  # `watch` ends with it
             if suggestion and suggestion not in printed_warnings:
                 printed_warnings.add(suggestion)

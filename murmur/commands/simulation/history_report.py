@@ -111,19 +111,14 @@ def _show_versions(history: History, *, ideal: bool) -> None:
 
 
 def _show_warnings(history: History) -> None:
-    """Warn if the simulation ended early, clipped many values for masking, or had rounds that changed no weight."""
+    """Warn if the simulation ended early, or had rounds that changed no weight."""
     from murmur.protocol.reasons import Why, as_reason
-    from murmur.protocol.recipes.privacy import CLIPPED
     from murmur.rounds.steps import why_unmoved
 
     if as_reason(history.ended).code is Why.TARGET_REACHED:
         out.print(plain(history.ended), soft_wrap=True)
     elif history.ended:
         err.print(f"[bold red]ended early[/]: {plain(history.ended)}", soft_wrap=True)
-
-    clipped_share = max((round_.clipped for round_ in history.rounds), default=0.0)
-    if clipped_share > CLIPPED:
-        out.print(f"Up to {clipped_share:.2%} of a round's values were clipped to secure.clip_value: raise it")
 
     if unchanged := [round_.n for round_ in history.rounds if not round_.moved]:
         warning = (

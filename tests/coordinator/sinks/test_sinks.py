@@ -47,7 +47,7 @@ EVENTS = [
     event(2, "phase", round=1, attempt=1, state="selecting"),
     event(3, "client", client="va", state="dropped", round=1, attempt=1, reason="no contact for 60 s"),
     event(4, "phase", round=1, attempt=1, state="committed"),
-    event(5, "model", version=1, sha256="ab" * 32, contributors=3, clipped=0.0, rounding=1e-7),
+    event(5, "model", version=1, sha256="ab" * 32, contributors=3, rounding=1e-7),
     event(6, "phase", round=2, attempt=1, state="committed"),  # the evaluation of version 1
     event(7, "run", state="finished"),
 ]
@@ -93,7 +93,6 @@ NUMBERS = {
     ("1", "asked"): 4.0,
     ("1", "epsilon"): 4.0,
     ("1", "contributors"): 3.0,
-    ("1", "clipped"): 0.0,
     ("1", "rounding"): 1e-7,
     ("1", "accuracy"): 0.75,
 }

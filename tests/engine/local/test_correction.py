@@ -39,7 +39,6 @@ def sums_of(
     cohorts: Sequence[Sequence[int]],
     gradient: Callable,
     folder: Path,
-    clip_value: float = 0.0,
     steps: Sequence[int] = (STEPS,) * SITES,
     momentum: float = 0.0,
 ) -> np.ndarray:
@@ -53,7 +52,7 @@ def sums_of(
         gains = []
         for site in cohort:
             weight = nn.Parameter(torch.zeros(VALUES).double())
-            job = job_for(folder, round=round + 1, own=states.get(site), controls=controls, clip_value=clip_value)
+            job = job_for(folder, round=round + 1, own=states.get(site), controls=controls)
             correction = Correction(job, {"w": weight})
             optimizer = torch.optim.SGD([weight], 1 / STEPS, momentum)
             for step in range(steps[site]):
@@ -126,7 +125,7 @@ def test_a_step_that_a_fused_optimizer_skips_adds_no_overflow_to_the_mean(unscal
 def test_a_site_that_cannot_correct_its_gradients_refuses_a_masked_round(tmp_path: Path):
     write_tensors({"w": torch.zeros(2)}, tmp_path / "model")
     with pytest.raises(OperatorError, match=r"remove \[parallel\]"):
-        rule_for(job_for(tmp_path, clip_value=8.0, parallel=Parallel(shard=2)), {})
+        rule_for(job_for(tmp_path, is_masked=True, parallel=Parallel(shard=2)), {})
 
 
 FIRST_OFFSET = SGD_STRENGTH / 2  # half a step from a site's gradient of 0 to the mean of 1
@@ -140,12 +139,6 @@ def test_a_site_that_has_left_fades(tmp_path: Path):
     seen = sums_of([EVERYONE, EVERYONE, range(3), range(3)], constant, tmp_path)
     last_offset = SGD_STRENGTH * (FIRST_OFFSET + (1 - FIRST_OFFSET) / 2)
     assert seen[1::2, 0] == pytest.approx([1, 1, last_offset, SGD_STRENGTH * last_offset])
-
-
-def test_the_offsets_cancel_although_the_masks_limit_a_gradient(tmp_path: Path):
-    seen = sums_of([EVERYONE] * 3, constant, tmp_path, clip_value=2.0)
-    assert seen[1, 0] == 0.5
-    assert seen[::2, 0] == pytest.approx([-1] * 3)
 
 
 def test_a_site_that_has_missed_a_round_does_not_use_its_outdated_gradient(tmp_path: Path):

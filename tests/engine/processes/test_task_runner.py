@@ -40,7 +40,7 @@ def test_a_script_that_reads_an_edited_row_for_its_next_run_reports_it(tmp_path:
     runner.run(creation, report=None, stop=None)
 
     def rows_in(run: str) -> RowSketch:
-        job = replace(creation, kind="train", run=run, round=1, rounds=2, clip_value=8.0)
+        job = replace(creation, kind="train", run=run, round=1, rounds=2, is_masked=True)
         job = replace(job, update=tmp_path / f"{run}-update")
         return RowSketch.model_validate_json(runner.run(job, report=None, stop=None).rows)
 

@@ -166,13 +166,6 @@ def test_a_bound_on_the_weights_that_is_too_low_costs_an_attempt_and_nothing_els
     assert [r.levelname for r in caplog.records if r.message == "a second attempt"] == ["INFO", "INFO"]
 
 
-def test_clipped_values_are_counted_in_masked_rounds(caplog: pytest.LogCaptureFixture) -> None:
-    tight = recipe(secure={"on": True, "clip_value": 1e-3}, cohort={"min": 3}, rounds=1)
-    assert simulate(tasks.lines(), tight, secure=None).rounds[0].clipped > 0.5
-    assert [r.message for r in caplog.records] == ["values of 0.weight were clipped: raise secure.clip_value"]
-    assert simulate(tasks.lines(), recipe(rounds=1), secure="real").rounds[0].clipped == 0
-
-
 def test_what_the_call_says_of_training_takes_the_place_of_that_alone() -> None:
     settled = simulate(tasks.lines(), recipe(rounds=1), train={"lr": 0.25}).recipe
     assert settled.train == recipe().train.model_copy(update={"lr": 0.25})
@@ -182,7 +175,7 @@ def test_what_the_call_says_of_training_takes_the_place_of_that_alone() -> None:
 
 def test_secure_none_follows_the_recipe_and_false_overrules_it() -> None:
     tight = recipe(secure={"on": True, "clip_value": 1e-3}, cohort={"min": 3}, rounds=1)
-    assert simulate(tasks.lines(), tight, secure=False).rounds[0].clipped == 0
+    assert not simulate(tasks.lines(), tight, secure=False).recipe.secure.on
     assert simulate(tasks.lines(), tight, secure=None).recipe.secure.on
 
 
@@ -259,7 +252,6 @@ def test_ideal_sums_give_the_same_model_as_masked_ones_bit_by_bit(ring_bits: int
     real, ideal = (simulate(tasks.lines(tasks.Normed), small, secure=s) for s in ("real", "ideal"))
     assert real.model.read_bytes() == ideal.model.read_bytes()
     assert real.versions == ideal.versions
-    assert [r.clipped for r in real.rounds] == [r.clipped for r in ideal.rounds]
 
 
 def test_ideal_sums_in_groups_are_the_masked_ones_as_well() -> None:

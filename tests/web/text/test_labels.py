@@ -151,14 +151,11 @@ def test_a_long_value_is_cut() -> None:
     assert len(said) < 200
 
 
-def test_a_version_of_which_many_values_were_cut_says_so() -> None:
+def test_a_version_with_capped_weights_or_coarse_rounding_says_so() -> None:
     facts = {"version": 3, "contributors": 4, "sha256": "ab"}
-    assert event("model", **facts, clipped=0.001)[0] == "Version 3 created from 4 updates"
-    assert "2.00% of the values of 0.bias" in event("model", **facts, clipped=0.02, **{"clipped.0.bias": 0.02})[0]
     assert "max_weight" in event("model", **facts, capped=1.0)[0]
     assert event("model", **facts, rounding=1e-7)[0] == "Version 3 created from 4 updates"
     coarse = {"rounding": 0.28, "rounding.0.bias": 0.28}
-    assert "0.bias has a rounding error of 28%" in event("model", **facts, **coarse)[0]
-    said, tone = event("model", **facts, clipped=0.0234)
-    assert said == "Version 3 created from 4 updates; 2.34% of their values were clipped to secure.clip_value"
+    said, tone = event("model", **facts, **coarse)
+    assert "0.bias has a rounding error of 28%" in said
     assert tone == "warn"
