@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from pathlib import Path
+from random import SystemRandom
 from typing import Any
 from unittest.mock import Mock
 
@@ -50,6 +51,24 @@ def test_an_interrupted_run_ends_with_the_model_of_an_uninterrupted_one(
     assert again.versions == whole.versions
     assert [(r.cohort, r.train_loss) for r in again.rounds] == [(r.cohort, r.train_loss) for r in whole.rounds]
     assert not (tmp_path / "data" / "simulations" / run).exists()
+
+
+def test_a_run_resumes_only_once_its_data_is_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = cut_in(3, tmp_path, monkeypatch, tasks.lines(), recipe())
+    other_rows = tasks.lines() | {"site-2": lambda: tasks.Line(seed=9, rows=8)}
+    with pytest.raises(OperatorError, match=r"the data has changed since .*: restore it, or start a new run"):
+        simulate(other_rows, store=tmp_path, resume=run)
+    assert len(simulate(tasks.lines(), store=tmp_path, resume=run).rounds) == 4
+
+
+def test_a_run_with_unseeded_augmentation_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Noisy(tasks.Line):
+        def data(self, split: str) -> Any:
+            inputs, target = super().data(split).tensors
+            return torch.utils.data.TensorDataset(inputs + SystemRandom().random(), target)
+
+    run = cut_in(3, tmp_path, monkeypatch, tasks.lines(Noisy), recipe())
+    assert len(simulate(tasks.lines(Noisy), store=tmp_path, resume=run).rounds) == 4
 
 
 def test_ledgers_continue_after_resuming(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
