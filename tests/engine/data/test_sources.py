@@ -286,7 +286,7 @@ def test_a_stream_is_read_once_an_epoch_and_no_further_than_asked(task, make_job
 
     own.loss = loss
     run_job(own, make_job("Streamed", {}, batch_size=16, epochs=2, round=3))
-    by_checks = [0, 0, 8, 0, 0, 0]
+    by_checks = [0, 0, 8]
     assert ahead == by_checks + [16, 32, 48, 63] * 2
     assert own.made["train"].told == [0, 1]  # the site's first two readings; the trial leaves no trace
 
