@@ -44,7 +44,7 @@ class Heads(Wards):
         return nn.functional.mse_loss(output[:, 0], wanted, reduction="sum")
 
     def metrics(self, output: Tensor, target: tuple[str, Tensor]) -> dict[str, tuple[float, int]]:
-        return {target[0]: (float(len(output)), 1), "accuracy": (0.0, len(target[1]))}
+        return {target[0]: (float(len(output)), len(output)), "accuracy": (0.0, len(target[1]))}
 
 
 class Forked(nn.Module):

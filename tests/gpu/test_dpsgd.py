@@ -111,7 +111,7 @@ def test_steps_do_not_wait_for_the_device(precision, private_job):
 @pytest.mark.parametrize("precision", TOLERANCES)
 @pytest.mark.parametrize("micro_batch", [1, 2])
 @pytest.mark.parametrize("task", [Deep, Wide])
-def test_the_check_fits_into_the_memory_of_a_step(task, micro_batch, precision, private_job, monkeypatch, caplog):
+def test_the_check_fits_into_the_memory_of_a_step(task, micro_batch, precision, private_job, monkeypatch):
     job = private_job(task(), micro_batch=micro_batch, precision=precision, steps=1)
     with monkeypatch.context() as patch:
         patch.setattr(dpsgd, "check_examples", lambda *arguments, **options: False)

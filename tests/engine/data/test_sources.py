@@ -378,12 +378,12 @@ def test_a_stream_with_a_state_resumes_where_it_was(kept, task, make_job, tmp_pa
     done = told[0].step - 1 - 2 - 4
     assert done in (2, 3)
     (read,) = noted(note)
-    read_by_checks = [*range(4), *range(8), *range(4)]
-    assert read[:16] == read_by_checks
+    read_by_checks = [*range(4), *range(8)]
+    assert read[:12] == read_by_checks
     if kept == "a stream that says where it is":
-        assert read[16:] == [*range(16 * done, 63)] and not [r for r in caplog.records if "place" in r.message]
+        assert read[12:] == [*range(16 * done, 63)] and not [r for r in caplog.records if "place" in r.message]
     else:
-        assert read[16:] == [*range(63)]
+        assert read[12:] == [*range(63)]
         assert "a set is neither a plain value nor a tensor" in str([r.__dict__ for r in caplog.records])
 
 
