@@ -8,14 +8,18 @@ from pydantic import Field
 
 from .encoding import canonical_json, sha256_hex
 from .messages import Message
+from .reasons import Reason, Why, listed
+from .script_warnings import PLACE
 from .views.runs import NameDifference
 
 NameKind = Literal["columns", "classes"]
-Relation = Literal["order", "fewer", "other"]
+Relation = Literal["order", "fewer", "more", "other"]
+Way = Literal["columns", "encoder", "categories", "names"]  # in which a script has given names their numbers
 NAME_KINDS: tuple[NameKind, ...] = ("columns", "classes")
 
 HASH_DIGITS = 4  # 16 bits: too few to identify a person, and two different lists agree once in 65,536 cases
 MAX_MISSING_LAST_CLASSES = 3  # a site that lacks only its last classes has the same numbers as the others
+MAX_NUMBERINGS = 32
 ShortHash = Annotated[str, Field(pattern=rf"^[0-9a-f]{{{HASH_DIGITS}}}$")]
 
 
@@ -51,9 +55,22 @@ class Fingerprint(Message):
 
     def relation_to(self, usual: Fingerprint) -> Relation:
         """Return how this list differs from the usual one."""
-        if self.count < usual.count:
-            return "fewer"
+        if self.count != usual.count:
+            return "fewer" if self.count < usual.count else "more"
         return "order" if self.unordered == usual.unordered else "other"
+
+
+class Numbering(Message):
+    """The order of a table's columns, or the codes of some categories, in one line of a script.
+
+    Attributes:
+        number: Tells the lists of one line apart.
+    """
+
+    way: Way
+    place: str = Field(pattern=PLACE)
+    number: int = Field(ge=0, le=MAX_NUMBERINGS)
+    names: Fingerprint
 
 
 class FoundNames(Message):
@@ -61,6 +78,7 @@ class FoundNames(Message):
 
     columns: Fingerprint | None = None
     classes: Fingerprint | None = None
+    numberings: tuple[Numbering, ...] = Field(default=(), max_length=MAX_NUMBERINGS)
 
 
 def plain_spelling(name: str) -> str:
@@ -79,6 +97,39 @@ def name_differences(sites_by_names: Mapping[FoundNames, Iterable[str]]) -> tupl
         if len(sites_by_list) > 1:
             differences += _compare_lists(kind, sites_by_list)
     return tuple(differences)
+
+
+def is_certain(difference: NameDifference) -> bool:
+    """Return whether no translation explains a difference, so that the model would be wrong."""
+    return difference.relation == "order" or (difference.kind == "classes" and difference.relation != "other")
+
+
+def why_sites_disagree(sites_by_names: Mapping[FoundNames, Iterable[str]]) -> Reason | None:
+    """Return why these sites would train a wrong model; None if they agree, or may only use other languages."""
+    for difference in filter(is_certain, name_differences(sites_by_names)):
+        if difference.kind == "columns":
+            return Why.COLUMNS_DISAGREE(**_sides(difference), place="the code")
+        return Why.CLASSES_DISAGREE(**_sides(difference))
+
+    by_line = defaultdict[tuple[Way, str, str], defaultdict[Fingerprint, list[str]]](lambda: defaultdict(list))
+    for found, sites in sites_by_names.items():
+        for each in found.numberings:
+            which = each.names.unordered if each.way == "columns" else str(each.number)  # other columns pass
+            by_line[each.way, each.place, which][each.names] += sites
+
+    remedies = {"encoder": Why.SHARE_ENCODER, "categories": Why.SHARE_CATEGORIES, "names": Why.SHARE_NAMES}
+    for (way, place, _), sites_by_list in by_line.items():
+        for difference in _compare_lists("columns" if way == "columns" else "classes", sites_by_list):
+            if way != "columns":
+                return Why.CODES_DISAGREE(**_sides(difference), place=place or "the code", what=remedies[way]())
+            if is_certain(difference):
+                return Why.COLUMNS_DISAGREE(**_sides(difference), place=place or "the code")
+    return None
+
+
+def _sides(difference: NameDifference) -> dict[str, str]:
+    sides = {"clients": difference.sites, "others": difference.usual_sites}
+    return {side: listed(sites) for side, sites in sides.items()}
 
 
 def _compare_lists(kind: NameKind, sites_by_list: Mapping[Fingerprint, Sequence[str]]) -> Iterator[NameDifference]:

@@ -5,10 +5,11 @@ Code is named as "SHA256:Class". A recipe's `task_sha256` is the start of such a
 
 from typing import Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from .arguments import MAX_ARGUMENTS, UsedArguments
 from .messages import Message
+from .script_warnings import MAX_WARNINGS, PLACE, Warn
 
 SHORT_DIGITS = 12  # of a hash that people read
 
@@ -27,6 +28,20 @@ class ScriptEpsilon(Message):
     rounds: int = Field(ge=0, le=10**9)
 
 
+class ScriptWarning(Message):
+    """What leaves a site of a warning: its name in `Warn`, and the line of the script, if it has one."""
+
+    code: str
+    place: str = Field(default="", pattern=PLACE)
+
+    @field_validator("code")
+    @classmethod
+    def _is_known(cls, code: str) -> str:
+        if code not in Warn.__members__:
+            raise ValueError("it is not the code of a warning")
+        return code
+
+
 class RanWith(Message):
     """What else a run should know about a site's job. An agent sends it before its first update, and after a change.
 
@@ -36,6 +51,7 @@ class RanWith(Message):
         is_unprotected: Whether it can't compare all of its rows with those of earlier runs, although the run has masks.
         training_data: The name of its training rows; empty without masks, or if it can't read them. See `name_of_data`.
         test_rows: Whether an evaluation has left out training patients, or can't tell if it has any.
+        warnings: Those about its script so far.
     """
 
     arguments: UsedArguments = Field(default={}, max_length=MAX_ARGUMENTS)
@@ -44,6 +60,7 @@ class RanWith(Message):
     training_data: str = Field(default="", pattern=r"^[A-Za-z0-9_.:#-]{0,210}$")
     test_rows: Literal["", "left_out", "unknown"] = ""
     epsilon: ScriptEpsilon | None = None
+    warnings: tuple[ScriptWarning, ...] = Field(default=(), max_length=MAX_WARNINGS)
 
 
 def name_of_data(first_run: str, number: int) -> str:

@@ -10,7 +10,8 @@ from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipes.profile import TaskReport
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.site_code import RanCode, RanWith
+from murmur.protocol.script_warnings import MAX_WARNINGS, as_place
+from murmur.protocol.site_code import RanCode, RanWith, ScriptWarning
 
 from ..site.policy import require_pinned_code, withholds_unprotected
 from ..site.script_noise import epsilon_to_report
@@ -65,11 +66,18 @@ class JobReports:
             has_shrunk=has_shrunk,
             is_unprotected=is_unprotected,
             training_data=training_data,
+            warnings=self._warnings(earlier, result),
         )
         if ran_with == earlier:
             return
         self._link.report_job(assignment, ran_with)
         self._site.reported_with[run] = ran_with
+
+    def _warnings(self, earlier: RanWith, result: Result) -> tuple[ScriptWarning, ...]:
+        if self._withholds_unprotected:  # some depend on the data
+            return ()
+        found = (ScriptWarning(code=each.code, place=as_place(each.place)) for each in result.findings if each.code)
+        return tuple(dict.fromkeys((*earlier.warnings, *found)))[:MAX_WARNINGS]
 
     def _report_test_rows(self, result: Result) -> None:
         """Tell the coordinator if the test data has, or may have, training patients. The log has their number."""
@@ -95,7 +103,8 @@ class JobReports:
     def report_names(self, found: FoundNames) -> None:
         """Let the coordinator compare the names in the site's data with those of the other sites, once for each run."""
         run = self._assignment.run
-        if self._withholds_unprotected or self._site.reported_names.get(run) == found:
+        is_known = self._site.reported_names.get(run) == found and self._assignment.attempt == 1  # see `add_names`
+        if self._withholds_unprotected or is_known:
             return
         self._link.report_names(self._assignment, found)
         self._site.reported_names[run] = found

@@ -151,7 +151,7 @@ class _ConfinedTrainer:
 
     def _run_confined(self, job: Job, inside: Job, on_progress: Callable[[JobProgress], None]) -> Result:
         try:
-            result = checked_result(self.trainer.run(inside, CheckedProgress(on_progress)), self.offer)
+            result = checked_result(self.trainer.run(inside, CheckedProgress(on_progress, self.offer)), self.offer)
             self._workplace.take_out(inside.own_after.name, job.own_after)
             writes_update = job.kind in ("train", "create") or result.has_other_rows
             has_update = writes_update and self._workplace.take_out(inside.update.name, job.update)

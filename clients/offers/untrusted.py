@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field, StrictBool
 
+from murmur.engine.task.check_result import warning
 from murmur.engine.task.job import Cancelled, JobProgress, Result
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.data_names import FoundNames
@@ -20,6 +21,7 @@ from murmur.protocol.offers import Offer
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipes.profile import TaskReport
 from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.script_warnings import Warn, as_place
 from murmur.protocol.site_errors import SEE_SITE, USUAL_CAUSES
 
 from ..launcher.launcher import TrainerNotStarted
@@ -62,7 +64,8 @@ class _Figures(BaseModel):
 class CheckedProgress:
     """Passes on the reports of one job: its steps, and at most one report each of names and of omitted examples."""
 
-    def __init__(self, on_progress: Callable[[JobProgress], None]) -> None:
+    def __init__(self, on_progress: Callable[[JobProgress], None], offer: Offer) -> None:
+        self._offer = offer
         self._on_progress = on_progress
         self._has_names = False
         self._has_omitted = False
@@ -73,7 +76,10 @@ class CheckedProgress:
         if progress.names is not None:
             if not self._has_names:
                 self._has_names = True
-                self._on_progress(replace(checked, names=FoundNames.model_validate(progress.names).model_dump()))
+                found = FoundNames.model_validate(progress.names)
+                in_offer = tuple(each for each in found.numberings if _has_place(self._offer, each.place))
+                names = found.model_copy(update={"numberings": in_offer}).model_dump()
+                self._on_progress(replace(checked, names=names))
         elif progress.omitted is not None:
             if not self._has_omitted:
                 self._has_omitted = True
@@ -94,7 +100,12 @@ def checked_result(result: Result, offer: Offer) -> Result:
     report = TaskReport.model_validate_json(result.whole_report).model_dump_json() if result.whole_report else ""
     texts = {"scores": result.scores, "contents": str(result.contents), "rows": rows, "whole_report": report}
     noise = PrivacyEvent.from_json(result.noise).to_json() if result.noise else None
-    return Result(update=None, code=offer.code, noise=noise, **texts, **figures)
+    findings = tuple(
+        warning(Warn[each.code], each.place if _has_place(offer, each.place) else "")
+        for each in result.findings
+        if each.code in Warn.__members__
+    )
+    return Result(update=None, code=offer.code, noise=noise, findings=findings, **texts, **figures)
 
 
 def own_error(error: Exception, offer: Offer) -> MurmurError:
@@ -137,12 +148,14 @@ def _printable(text: object) -> str:
 def _place_in(offer: Offer, reported: object) -> str:
     """Return "Type (file, line N)" if a trainer's text names a line that the offer has, or else nothing."""
     place = _PLACE.search(str(reported)[:MAX_TEXT])
-    if place is None:
-        return ""
-
-    line = int(place["line"])
-    texts = [text for name, text in offer.files.items() if name.rpartition("/")[2] == place["file"]]
-    if not any(1 <= line <= text.count("\n") + 1 for text in texts):
+    if place is None or not _has_place(offer, f"{place['file']}, line {place['line']}"):
         return ""
     is_built_in = place["kind"].endswith("Error") and hasattr(builtins, place["kind"])
-    return f"{place['kind'] if is_built_in else 'an error'} ({place['file']}, line {line})"
+    return f"{place['kind'] if is_built_in else 'an error'} ({place['file']}, line {int(place['line'])})"
+
+
+def _has_place(offer: Offer, place: object) -> bool:
+    """Return whether a text such as "train.py, line 7" names a line of an offer."""
+    file, _, line = as_place(str(place)).partition(", line ")
+    texts = (text for name, text in offer.files.items() if name.rpartition("/")[2] == file)
+    return any(1 <= int(line) <= text.count("\n") + 1 for text in texts)

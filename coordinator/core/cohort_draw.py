@@ -1,11 +1,11 @@
 """Draws an attempt's cohort from given sites, such that no earlier sum forbids its sum."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from murmur.protocol.messages import LateUpdate
-from murmur.protocol.reasons import Reason, Why, as_reason
+from murmur.protocol.reasons import Reason, Why, as_reason, listed
 from murmur.protocol.thresholds import min_remaining_clients
 from murmur.rounds.steps import select
 
@@ -15,7 +15,6 @@ from ..store.unmasked_sums import UnmaskedSum
 from .earlier_sums import EarlierSums, Refusal, trains_model
 
 REDRAWS = 20  # further samples that are tried if clients would refuse the first
-MAX_NAMED_CLIENTS = 5  # in a reason
 NEW_RUN = Key(run="new", round=1, attempt=1)  # of a run that has not started
 
 
@@ -271,11 +270,3 @@ def _with_revealed(refusal: Refusal, cohort: Cohort) -> Refusal:
     earlier = refusal.earlier
     differing = earlier.members.symmetric_difference(cohort.asked) or earlier.members.intersection(earlier.attempt.late)
     return refusal._replace(revealed=refusal.revealed or differing)
-
-
-def listed(clients: Iterable[str]) -> str:
-    """Return the first few names in order, for a reason."""
-    names = sorted(clients)
-    if len(names) > MAX_NAMED_CLIENTS:
-        names[MAX_NAMED_CLIENTS:] = ["..."]
-    return ", ".join(names)

@@ -8,7 +8,7 @@ from murmur.protocol.encoding import b64, canonical_json, sha256_hex
 from murmur.protocol.errors import PeerError
 from murmur.protocol.metrics import listed_sites
 from murmur.protocol.preparation import Counting, ExampleCount, PreparationAnswer
-from murmur.protocol.reasons import Why
+from murmur.protocol.reasons import Why, listed
 from murmur.protocol.recipes.pace import rounded_examples
 from murmur.protocol.recipes.sites import sites_with_task
 
@@ -16,7 +16,7 @@ from ..store import Store
 from ..store.attempts import Attempt
 from ..store.preparations import Counted, Progress
 from .assigning import ask_in_round_0, may_compare
-from .cohort_draw import Cohort, listed
+from .cohort_draw import Cohort
 from .cohorts import Candidates
 from .wakeups import Hub
 

@@ -5,14 +5,14 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from murmur.protocol.messages import AnswerKind, Kind
-from murmur.protocol.reasons import EXCUSES, Reason, Why
+from murmur.protocol.reasons import EXCUSES, Reason, Why, listed
 
 from ..store import Store
 from ..store.attempts import Attempt, Key, Participation
 from ..store.sites import Site
 from . import masked_round
 from .cleanup import Janitor
-from .cohort_draw import Cohort, listed
+from .cohort_draw import Cohort
 from .cohorts import Candidates
 from .earlier_sums import EarlierSums
 from .interruptions import may_drop_silent, may_readmit, returned_sites, silent_trainers, waits_only_for

@@ -4,14 +4,14 @@ from collections.abc import Collection
 
 from murmur.protocol.algorithms import RoundPlan
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.reasons import Reason, Why
+from murmur.protocol.reasons import Reason, Why, listed
 from murmur.rounds.round_settings import train_of_round
 
 from ..store import Store
 from ..store.attempts import Attempt
 from ..store.run_steps import first_round_kind
 from ..store.sites import Site
-from .cohort_draw import NEW_RUN, CohortDraw, listed
+from .cohort_draw import NEW_RUN, CohortDraw
 from .earlier_sums import EarlierSums
 from .first_model import Start
 from .rounds import State

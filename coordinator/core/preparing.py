@@ -12,7 +12,7 @@ from murmur.privacy.equality import SHARE_BYTES, combine
 from murmur.protocol.encoding import b64, unb64
 from murmur.protocol.errors import OperatorError, PeerError
 from murmur.protocol.preparation import MAX_RUNS_OF_VALUES, PreparationAnswer, run_of_values
-from murmur.protocol.reasons import Why
+from murmur.protocol.reasons import Why, listed
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.auto import fitted_to_data
 from murmur.protocol.shared_values import describe_values, warnings_about_budget
@@ -26,7 +26,7 @@ from ..store.attempts import Attempt, Outcome
 from ..store.preparations import Progress, Stage
 from . import shared_values
 from .assigning import ask_for_first_model
-from .cohort_draw import Cohort, listed
+from .cohort_draw import Cohort
 from .cohorts import Candidates
 from .counting import add_up, ask_for_count, warnings_about_uncounted
 from .endless_waits import refuse_endless_run

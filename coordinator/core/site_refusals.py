@@ -1,19 +1,37 @@
 """Explains the refusals that only a site can decide, from its rows or its script. No further attempt helps."""
 
-from murmur.protocol.reasons import SCRIPT_LIMITS, Reason, Why, as_reason
+import re
+from collections import Counter
+
+from murmur.protocol.reasons import SCRIPT_LIMITS, Reason, Why, as_reason, listed
 
 from ..store import Store
 from ..store.attempts import Attempt
-from .cohort_draw import listed
 from .earlier_sums import EarlierSums
 
 _OF_SCRIPT = (Why.SCHEDULE_ENDS, Why.ENDLESS_ROUND, *SCRIPT_LIMITS)
+_ERRORS_OF_CODE = ("trainer_failed", "operator_error")
+_IN_A_LINE = re.compile(r"\b(?!Dist|Connection|Timeout|OS)\w+Error\b.*, line \d")
 
 
 def why_script_cannot_train(attempt: Attempt) -> Reason | None:
     """Return why an attempt ends although enough sites remain: one has found a limit of the script that all run."""
     reasons = (reason for part in attempt.parts if part.reason for reason in as_reason(part.reason).with_nested())
     return next((reason for reason in reasons if reason.code in _OF_SCRIPT), None)
+
+
+def has_repeated_error(store: Store, attempt: Attempt) -> bool:
+    """Return whether an attempt's sites have had an error of the code that the round has already seen, at any site."""
+    failures = Counter(store.rounds.site_failures(attempt.key))
+    reasons = (as_reason(part.reason) for part in attempt.parts if part.reason)
+    return any(failures[reason] > 1 and _is_error_of_code(reason) for reason in reasons)
+
+
+def _is_error_of_code(reason: Reason) -> bool:
+    """A process that was killed or has run out of memory names no line, and a connection may come back."""
+    if reason.code is not Why.SITE_FAILED or reason.values["error"] not in _ERRORS_OF_CODE:
+        return False
+    return _IN_A_LINE.search(reason) is not None
 
 
 def why_refused_for_data(store: Store, attempt: Attempt) -> Reason | None:

@@ -5,12 +5,12 @@ from dataclasses import replace
 
 from murmur.protocol.late_updates import end_of_grace, needed_on_time
 from murmur.protocol.messages import Kind, LateUpdate
-from murmur.protocol.reasons import Reason, Why
+from murmur.protocol.reasons import Reason, Why, listed
 
 from ..store import Store
 from ..store.attempts import Attempt
 from . import masked_round
-from .cohort_draw import Cohort, CohortDraw, listed
+from .cohort_draw import Cohort, CohortDraw
 from .earlier_sums import EarlierSums
 from .rounds import State
 

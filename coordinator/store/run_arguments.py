@@ -5,6 +5,7 @@ from typing import Any
 
 from murmur.protocol.arguments import UNSET, is_same_value
 from murmur.protocol.reasons import Why
+from murmur.protocol.script_warnings import MAX_WARNINGS
 from murmur.protocol.site_code import RanWith, ScriptEpsilon
 from murmur.protocol.views import PrivacyView
 
@@ -30,6 +31,7 @@ def facts_from_report(facts: RunFacts, site: str, report: RanWith, of_run: Colle
         sites_by_data[report.training_data] = sorted({*sites_by_data.get(report.training_data, ()), site})
     epsilons = facts.get("epsilons", {}) | ({site: report.epsilon.model_dump()} if report.epsilon else {})
     return RunFacts(
+        warnings=_with_warnings(facts.get("warnings", []), site, report),
         epsilons=epsilons,
         arguments=_grouped(by_site),
         changed_arguments=changed,
@@ -56,6 +58,7 @@ def argument_fields(facts: RunFacts) -> dict[str, Any]:
         "changed_arguments": facts.get("changed_arguments", {}),
         "shrunk": facts.get("shrunk", ()),
         "unprotected": facts.get("unprotected", ()),
+        "script_warnings": facts.get("warnings", ()),
         "training_data": facts.get("training_data", {}),
         "data_first_used": facts.get("data_first_used", {}),
     }
@@ -76,6 +79,15 @@ def script_privacy(facts: RunFacts) -> PrivacyView | None:
         meaning=Why.SCRIPT_NOISE(sites=", ".join(sorted(by_site))),
         assumptions=(Why.EACH_ROW(), Why.ONLY_TRAINING()),
     )
+
+
+def _with_warnings(known: list[dict[str, Any]], site: str, report: RanWith) -> list[dict[str, Any]]:
+    """Add a site to each of its warnings. It can't have more than `MAX_WARNINGS`, however often it reports."""
+    sites_by_warning = {(each["code"], each["place"]): {*each["sites"]} for each in known}
+    for warning in report.warnings:
+        if sum(site in sites for sites in sites_by_warning.values()) < MAX_WARNINGS:
+            sites_by_warning.setdefault((warning.code, warning.place), set()).add(site)
+    return [{"code": code, "place": place, "sites": sorted(sites)} for (code, place), sites in sites_by_warning.items()]
 
 
 def _by_site(facts: RunFacts) -> BySite:

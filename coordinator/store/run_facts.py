@@ -28,6 +28,7 @@ class RunFacts(TypedDict, total=False):
     site_columns: dict[str, Any]
     shrunk: list[str]
     unprotected: list[str]
+    warnings: list[dict[str, Any]]  # each `SiteWarning`
     epsilons: dict[str, dict[str, Any]]  # each site's `ScriptEpsilon`
     training_data: dict[str, list[str]]  # by the data's name
     data_first_used: dict[str, str]  # likewise

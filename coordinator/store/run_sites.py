@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, Connection, select, update
 
-from murmur.protocol.data_names import FoundNames, name_differences
+from murmur.protocol.data_names import FoundNames, name_differences, why_sites_disagree
 from murmur.protocol.evaluation.question import compared_offers, evaluation_question
 from murmur.protocol.offers import OPEN
 from murmur.protocol.omitted import Omitted
@@ -17,6 +17,7 @@ from murmur.protocol.site_code import RanWith, first_run_with
 from murmur.protocol.studies import reported_columns
 
 from .offers import is_offer, offer_waits
+from .reopening import end_after_failure
 from .run_arguments import argument_fields, facts_from_report
 from .run_facts import RunFacts, change_facts, lock_facts
 from .sql.database import Database, Transaction
@@ -127,19 +128,26 @@ class RunSites:
             lost_state = lock_facts(transaction, run_id).get("lost_state", {})
             change_facts(transaction, run_id, lost_state=lost_state | {name: round_n})
 
-    def add_names(self, run_id: str, name: str, found: FoundNames) -> None:
-        """Record the names in a site's data, which replace those of its earlier report for this run."""
+    def add_names(self, run_id: str, name: str, found: FoundNames) -> bool:
+        """Record the names in a site's data, instead of its earlier ones. Return whether they have ended the run.
+
+        They do if the model would be wrong. All sites then report again when the run is resumed.
+        """
         with self._db.write() as transaction:
             facts = lock_facts(transaction, run_id)
             sites_by_names = {names: sites - {name} for names, sites in _sites_by_names(facts).items()}
             sites_by_names.setdefault(found, set()).add(name)
+            sites_by_names = {names: sites for names, sites in sites_by_names.items() if sites}
 
+            why = why_sites_disagree(sites_by_names)
             groups = [
                 {"found": names.model_dump(mode="json"), "sites": sorted(sites)}
                 for names, sites in sites_by_names.items()
-                if sites
             ]
-            change_facts(transaction, run_id, names=groups)
+            change_facts(transaction, run_id, names=[] if why else groups)
+            if why and transaction.scalar(select(run.c.state).where(run.c.id == run_id)) == "running":
+                end_after_failure(transaction, run_id, why)
+        return why is not None
 
     def add_omitted(self, run_id: str, name: str, omitted: Omitted) -> None:
         """Record how many examples a site has left out or cut, which replaces its earlier report for this run."""

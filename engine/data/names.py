@@ -46,6 +46,13 @@ def first_difference(kind: NameKind, names: Sequence[str], other_names: Sequence
     return None
 
 
+def has_moved_name(names: Sequence[str], other_names: Sequence[str]) -> bool:
+    """Return whether a name has different positions in two lists."""
+    positions = {plain_spelling(name): position for position, name in enumerate(names)}
+    others = {plain_spelling(name): position for position, name in enumerate(other_names)}
+    return any(positions[name] != others[name] for name in positions.keys() & others.keys())
+
+
 def _parts_of(dataset: Any) -> Sequence[Any]:
     """Return the data sets whose examples this one passes on."""
     if isinstance(dataset, Subset):

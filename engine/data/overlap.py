@@ -20,6 +20,7 @@ MAX_HASHED_ROWS = 4096  # of each split that is made of tensors
 MAX_HASHED_BYTES = 16 << 20  # the same limit, for large examples
 # Rows with few possible values are equal by chance, but then they also repeat within a split.
 COMMON_ROWS_PER_REPEAT = 10
+LEAST_COMMON_SHARE = 0.02  # of the test rows; many real tables have a few duplicates
 
 
 def splits_overlap(train: Any, test: Any) -> bool:
@@ -83,7 +84,8 @@ def _tensors_overlap(train: Any, test: Any) -> bool:
         return False
 
     repeats = len(train_hashes) - len(distinct_train) + len(test_hashes) - len(distinct_test)
-    return len(distinct_train & distinct_test) >= COMMON_ROWS_PER_REPEAT * (repeats + 1)
+    common = len(distinct_train & distinct_test)
+    return common >= max(COMMON_ROWS_PER_REPEAT * (repeats + 1), LEAST_COMMON_SHARE * len(distinct_test))
 
 
 def _hash_first_rows(dataset: Any) -> list[int]:

@@ -3,22 +3,23 @@
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 from torch.utils.data import Dataset
 
-from murmur.protocol.data_names import NAME_KINDS, Fingerprint, FoundNames, NameKind
+from murmur.protocol.data_names import NAME_KINDS, Fingerprint, FoundNames, NameKind, Numbering
 from murmur.protocol.omitted import Omitted
 
 from ..compute.devices import default_device
 from ..compute.randomness import seeded
 from ..task.check_result import CheckResult, yellow
 from ..task.contract import Contract, contract_of
-from ..task.kind import TaskKind, kind_of
+from ..task.kind import TaskKind, is_script, kind_of
 from ..task.task import Task
 from .contract_check import MAX_CHECKED_EXAMPLES
 from .loaders import LoaderSettings, loader_settings
-from .names import HOW_TO_ALIGN, HOW_TO_REPORT, Names, first_difference, name_lists
+from .names import HOW_TO_ALIGN, HOW_TO_REPORT, Names, first_difference, has_moved_name, name_lists
 from .omitted import read_omitted
 from .overlap import OVERLAP, OVERLAP_REMEDY, splits_overlap
 from .sources import Stream, as_tensors
@@ -35,6 +36,7 @@ class DataReview:
         names: The names in the training data, or else in the test data. A kind without names is left out.
         warnings: Its likely mistakes. They quote no data, and are the same at all sites that have them.
         omitted: The exact numbers of examples that the task has left out or cut.
+        numberings: Those that a script has made.
         loader: The `batch_size` and `drop_last` of the training data's DataLoader, if there is one.
         obstacle: Why the site can't train with this data, with the remedy; empty if it can. It quotes no data.
     """
@@ -42,34 +44,43 @@ class DataReview:
     names: Mapping[NameKind, Names]
     warnings: tuple[CheckResult, ...]
     omitted: Omitted
+    numberings: tuple[Numbering, ...] = ()
     loader: LoaderSettings | None = None
     obstacle: str = ""
 
     def found_names(self, kinds: tuple[NameKind, ...]) -> FoundNames:
         """Return the names of these kinds in the form in which sites compare them."""
-        return FoundNames(**{kind: Fingerprint.of(kind, self.names[kind]) for kind in kinds if kind in self.names})
+        lists = {kind: Fingerprint.of(kind, self.names[kind]) for kind in kinds if kind in self.names}
+        return FoundNames(columns=lists.get("columns"), classes=lists.get("classes"), numberings=self.numberings)
 
 
 def review_data(task: Task, train: Dataset[Any] | None, test: Dataset[Any] | None) -> DataReview:
     """Find the names in a site's data and its likely mistakes. The global random generators do not change."""
     names: dict[NameKind, Names] = {}
     warnings: list[CheckResult] = []
+    obstacles: list[str] = []
     for kind in NAME_KINDS:
         train_lists = name_lists(train, kind)
         test_lists = name_lists(test, kind)
         if lists := train_lists or test_lists:
             names[kind] = max(lists, key=len)
-            warnings += _compare_parts(kind, names[kind], train_lists, test_lists)
+            for whose, part in _other_parts(kind, names[kind], train_lists, test_lists):
+                difference = yellow("names", f"{whose} differ in their {kind}", HOW_TO_ALIGN[kind])
+                if has_moved_name(names[kind], part):
+                    obstacles.append(str(difference))
+                else:  # it may be a translation
+                    warnings.append(difference)
 
     contract = contract_of(task)
     if contract and (train is not None or test is not None):
         warnings += _unverified_rules(contract, names, train)
     return DataReview(
         names=names,
-        warnings=tuple(warnings),
+        warnings=tuple(dict.fromkeys(warnings)),
         omitted=read_omitted(task),
+        numberings=getattr(train, "numberings", ()) if is_script(task) else (),
         loader=_batches_of(train),
-        obstacle=next(_find_obstacles(task, train, test), ""),
+        obstacle=next(chain(obstacles, _find_obstacles(task, train, test)), ""),
     )
 
 
@@ -81,18 +92,15 @@ def _batches_of(train: Dataset[Any] | None) -> LoaderSettings | None:
     return LoaderSettings(batch_size=settings.batch_size, drop_last=settings.drop_last)
 
 
-def _compare_parts(
+def _other_parts(
     kind: NameKind, names: Names, train_lists: list[Names], test_lists: list[Names]
-) -> Iterator[CheckResult]:
-    """Warn if a part of the training data or of the test data disagrees with the site's names."""
-    if any(first_difference(kind, names, part) is not None for part in train_lists):
-        yield yellow("names", f"the parts of the training data differ in their {kind}", HOW_TO_ALIGN[kind])
-
+) -> Iterator[tuple[str, Names]]:
+    """Yield the names of each part of the data that disagrees with the site's, with words for what differs."""
     if kind == "classes":  # in metric learning, for example, no test class is a training class
         test_lists = [part for part in test_lists if not set(part).isdisjoint(names)]
-    if any(first_difference(kind, names, part) is not None for part in test_lists):
-        parts = "the training and test data" if train_lists else "the parts of the test data"
-        yield yellow("names", f"{parts} differ in their {kind}", HOW_TO_ALIGN[kind])
+    of_test = "the training and test data" if train_lists else "the parts of the test data"
+    for whose, lists in (("the parts of the training data", train_lists), (of_test, test_lists)):
+        yield from ((whose, part) for part in lists if first_difference(kind, names, part) is not None)
 
 
 def _find_obstacles(task: Task, train: Dataset[Any] | None, test: Dataset[Any] | None) -> Iterator[str]:

@@ -37,13 +37,14 @@ from murmur.protocol.controls import (
     read_controls_layout,
     sent_layout,
 )
+from murmur.protocol.script_warnings import Warn
 from murmur.protocol.tensors import check_file, read_layout
 
 from ..compute.devices import CPU
 from ..model.files import TORCH_DTYPES
 from ..model.local_state import open_local_state
 from ..model.tensor_file import TensorFile
-from ..task.check_result import yellow
+from ..task.check_result import warning
 from ..task.job import Job
 from ..task.local_state import CORRECTED_ROUND
 from .optimizer_kinds import distance_of_sgd, is_normalizing
@@ -61,12 +62,6 @@ SGD_SHARE = 0.5
 LEAST_GAIN = 1e-5  # below it, as at the end of a schedule, an update is mostly rounding
 OFFSET = "/offset"  # after the name of a control variate, in a site's local state
 _HALF_STEPS = CONTROL + ".half_steps"
-
-NOT_SGD = yellow(
-    "training",
-    "the run expects only SGD, so it can't correct the gradients of this site's other optimizer",
-    "create every optimizer before the loop, use the same code at all sites, and start a new run",
-)
 
 
 class Correction(LocalRule):
@@ -130,7 +125,7 @@ class Correction(LocalRule):
             if distance is None and not is_normalizing(group):
                 continue
             if distance is None and self._job.method.derives_controls:
-                self.findings.add(NOT_SGD)
+                self.findings.add(warning(Warn.NOT_SGD))
                 continue
             self._correct(group["params"], distance, loss_scale)
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from murmur.protocol.data_names import NAME_KINDS
 from murmur.protocol.errors import NoTrainingData, OperatorError, ValuesMissing
 from murmur.protocol.preparation import prepared_run
 from murmur.protocol.recipes.choices import DEFAULTS, Choices
@@ -17,6 +18,7 @@ from murmur.protocol.task_references import names_script
 from ..compute.devices import CPU
 from ..compute.ranks import Ranks
 from ..compute.watchdog import watchdog
+from ..data.review import review_data
 from ..inspect.extra_calls import count_training_examples
 from ..inspect.profile import profile_of
 from ..inspect.written_settings import site_report, whole_report
@@ -29,7 +31,7 @@ from ..task.job import Job, JobProgress, LeftOut, Result
 from ..task.kind import TaskKind, is_script, kind_of
 from ..task.task import load_task, sibling_files, task_imports
 from ..task.task_code import CODE_HAS_CHANGED, discard_bytecode, is_one_file, task_code
-from ..training.loop import run_job
+from ..training.loop import announce_names, run_job
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +60,7 @@ class TaskRunner:
         discard_bytecode(reference)
         self._ranks = ranks
         self._load_task = partial(load_task, reference, options, shared)
+        self._last_run = ""
         self._start_task(left_out={})
 
     def _start_task(self, left_out: LeftOut) -> None:
@@ -95,10 +98,19 @@ class TaskRunner:
             self._task.compare_weights(job.prepares and job.may_compare)
         if is_script(self._task) and job.round > 1 and job.run_kind is RunKind.TRAINING:
             self._task.continue_for(job.timetable.epochs_in(job.rounds), job.train.epochs)
+        if is_script(self._task) and job.run != self._last_run:  # each run shows its own warnings
+            self._session.findings.findings.clear()
+        self._last_run = job.run
+
         if job.prepares:
             result = self._prepare(job)
+            self._announce_names(job, report)
         else:
-            result = run_job(self._task, job, session=self._session, report=report, stop=stop)
+            try:
+                result = run_job(self._task, job, session=self._session, report=report, stop=stop)
+            except OperatorError:  # other codes may be why the model doesn't fit
+                self._announce_names(job, report)
+                raise
             if self._rank == 0 and _adds_training_data(job, result):
                 result = replace(result, rows=self._sketch_rows(job, result.examples).model_dump_json())
 
@@ -106,6 +118,12 @@ class TaskRunner:
         if sibling_files(self._reference) - imported_before and task_code(self._reference) != self._code:
             raise OperatorError(CODE_HAS_CHANGED).without_data()
         return replace(result, code=self._code, findings=tuple(self._session.findings.findings))
+
+    def _announce_names(self, job: Job, report: Callable[[JobProgress], None] | None) -> None:
+        """Let the sites compare a script's names as early as it knows them. A training's own round does that too."""
+        if is_script(self._task) and self._task.is_at_loop() and job.run_kind is RunKind.TRAINING and self._rank == 0:
+            review = review_data(self._task, self._task.data("train"), None)
+            announce_names(review.found_names(NAME_KINDS), report)
 
     def _end_task(self) -> None:
         if is_script(self._task):

@@ -115,6 +115,7 @@ class AtLoop(NamedTuple):
 
     Attributes:
         length: The number of its epochs or steps.
+        numberings: Each `Numbering` as JSON.
         measures: Whether it has a function or test data for measuring a shared model.
         traits: The other fields of its `OwnLoop`.
         is_idle: Whether it has no DDP, and this is not the site's first process.
@@ -131,6 +132,7 @@ class AtLoop(NamedTuple):
     test_examples: int
     classes: tuple[str, ...]
     columns: tuple[str, ...]
+    numberings: tuple[str, ...]
     measures: bool
     has_evaluate: bool
     traits: dict[str, Any]

@@ -19,11 +19,12 @@ from murmur.protocol.arguments import Value
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.metrics import Totals
 from murmur.protocol.open_metrics import LOCAL_PREFIX, OPEN_METRICS
+from murmur.protocol.script_warnings import Warn
 from murmur.protocol.system.activity import ProcessActivity
 
 from ..compute.whereabouts import LOOK_EVERY_S
 from ..local.rule import LocalOutcome
-from ..task.check_result import yellow
+from ..task.check_result import warning
 from ..task.error_text import headline
 from ..task.job import Cancelled, Job
 from ..task.task import report_progress
@@ -35,18 +36,6 @@ from .source import ANY_NAME, Source
 
 LONGEST_ROUND = timedelta(days=30)  # a collective's usual limit is 30 minutes
 IDLE_END_S = 600.0  # the code after the loop is stopped if it does no work for so long
-STOPPED_EARLY = yellow(
-    "training",
-    "the script has left its loop, as early stopping does, and has ended with the shared model of that round. One site "
-    "can't end a run, so Murmur starts the script again for the other rounds",
-    "to stop all sites together, set stop.metric and stop.patience instead",
-)
-ENDS_WITH_LAST = yellow(
-    "training",
-    "the script ends with the last version, because load_best_model_at_end is off in a simulation, with differential "
-    "privacy, and if the sites' trainers differ",
-    "take the best version from the run",
-)
 
 
 class Rounds:
@@ -141,7 +130,7 @@ class Rounds:
             self._ended_after = self.started().round
             best = self.loop.traits["best"]
             if best and best["is_kept"] and not _job_of(context).only_ends:
-                context.findings.add(ENDS_WITH_LAST)
+                context.findings.add(warning(Warn.ENDS_WITH_LAST))
             self._run_rest(context)
         _wait_for_ranks(context)
 
@@ -184,7 +173,7 @@ class Rounds:
 
     def _start_again(self, context: TrainContext) -> None:
         """Let a script that has left its loop end, and continue its training in a new start."""
-        context.findings.add(STOPPED_EARLY)
+        context.findings.add(warning(Warn.STOPPED_EARLY))
         process = self.started()
         state = process.ask("state")
         self._run_rest(context)
@@ -237,7 +226,7 @@ class Rounds:
             raise
         except Exception as error:
             problem = f"the code after the script's loop has failed: {headline(error)}"
-            context.findings.add(yellow("training", problem, "correct it. The run's model is not affected"))
+            context.findings.add(warning(Warn.FAILS_AFTER_LOOP, said=problem))
         self.close()
 
     def _ask(

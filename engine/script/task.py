@@ -10,6 +10,7 @@ import numpy as np
 from torch import nn
 
 from murmur.protocol.arguments import Value
+from murmur.protocol.data_names import Numbering
 from murmur.protocol.errors import ValuesMissing
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.metrics import Totals
@@ -142,6 +143,10 @@ class Script:
     def warnings(self, settings: Train | None = None) -> list[CheckResult]:
         """Return what a user may not expect of the script. `settings` has no effect."""
         return [*self._rounds.source.warnings, *self._rounds.started().findings]
+
+    def is_at_loop(self) -> bool:
+        process = self._rounds.process
+        return process is not None and process.is_paused and isinstance(process.state, AtLoop)
 
     def parsed_arguments(self) -> dict[str, Value] | None:
         """Return the values that argparse has given the script's newest start; None if it has not reached its loop."""
@@ -294,7 +299,7 @@ class Script:
 class _TrainingExamples:
     """A script's training data as the engine sees it: its size, its names, and examples for comparing two starts."""
 
-    __slots__ = ("_length", "_start", "classes", "columns")
+    __slots__ = ("_length", "_start", "classes", "columns", "numberings")
 
     def __init__(self, rounds: Rounds) -> None:
         loop = rounds.loop
@@ -302,6 +307,7 @@ class _TrainingExamples:
         self._length = loop.examples
         self.classes = loop.classes
         self.columns = loop.columns
+        self.numberings = tuple(map(Numbering.model_validate_json, loop.numberings))
 
     def __len__(self) -> int:
         return self._length

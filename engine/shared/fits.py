@@ -15,7 +15,7 @@ from ..task.error_text import is_task_file
 from ..task.replacing import replacing
 from .call_site import place_of
 from .estimators import KINDS
-from .pipelines import MODULES, class_named, simple_estimators
+from .pipelines import MODULES, class_named
 from .rare_names import RARE_ATTRIBUTE, without_rare_names
 
 # They can't be shared, but the user must learn that each site has its own.
@@ -41,12 +41,15 @@ class Fits:
     """The fits within `watching`.
 
     Attributes:
-        unshared: The class of each estimator that has learned from the site's data alone, by the place of its fit.
+        unshared: The class of each estimator that has learned numbers from the site's data alone, by the place of its
+            fit.
+        own_codes: The lists of names that such estimators have numbered, likewise.
         after_fit: For some estimators, a function that replaces each of their fits before it is used.
     """
 
     def __init__(self) -> None:
         self.unshared: dict[str, str] = {}
+        self.own_codes: dict[str, list[list[Any]]] = {}
         self.after_fit = WeakKeyDictionary[Any, Callable[[Any], object]]()
         self._fits = WeakKeyDictionary[Any, OwnFit]()
         self._is_paused = False
@@ -77,6 +80,7 @@ class Fits:
         fit = self._fits.pop(estimator, None)
         if fit is not None:
             self.unshared.pop(fit.place, None)
+            self.own_codes.pop(fit.place, None)
         return fit
 
     def release_data(self) -> None:
@@ -104,9 +108,16 @@ class Fits:
             return estimator.transform(data) if transforms else estimator
 
         fit.was_used = transforms
-        if is_task_file(Path(caller.f_code.co_filename)) and any(map(_learns, simple_estimators(estimator))):
-            self.unshared[fit.place] = type(estimator).__name__
+        if is_task_file(Path(caller.f_code.co_filename)):
+            self._note_unshared(estimator, fit.place)
         return result
+
+    def _note_unshared(self, estimator: Any, place: str) -> None:
+        for part in filter(_learns, _fitted_parts(estimator)):
+            if lists := _codes_of(part):
+                self.own_codes.setdefault(place, []).extend(lists)
+            else:
+                self.unshared[place] = type(estimator).__name__
 
     def _transform(self, method: Callable[..., Any], estimator: Any, *arguments: Any, **options: Any) -> Any:
         if not self._is_paused:
@@ -116,6 +127,26 @@ class Fits:
         if RARE_ATTRIBUTE in vars(estimator) and arguments:
             arguments = (without_rare_names(estimator, arguments[0]), *arguments[1:])
         return method(estimator, *arguments, **options)
+
+
+def _fitted_parts(estimator: Any) -> Iterator[Any]:
+    """Yield the simple estimators. A ColumnTransformer has fitted copies of those that it was given."""
+    parts = [part for _, part, *_ in getattr(estimator, "transformers_", getattr(estimator, "steps", ()))]
+    if not parts:
+        yield estimator
+    for part in parts:
+        if hasattr(part, "fit"):
+            yield from _fitted_parts(part)
+
+
+def _codes_of(estimator: Any) -> list[list[Any]]:
+    """Return the names that an encoder has numbered, for each column."""
+    fields = vars(estimator)
+    if type(estimator).__name__ not in KINDS:
+        return []
+    if vocabulary := fields.get("vocabulary_"):
+        return [sorted(vocabulary, key=vocabulary.get)]
+    return [[*names] for names in fields.get("categories_", [fields["classes_"]] if "classes_" in fields else [])]
 
 
 def _learns(estimator: Any) -> bool:

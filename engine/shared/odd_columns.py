@@ -8,7 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..task.check_result import CheckResult, yellow
+from murmur.protocol.script_warnings import Warn
+
+from ..task.check_result import CheckResult, warning
 from .columns import Floats
 
 OWN_SDS = 2.0  # from this distance on, almost all of a site's rows are on one side of the common centre
@@ -65,7 +67,7 @@ def odd_columns(value: str, own: Spread, shared: Spread) -> Iterator[CheckResult
     if len(places) > MOST_NAMED:
         columns.append(f"{len(places) - MOST_NAMED} more columns differ as much")
     remedy = "check the order of the columns, their units and the codes for missing values, unless this is expected"
-    yield yellow("data", f"in the data of {value}, {'; '.join(columns)}", remedy)
+    yield warning(Warn.ODD_COLUMN, said=f"in the data of {value}, {'; '.join(columns)}", todo=remedy)
 
 
 def _is_share(spread: Spread) -> Any:

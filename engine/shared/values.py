@@ -14,12 +14,13 @@ import numpy as np
 
 from murmur.protocol.errors import OperatorError, ValuesMissing
 from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.script_warnings import Warn
 from murmur.protocol.shared_values import SharedValue, format_values, parse_values
 from murmur.protocol.site_errors import NOT_FROM_SUMS
 
-from ..task.check_result import CheckResult, yellow
+from ..task.check_result import CheckResult, warning
 from . import pipelines
-from .call_site import CallSite
+from .call_site import CallSite, place_of
 from .column_sums import ColumnSums, NeedsSameSites
 from .columns import columns_in
 from .earlier_columns import EarlierColumns
@@ -68,7 +69,7 @@ class Values:
         self.columns = EarlierColumns(sites.history.columns if sites else "")
         self._fits = Fits()
         self._is_complete = False
-        self._unfitted_lines = set[int]()
+        self._unfitted_places: dict[str, None] = {}
         self._calls = Counter[str]()
         self.was_called = False
         self.fitted: dict[str, Fitted] = {}
@@ -87,15 +88,20 @@ class Values:
         self._fits.release_data()
         self._calls.clear()
 
+    @property
+    def own_codes(self) -> dict[str, list[list[Any]]]:
+        """As in `Fits`."""
+        return self._fits.own_codes
+
     def warnings(self) -> Iterator[CheckResult]:
         for place, name in self._fits.unshared.items():
             remedy = f"create it as murmur.shared({name}(…))"
             if name not in pipelines.MODULES:
                 remedy = "use one that murmur.shared supports, see docs/shared-values.md"
-            yield yellow("data", f"{place}: each site fits its own {name}, so the sites mean different things", remedy)
-        for line in sorted(self._unfitted_lines):
-            problem = f"the estimator in line {line} is not shared, because the code never calls its `fit`"
-            yield yellow("data", problem, "use `fit` instead of `partial_fit`, or share the pipeline that has it")
+            problem = f"each site fits its own {name}, so the sites may mean different things"
+            yield warning(Warn.OWN_SCALE, place, said=problem, todo=remedy)
+        for place in self._unfitted_places:
+            yield warning(Warn.NEVER_FITTED, place)
         yield from self.data_warnings()
 
     def data_warnings(self) -> list[CheckResult]:
@@ -108,7 +114,7 @@ class Values:
         call = CallSite(frame)
         name = name or call.variable
         if is_instance(value, "sklearn.base", "BaseEstimator"):
-            return self._share_estimator(name, frame.f_lineno, value)
+            return self._share_estimator(name, frame.f_lineno, place_of(frame), value)
 
         pool: Callable[[Sums], Any] | None = None
         sketch: Callable[[], RowSketch] | None = None
@@ -168,15 +174,15 @@ class Values:
             return defaultdict(value.default_factory, shared)
         return shared
 
-    def _share_estimator(self, name: str, line: int, estimator: Any) -> Any:
+    def _share_estimator(self, name: str, line: int, place: str, estimator: Any) -> Any:
         kinds = [*map(pipelines.kind_of, pipelines.simple_estimators(estimator))]
-        self._fits.after_fit[estimator] = partial(self._share_estimator, name, line)
+        self._fits.after_fit[estimator] = partial(self._share_estimator, name, line, place)
         fit = self._fits.take(estimator)
         if fit is None:
             _require_unfitted(estimator, line)
-            self._unfitted_lines.add(line)
+            self._unfitted_places[place] = None
             return estimator
-        self._unfitted_lines.discard(line)
+        self._unfitted_places.pop(place, None)
         if fit.was_used:
             raise OperatorError(
                 f"{fit.place}: the {type(estimator).__name__} transforms data before it is shared: create it as "
@@ -274,7 +280,7 @@ class Values:
             remedy = "to keep them apart, write the full list into the code"
         else:
             self.has_unknown_names = True
-        self._data_warnings.append(yellow("data", problem, remedy))
+        self._data_warnings.append(warning(Warn.UNKNOWN_NAMES, said=problem, todo=remedy))
 
     def _compare_means(self, name: str, statistic: Statistic, own: Any, shared: Any) -> None:
         own_mean_C, shared_mean_C = (as_array(mean).astype(np.float64).ravel() for mean in (own, shared))

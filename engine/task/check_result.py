@@ -5,6 +5,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from murmur.protocol.script_warnings import Warn
+
 log = logging.getLogger(__name__)
 
 Level = Literal["green", "yellow", "red"]
@@ -19,6 +21,8 @@ class CheckResult:
         level: Green if all is well, yellow for a warning, and red for a problem that must be fixed.
         said: What was found.
         todo: What to do about it; empty if green.
+        code: Its name in `Warn`, if the script's author should learn of it.
+        place: The line of the script that such a warning is about, if that is known.
         picture: A PNG file in base64 that shows some of the data, for the site's page. It is not part of a report.
         cases: A CSV file of all cases with a problem, if the lines name only some. It is not part of a report.
         table: A CSV file of the usable cases, with their labels, people and splits. It is not part of a report.
@@ -28,6 +32,8 @@ class CheckResult:
     level: Level
     said: str
     todo: str = ""
+    code: str = ""
+    place: str = ""
     picture: str = ""
     cases: str = ""
     table: str = ""
@@ -37,9 +43,9 @@ class CheckResult:
 
     def to_json(self) -> dict[str, Any]:
         fields = asdict(self)
-        for attachment in ("picture", "cases", "table"):
-            if not fields[attachment]:
-                del fields[attachment]
+        for optional in ("code", "place", "picture", "cases", "table"):
+            if not fields[optional]:
+                del fields[optional]
         return fields
 
     @classmethod
@@ -96,6 +102,13 @@ def green(subject: str, said: str) -> CheckResult:
 
 def yellow(subject: str, said: str, todo: str) -> CheckResult:
     return CheckResult(subject, "yellow", said, todo)
+
+
+def warning(code: Warn, place: str = "", *, said: str = "", todo: str = "") -> CheckResult:
+    """Return a warning for a script's author. `said` and `todo` may tell the site's own staff more."""
+    subject, problem, remedy = code.value
+    said = said or problem
+    return CheckResult(subject, "yellow", f"{place}: {said}" if place else said, todo or remedy, code.name, place)
 
 
 def red(subject: str, said: str, todo: str) -> CheckResult:

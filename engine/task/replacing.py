@@ -9,16 +9,17 @@ from typing import Any
 
 @contextmanager
 def replacing(owner: object, name: str, replacement: Callable[..., Any]) -> Generator[None]:
-    """Make the calls of a function of a module, a class or an object go to `replacement(original, *arguments)`."""
-    original = getattr(owner, name)
+    """Make the calls of a function, a method or a property go to `replacement(original, *arguments)`."""
     definition = inspect.getattr_static(owner, name)
+    is_property = isinstance(definition, property)
+    original: Any = definition.fget if is_property else getattr(owner, name)
     is_inherited = name not in vars(owner)
 
     @wraps(original)
     def dispatch(*arguments: Any, **options: Any) -> Any:
         return replacement(original, *arguments, **options)
 
-    setattr(owner, name, dispatch)
+    setattr(owner, name, definition.getter(dispatch) if is_property else dispatch)
     try:
         yield
     finally:

@@ -333,10 +333,14 @@ def _begin_training(session: Session, job: Job) -> tuple[Dataset[Any], int]:
 def _announce_review(session: Session, report: Callable[[JobProgress], None] | None) -> None:
     """Give the agent the names that the sites compare, and the numbers of omitted examples."""
     review = session.loaded.review
-    found = review.found_names(shared_kinds(session.task, session.module))
-    if report and session.ranks.rank == 0 and found != FoundNames():
-        report(JobProgress(step=0, steps=0, loss=0.0, examples_per_s=0.0, names=found.model_dump(mode="json")))
+    if session.ranks.rank == 0:
+        announce_names(review.found_names(shared_kinds(session.task, session.module)), report)
     _announce_omitted(session, review.omitted, report)
+
+
+def announce_names(found: FoundNames, report: Callable[[JobProgress], None] | None) -> None:
+    if report and found != FoundNames():
+        report(JobProgress(step=0, steps=0, loss=0.0, examples_per_s=0.0, names=found.model_dump(mode="json")))
 
 
 def _announce_omitted(session: Session, omitted: Omitted, report: Callable[[JobProgress], None] | None) -> None:

@@ -100,14 +100,22 @@ class NameDifference(View):
     """Sites whose columns or classes are not those of most sites.
 
     Attributes:
-        relation: Whether they have the same names in another order, fewer names, or other ones.
+        relation: Whether they have the same names in another order, fewer or more names, or other ones.
         usual_sites: The sites that they are compared with. Without a majority, either side may be the wrong one.
     """
 
     kind: Literal["columns", "classes"]
-    relation: Literal["order", "fewer", "other"]
+    relation: Literal["order", "fewer", "more", "other"]
     sites: tuple[str, ...]
     usual_sites: tuple[str, ...]
+
+
+class SiteWarning(View):
+    """A warning about a script at these sites. `code` is a name in `Warn`, and `place` a line of the script or ""."""
+
+    code: str
+    place: str
+    sites: tuple[str, ...]
 
 
 class SiteColumns(View):
@@ -161,6 +169,7 @@ class RunView(Explained):
         other_arguments: Those that differ, each with its value at every site.
         changed_arguments: Those that a site has changed during the run, each with these sites.
         unprotected: The sites that can't compare all of their rows with those of earlier runs.
+        script_warnings: What the sites have noticed about the script.
         shrunk: The sites whose training data has less than half the examples that it had recently.
         training_data: The sites that have trained on each set of rows, by its name: the first run that used it.
         data_first_used: The day on which that run started, in UTC, by the same name.
@@ -203,6 +212,7 @@ class RunView(Explained):
     changed_arguments: dict[str, tuple[str, ...]] = {}
     shrunk: tuple[str, ...] = ()
     unprotected: tuple[str, ...] = ()
+    script_warnings: tuple[SiteWarning, ...] = ()
     training_data: dict[str, tuple[str, ...]] = {}
     data_first_used: dict[str, date] = {}
     other_names: tuple[NameDifference, ...] = ()

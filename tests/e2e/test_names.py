@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from ..command import murmur
 from .sites import NAMES, begun
 
 pytestmark = pytest.mark.release
@@ -39,10 +38,9 @@ def test_a_masked_run_names_the_site_with_another_order_until_it_is_corrected(tm
             (tmp_path / f"{name}.txt").write_text(header)
             sites.enroll(name, "--task", f"t={task}:Task", "--option", f"t.file={tmp_path / name}.txt")
             sites.join(name)
-        run = sites.run(f"{task}:Task", "--watch")["run"]
-        shown = murmur("run", "show", run["id"], "--data", sites.data)
-        assert "The columns at site-0 are in another order than at site-1, site-2." in shown.err
+        refused = sites.run(f"{task}:Task", "--watch")["run"]
+        assert refused["state"] == "failed" and "are in another order than at" in refused["reason"]
 
         (tmp_path / "site-0.txt").write_text("height weight")
         corrected = sites.run(f"{task}:Task", "--watch", "--set", "seed=1")["run"]
-        assert (corrected["id"] != run["id"], corrected["state"], corrected["other_names"]) == (True, "finished", [])
+        assert (corrected["state"], corrected["other_names"]) == ("finished", [])

@@ -115,17 +115,14 @@ def test_sites_train_on_shares_with_one_warning_and_the_next_up_uses_the_changed
 
     # One step at each site, weighted by its rows, is one step on all rows, whose mean square is 0.385.
     step = 0.1 * 2 * 0.385
-    warning = "warning: the contract names its columns and the data doesn't"
 
     first = up(SLOPE + '\n    contract = {"columns": ["x"]}\n')
     assert_trained(first, "murmur-up", 2 * step)
-    assert first.stderr.count(warning) == 1
 
     assert_trained(up(SLOPE, "-o", "slope=-3.0"), "murmur-up", -3 * step)
 
     changed = up(SLOPE.replace("zeros_", "ones_"), "-o", "slope=-3.0")
     assert_trained(changed, "murmur-up", 1 + (-3 - 1) * step)
-    assert warning not in changed.stderr
     wait_until(lambda: not processes_of(tmp_path), 5, "no process is left")
 
 

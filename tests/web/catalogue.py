@@ -22,6 +22,7 @@ from murmur.clients.site.study_reports import LEVELS
 from murmur.protocol import errors, refusals
 from murmur.protocol.families import FAMILY_DESCRIPTIONS, RISK_DIFFERENCE
 from murmur.protocol.reasons import WITHOUT_VALUES, Why
+from murmur.protocol.script_warnings import Warn
 from murmur.protocol.studies import OBSTACLES, QUESTIONS
 from murmur.protocol.study_results import NOTES, RISK_TITLES
 from murmur.protocol.views.notifications import TOPICS
@@ -91,6 +92,7 @@ def _tables() -> Iterator[str]:
     yield from (sentence for _, sentence in EVENTS.values())
     yield from (*refusals.REASONS.values(), *reasons.STATES.values(), *reasons.ABOUT_SITES.values())
     yield from WITHOUT_VALUES.values()
+    yield from (text for code in Warn for text in (code.value.problem, code.value.remedy))
     yield from (code.value for code in Why if code not in reasons.UNTRANSLATED)
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.PYDANTIC_MESSAGES.values())
     yield from corrections.STUDY_LABELS.values()

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from murmur.protocol.reasons import Why, as_reason
+from murmur.protocol.script_warnings import Warn
 from murmur.protocol.site_code import digest_of, short_hash
 from murmur.protocol.views import RunDetail, RunView
 from murmur.protocol.views.runs import NameDifference
@@ -74,7 +75,7 @@ def site_warnings(detail: RunDetail) -> Iterator[str]:
             clients=names(run.unprotected),
         )
     yield from data_warnings(run)
-    yield from map(name_warning, run.other_names)
+    yield from code_warnings(run)
     yield from omitted_warnings(run)
     yield from slow_site_warnings(detail)
 
@@ -120,26 +121,31 @@ def omitted_warnings(run: RunView) -> Iterator[str]:
         )
 
 
-def name_warning(difference: NameDifference) -> str:
-    """Return how some sites' columns or classes differ from those of the others, and what to do."""
-    sites = {"clients": names(difference.sites), "others": names(difference.usual_sites)}
-    match difference.kind, difference.relation:
-        case "columns", "order":
-            problem = _("The columns at {clients} are in another order than at {others}.", **sites)
-        case "columns", "fewer" | "other":
-            problem = _("The data at {clients} has other columns than at {others}.", **sites)
-        case "classes", "order":
-            problem = _("The classes at {clients} are in another order than at {others}.", **sites)
-        case "classes", "fewer":
-            problem = _("The data at {clients} has fewer classes than at {others}.", **sites)
-        case "classes", "other":
-            problem = _("The data at {clients} has other classes than at {others}.", **sites)
+def code_warnings(run: RunView) -> Iterator[str]:
+    """Yield what the author of the code should know as soon as the sites have noticed it."""
+    yield from map(_name_warning, run.other_names)
+    for warning in run.script_warnings:
+        if warning.code in Warn.__members__:  # another release may have had it
+            wording = Warn[warning.code].value
+            where = _("{place} at {clients}") if warning.place else _("The script at {clients}")
+            where = where.format(place=warning.place, clients=names(warning.sites))
+            yield f"{where}: {_(wording.problem)}: {_(wording.remedy)}."
 
+
+def _name_warning(difference: NameDifference) -> str:
+    """Return the warning about names that may be translations. Any other difference has stopped the run."""
+    sites = {"clients": names(difference.sites), "others": names(difference.usual_sites)}
     if difference.kind == "columns":
-        remedy = _("This can spoil the model. Select the columns by name in the task, and start a new run.")
-    else:
-        remedy = _("This can spoil the model. Number the classes by one fixed list in the task, and start a new run.")
-    return f"{problem} {remedy}"
+        return _(
+            "The data at {clients} has other columns than at {others}. Unless they are translations, select the "
+            "columns by name in the task, and start a new run.",
+            **sites,
+        )
+    return _(
+        "The data at {clients} has other classes than at {others}. Unless they are translations, number the classes "
+        "by one fixed list in the task, and start a new run.",
+        **sites,
+    )
 
 
 def _overfitting(run: RunView) -> str:

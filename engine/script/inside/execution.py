@@ -15,13 +15,15 @@ from torch.optim import Optimizer
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipes.own_settings import extended_length
+from murmur.protocol.script_warnings import Warn
 from murmur.protocol.site_errors import UNKNOWN_NAMES
 from murmur.protocol.system.forks import run_exit_handlers
 
+from ...shared.call_site import place_of
 from ...shared.name_table import Integers
 from ...shared.summands import Summand
 from ...shared.values import Sites, Values
-from ...task.check_result import Report, yellow
+from ...task.check_result import Report, warning
 from ..host import Loop
 from ..link import MAX_NUMBERS, Command, describe_error, pace_from
 from ..source import Source
@@ -38,7 +40,8 @@ from .long_loaders import LongLoaders, TrainingLoader
 from .loop_schedule import LoopSchedule
 from .masked_batches import MaskedBatches
 from .model_tensors import ModelTensors, as_module
-from .own_model import OwnModel, synchronize_remedy
+from .numberings import Numberings
+from .own_model import OwnModel
 from .parsed_arguments import ParsedArguments
 from .progress import Progress
 from .saved_files import SavedFiles
@@ -86,7 +89,9 @@ class Execution:
         self.course = Course()
         self.long_epochs = LongEpochs(self.course, self.progress)
         self.long_loaders = LongLoaders(self.long_epochs, command.pace, lambda: self.torchrun.training_ranks.world)
-        self.schedule = LoopSchedule(self.course, self.long_epochs, self.findings, self.fail)
+        self.schedule = LoopSchedule(self.course, self.long_epochs, self.fail)
+        self.numberings = Numberings()
+        self.loop_place = ""
         self.own_model = OwnModel(self.course, self.progress, self.files, self.findings, stack)
         self.loops = TrainingLoops(self.course, self.progress, on_end=self._end_loader, on_step=self.end_step)
         plan = None if command.plan is None else Plan.from_tuple(command.plan)
@@ -256,10 +261,12 @@ class Execution:
         self.at_loop.close()
         self.arguments.require(self.command.expected)
         self.loop = loop
+        self.loop_place = next(map(place_of, script_frames()), "")
         self._calls_synchronize |= loop.synchronizes
         self.model = as_module(loop.model)
         refuse_sharding(self.model, (*loop.keep, *Variables(loop.frame).training_objects().values()))
         look_for_second_loop([*script_frames()], self.findings, is_trainer=loop.frame is None)
+        self.numberings.look_at_loop()
         self.tensors = ModelTensors(self.model)
         self.numbers = _as_sequence(loop.numbers)
         self.late_steps = LateSteps(self.tensors, self.progress, self.own_model)
@@ -296,9 +303,7 @@ class Execution:
         if not is_late or self.late_steps.hold(optimizer):
             return
 
-        end = "murmur.synchronize()" if self._calls_synchronize else "its loop over the training loader"
-        problem = f"{self.own_model.last_step} trains after {end}, so its validation may not see the shared model"
-        self.findings.add(yellow("model", problem, synchronize_remedy("its last step")))
+        self.findings.add(warning(Warn.TRAINS_AFTER_ROUND, self.own_model.last_step))
         self.course.trains_after_end = True
 
     def _end_epoch(self) -> None:

@@ -137,7 +137,7 @@ class _Rounds:
 
     def on_epoch_begin(self, *_: object, train_dataloader: Any, **__: object) -> None:
         if self._numbers is None:
-            self._best = hand_over_best(self._trainer, self._host.findings)
+            self._best = hand_over_best(self._trainer)
             if self._host.long_loaders.is_used:
                 self._follow_schedule()
             self._numbers = self._host.enter(self._describe(train_dataloader))

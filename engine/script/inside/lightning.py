@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipes.auto import wanted_rounds_per_epoch
+from murmur.protocol.script_warnings import Warn
 
-from ...task.check_result import yellow
+from ...task.check_result import warning
 from ..host import Host, Loop
 from .own_loaders import has_batches
 from .patches import LIGHTNING_MEMBERS, Patch, has_changed, missing_member
@@ -26,16 +27,6 @@ if TYPE_CHECKING:  # its second package, `pytorch_lightning`, has the same class
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.loops.progress import _ReadyCompletedTracker
 
-NO_AVERAGING = yellow(
-    "model",
-    "Lightning's weight averaging would give each site its own model, so Murmur switches it off",
-    "remove that callback",
-)
-NOT_REPEATED = yellow(
-    "training",
-    "auto can't repeat this trainer's data, so the model may learn less than on pooled data",
-    "let train_dataloader return one DataLoader with a length",
-)
 OWN_SCHEDULE = "compute its steps from self.trainer.estimated_stepping_batches"
 
 
@@ -102,7 +93,7 @@ class _Rounds:
         kinds = _package_of(trainer).callbacks
         averaging = (kinds.StochasticWeightAveraging, getattr(kinds, "WeightAveraging", ()))
         if any(isinstance(callback, averaging) for callback in trainer.callbacks):
-            self._host.findings.add(NO_AVERAGING)
+            self._host.findings.add(warning(Warn.NO_AVERAGING))
             trainer.callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, averaging)]
 
     def on_train_epoch_start(self, trainer: Trainer, module: LightningModule) -> None:
@@ -181,7 +172,7 @@ class _Rounds:
         has_one_loader = long_loaders.named is not None and len(parts_of(trainer.train_dataloader)) == 1
         has_true_length = _has_limit(trainer) or trainer.num_training_batches == long_loaders.length()
         if long_loaders.pace and not has_true_length:
-            self._host.findings.add(NOT_REPEATED)
+            self._host.findings.add(warning(Warn.NOT_REPEATED))
 
         steps = _Steps(_step_counter(trainer), self._schedule, long_loaders.length())
         batch_size = batch_size_of(parts_of(trainer.train_dataloader)[0])

@@ -18,11 +18,10 @@ from torch.optim.lr_scheduler import LRScheduler
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.reasons import Why
 
-from ...task.check_result import Report
 from .course import Course
 from .long_epochs import Cursor, LongEpochs
 from .patches import Patch
-from .schedule_ends import NEAR, Descent, end_of, ends_with_own_steps, follows_steps, stretch_warning
+from .schedule_ends import NEAR, Descent, end_of, ends_with_own_steps, follows_steps
 
 REMEDY = "compute its steps from len(train_loader)"
 LEAST_FALLING = 0.1  # of a schedule's steps
@@ -45,14 +44,11 @@ class LoopSchedule:
         is_behind: Whether the schedulers have counted the steps of epochs with another length.
     """
 
-    def __init__(
-        self, course: Course, long_epochs: LongEpochs, findings: Report, fail: Callable[[OperatorError], NoReturn]
-    ) -> None:
+    def __init__(self, course: Course, long_epochs: LongEpochs, fail: Callable[[OperatorError], NoReturn]) -> None:
         self.epochs = 0
         self.is_behind = False
         self._course = course
         self._long_epochs = long_epochs
-        self._findings = findings
         self._fail = fail
         self._patches = ExitStack()
         self._schedulers: list[LRScheduler] = []
@@ -135,5 +131,4 @@ class LoopSchedule:
         if not fades_out or not ends_with_own_steps(end, own_steps, steps, self.epochs):
             counts_batches = scheduler.last_epoch > self._course.place + 1
             return steps if self.is_behind and counts_batches else None
-        self._findings.add(stretch_warning(scheduler, REMEDY))
         return end

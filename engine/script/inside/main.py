@@ -68,6 +68,7 @@ def main(
             current_values.set(execution.values)
             if "sklearn" in source.words:
                 stack.enter_context(execution.values.watching_fits())
+            execution.at_loop.enter_context(execution.numberings.watching(with_pandas="pandas" in source.words))
             seed_all(SET_UP_SEED, place.ranks.device)
             _run(interpreter, execution)
         except BaseException as error:

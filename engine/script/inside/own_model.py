@@ -8,9 +8,11 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
+from murmur.protocol.script_warnings import Warn
+
 from ...compute.raw_bytes import have_same_bytes
 from ...shared.call_site import place_of
-from ...task.check_result import Report, yellow
+from ...task.check_result import Report, warning
 from .course import Course, Position
 from .frames import script_frames
 from .patches import Patch
@@ -25,13 +27,6 @@ class _Use(NamedTuple):
     training: int  # `Progress.training` at that time
 
 
-def synchronize_remedy(last_step: str) -> str:
-    return (
-        f"call murmur.synchronize() once in each epoch, after {last_step}, and validate and save only after that call. "
-        "With DDP, every process must call it"
-    )
-
-
 class OwnModel:
     """Watches the uses of a script's model. It changes nothing about the rounds."""
 
@@ -44,7 +39,6 @@ class OwnModel:
         self._findings = findings
         self._patches = stack
         self._layer_ids = set[int]()
-        self._is_trainer = False
         self._parameters: list[nn.Parameter] = []
         self._is_paused = False
         self._training_when_shared = 0
@@ -57,7 +51,6 @@ class OwnModel:
         """Begin at the script's loop."""
         self._layer_ids = {*map(id, model.modules())}
         self._parameters = [*model.parameters()]
-        self._is_trainer = is_trainer
         self._patches.enter_context(Patch.STATE_DICT.replaced_by(self._copy))
         self._patches.enter_context(Patch.COPY.replaced_by(self._copy))
         self._patches.enter_context(Patch.LOAD.replaced_by(self._load))
@@ -79,7 +72,7 @@ class OwnModel:
     @property
     def last_step(self) -> str:
         """The place of the script's last optimizer step."""
-        return next(iter(self._last_step.values()), "the script")
+        return next(iter(self._last_step.values()), "")
 
     def warn_of_validation(self) -> None:
         """Warn if the script has used its model after the training of an epoch that only now ends its round."""
@@ -88,9 +81,7 @@ class OwnModel:
             return
         common_frames = (frame for frame in use.stack if frame in self._last_step)
         if frame := next(common_frames, None):
-            problem = f"{use.stack[frame]} uses this site's own model, because the round only ends with the epoch"
-            remedy = synchronize_remedy(f"its last step in {self._last_step[frame]}")
-            self._findings.add(yellow("model", problem, remedy))
+            self._findings.add(warning(Warn.USES_OWN_MODEL, use.stack[frame]))
 
     @contextmanager
     def paused(self) -> Generator[None]:
@@ -132,7 +123,7 @@ class OwnModel:
 
     def _load(self, load: Callable[..., object], layer: nn.Module, *arguments: object, **options: object) -> object:
         if id(layer) in self._layer_ids and self._is_watching:
-            self._warn_of_own_weights("loads")
+            self._warn_of_own_weights()
         return load(layer, *arguments, **options)
 
     def _save(self, save: Callable[..., None], obj: object, f: object, *arguments: object, **options: object) -> None:
@@ -140,7 +131,7 @@ class OwnModel:
         if self._is_watching:
             self._note_use()
             if self._has_copied_own_weights and (self._has_own_weights or self._has_copies(obj)):
-                self._warn_of_own_weights("saves")
+                self._warn_of_own_weights()
 
     @property
     def _has_own_weights(self) -> bool:
@@ -157,15 +148,9 @@ class OwnModel:
         alike = [parameter for parameter in self._parameters if parameter.shape == saved.shape]
         return bool(alike) and not any(have_same_bytes(parameter, saved) for parameter in alike)
 
-    def _warn_of_own_weights(self, action: str) -> None:
-        if not self._has_copied_own_weights:
-            return
-        place = next(map(place_of, script_frames()), "the script")
-        problem = f"{place} {action} weights that may be one site's own, from the middle of a round"
-        remedy = "save only after an epoch's training, with train.epochs = 1, or use the run's model"
-        if self._is_trainer:
-            remedy = 'save only when an epoch ends, as with save_strategy="epoch", or use the run\'s model'
-        self._findings.add(yellow("model", problem, remedy))
+    def _warn_of_own_weights(self) -> None:
+        if self._has_copied_own_weights:
+            self._findings.add(warning(Warn.COPIES_OWN_WEIGHTS, next(map(place_of, script_frames()), "")))
 
 
 def _current_stack() -> Stack:

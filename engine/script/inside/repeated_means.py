@@ -7,11 +7,11 @@ from typing import Any
 
 from torch.utils.data import Dataset
 
-from ...task.check_result import Report, yellow
+from murmur.protocol.script_warnings import Warn
+
+from ...task.check_result import Report, warning
 from .long_loaders import LongLoaders
 from .patches import Patch
-
-_REMEDY = "report a pair (sum, count), with the examples that the loop has counted"
 
 
 def may_be_of_training(metric: str) -> bool:
@@ -41,19 +41,10 @@ class RepeatedMeans:
     def without_wrong_means(self, reported: Mapping[str, Any], *, has_kept_size: bool) -> dict[str, Any]:
         """Return the reports, with NaN for those that are withheld. If it `has_kept_size`, a variable has that."""
         means = [name for name, value in reported.items() if not isinstance(value, tuple) and may_be_of_training(name)]
-        wrong = [name for name in means if self._has_read_size or (has_kept_size and "train" in name.lower())]
+        of_training = [name for name in means if "train" in name.lower() or "loss" in name.lower()]
+        wrong = means if self._has_read_size else of_training if has_kept_size else []
         if wrong:
-            problem = (
-                f"with auto, an epoch has several passes, and the script seems to divide {', '.join(wrong)} by the "
-                "data set's length, so the run doesn't show that"
-            )
-            self._findings.add(yellow("metrics", problem, _REMEDY))
-        elif means and has_kept_size:
-            problem = (
-                f"with auto, an epoch has several passes, so {', '.join(means)} is too high if the script divides a "
-                "sum over its training batches by the data set's length"
-            )
-            self._findings.add(yellow("metrics", problem, _REMEDY))
+            self._findings.add(warning(Warn.WITHHELD_MEAN))
         return {**reported, **dict.fromkeys(wrong, math.nan)}
 
     def _length(self, length: Callable[[object], int], dataset: object) -> int:

@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.errors import OperatorError
@@ -22,6 +22,7 @@ from murmur.protocol.metrics import Totals
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipes.own_settings import extended_length, require_enough_epochs
 from murmur.protocol.recipes.pace import Loader
+from murmur.protocol.script_warnings import Warn
 from murmur.protocol.tensors import read_layout
 
 from ...compute.randomness import seeded
@@ -35,7 +36,7 @@ from ...local.shared_statistics import layers_to_freeze, widen_variances
 from ...model.onnx import export_module
 from ...model.tensor_file import TensorFile
 from ...parallel.gather import gather
-from ...task.check_result import CheckResult, yellow
+from ...task.check_result import CheckResult, warning
 from ...task.job import Job
 from ...training.kept import Kept, fill_state, kept_state, storable
 from ...training.own_randomness import own_randomness
@@ -72,32 +73,6 @@ Tensors = dict[str, Tensor]
 
 MOST_STEPS_PER_BATCH = 20  # a script may have several optimizers, or several loops in an epoch
 HARMLESS_STEPS = 10_000  # of an epoch, which a script may fix whatever the size of its data
-NOT_TRAINED = yellow(
-    "training",
-    "the script has left its loop before a round's first step, so this site has sent no change",
-    "move its `break` to the end of the loop",
-)
-NOT_CORRECTED = yellow(
-    "training",
-    "no optimizer of torch.optim has taken a step with dense gradients, so the run's strategy could not correct them",
-    'use such an optimizer, or strategy.name = "fedavg"',
-)
-NOT_REPEATED = yellow(
-    "training",
-    "auto can't repeat this script's data, so the model may learn less than on pooled data",
-    "train each epoch in one loop over one DataLoader, or give the script more epochs",
-)
-SKIPPED_BATCHES = yellow(
-    "training",
-    "this site has skipped batches, because it has missed a round or run out of time, so a schedule that counts the "
-    "script's steps is behind that of the other sites",
-    "if that happens often, give the site more time",
-)
-_UNSHARED = "the script trains parameters that are not in its model, so they stay at each site"
-UNSHARED_PARAMETERS = yellow(
-    "model", _UNSHARED, "give murmur.epochs a list of all modules, or name the others in `keep` if they should stay"
-)
-UNSHARED_IN_TRAINER = yellow("model", _UNSHARED, "make them a part of the trainer's model")
 
 
 class Requests:
@@ -251,7 +226,7 @@ class Requests:
         self._require_filled_round(job)
 
         if script.course.position is Position.AFTER_LOOP and script.progress.training == training_before:
-            script.findings.add(NOT_TRAINED)
+            script.findings.add(warning(Warn.NOT_TRAINED))
         else:
             script.findings.add(*self._method_warnings(job, rule, len(numbers), planned_batches))
 
@@ -279,7 +254,6 @@ class Requests:
         return storable(self._state.state_dict() | script.long_epochs.state_dict()) | {
             "paused_in": script.course.place if is_in_epoch else None,
             "trains_after_end": script.course.trains_after_end,
-            "examples": self._examples,
             "has_ended": self._has_ended,
             "length": script.long_loaders.length(),
             "accountants": self._private.histories() if self._private else [],
@@ -367,16 +341,18 @@ class Requests:
         if rule.findings:
             return [*rule.findings]
         if job.method.has_controls and epochs and not rule.was_applied:
-            return [NOT_CORRECTED]
+            return [warning(Warn.NOT_CORRECTED)]
 
         cursor = script.long_epochs.cursor
         if cursor and cursor.take_skipped():  # a trainer takes its own
-            return [SKIPPED_BATCHES]
+            return []
         used_batches = cursor.used if cursor else 0
         is_plain = script.loop.frame is not None and not script.loop.whole_epochs
         is_expected = is_plain and self._is_repeated and not has_opacus() and planned_batches > self._batches
         return (
-            [NOT_REPEATED] if is_expected and used_batches <= self._batches and script.progress.steps > epochs else []
+            [warning(Warn.NOT_REPEATED)]
+            if is_expected and used_batches <= self._batches and script.progress.steps > epochs
+            else []
         )
 
     def _most_steps(self, job: Job) -> int:
@@ -440,12 +416,21 @@ class Requests:
             traits=self._traits(),
             is_idle=script.torchrun.is_idle,
             plan=plan.as_tuple() if plan else script.command.plan,
+            numberings=self._numberings(),
             length_places=tuple(length_places),
             fits_plan=fits_plan and not (self._has_wrong_length and script.long_loaders.pace),
             values=str(script.values),
             has_other_draws=script.first_weights.has_other_draws,
             arguments=script.arguments.values,
         )
+
+    def _numberings(self) -> tuple[str, ...]:
+        """Return those that the sites compare, as JSON. A module that stays at the site may have its own."""
+        script = self._script
+        if any(isinstance(kept, nn.Module) for kept in script.loop.keep):
+            return ()
+        numberings = script.numberings.to_compare(script.model, script.values.own_codes)
+        return tuple(numbering.model_dump_json() for numbering in numberings)
 
     def _select_rows(self) -> None:
         """Leave the script its site's share, without the rows that the site leaves out."""
@@ -509,13 +494,12 @@ class Requests:
         }
 
     def _warnings(self) -> Iterator[CheckResult]:
-        yield from self._script.torchrun.warnings()
         if self._state.trains_other_parameters():
-            yield UNSHARED_PARAMETERS if self._script.loop.frame else UNSHARED_IN_TRAINER
+            yield warning(Warn.UNSHARED_PARAMETERS, self._script.loop_place)
         numbers = self._script.numbers
         if isinstance(numbers, range) and numbers.start > 1 and numbers.step == 1:
             problem = f"the script's loop starts at {self._script.loop.unit} {numbers.start}"
-            yield yellow("training", problem, "if it has resumed from a checkpoint of its own, move that file away")
+            yield warning(Warn.RESUMED, self._script.loop_place, said=problem)
 
     def _restore(self, state: Mapping[str, Any]) -> Running[None]:
         """Continue another start. If that paused within an epoch, the only way there is to begin the epoch again."""
@@ -523,9 +507,6 @@ class Requests:
         self._has_restored = True
         self._has_ended = state.get("has_ended", False)
         script.course.trains_after_end = state.get("trains_after_end", False)
-        if state.get("examples", self._examples) != self._examples:
-            problem = f"the restarted script has {self._examples:,} training examples, and it had {state['examples']:,}"
-            script.findings.add(yellow("data", problem, "if its data should not have changed, restore it"))
         self._state.load_numbers(state)
 
         if (place := state.get("paused_in")) is not None:
@@ -533,8 +514,7 @@ class Requests:
         length = script.long_loaders.length()
         if script.loop.frame is not None and length and state.get("length", length) != length:
             script.schedule.is_behind = True
-            problem = f"the restarted script has {length:,} batches, and its schedule is for another number"
-            script.findings.add(yellow("training", problem, "start a new run, if the model should end as planned"))
+            script.findings.add(warning(Warn.SCHEDULE_OF_OTHER_DATA, script.loop_place))
         script.files.are_replaced = not (self._has_ended or script.command.is_rehearsal)
         self._state.load_state_dict(fill_state(state, self._state.state_dict()))
         if self._private:

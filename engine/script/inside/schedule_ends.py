@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from ...task.check_result import CheckResult, yellow
 from .rates import learning_rates, rates_of, set_rates
 
 NEAR = 0.02  # of a number of steps, or of the highest rate
@@ -81,8 +80,3 @@ def end_of(scheduler: LRScheduler, steps: int, *, until_rise: bool = False) -> D
 def ends_with_own_steps(end: int, own_steps: int, steps: int, epochs: int) -> bool:
     """Return whether a schedule is for the steps of the site's data alone. A script may round those of each epoch."""
     return abs(end - own_steps) <= epochs + NEAR * own_steps < steps - own_steps
-
-
-def stretch_warning(scheduler: LRScheduler, remedy: str) -> CheckResult:
-    problem = f"the script has planned its {type(scheduler).__name__} for this site's data alone, so auto stretches it"
-    return yellow("training", problem, remedy)

@@ -6,9 +6,10 @@ from itertools import pairwise
 from pathlib import Path
 from types import FrameType
 
+from murmur.protocol.script_warnings import Warn
 from murmur.protocol.system.murmur_calls import murmur_calls
 
-from ...task.check_result import Report, yellow
+from ...task.check_result import Report, warning
 from ..link import SecondLoop
 from .syntax import functions_in, name_of, statements_at, tree_of
 
@@ -55,8 +56,7 @@ def look_for_second_loop(frames: Sequence[FrameType], findings: Report, *, is_tr
 
         outer = around[:-1]  # the last is the loop itself, or the call that leads to it
         if repeating := next((node for node in outer if isinstance(node, ast.For | ast.While)), None):
-            problem = f"the run fails at its end if the loop in {file}, line {repeating.lineno} trains a second time"
-            findings.add(yellow("training", problem, REMEDY))
+            findings.add(warning(Warn.MAY_TRAIN_AGAIN, f"{file}, line {repeating.lineno}"))
 
 
 def _following(frame: FrameType, around: Sequence[ast.stmt]) -> Iterator[ast.stmt]:

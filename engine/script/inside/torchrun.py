@@ -1,7 +1,7 @@
 """Lets a site's training processes replace those that torchrun or `spawn` would start for a script."""
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
 from typing import NamedTuple
@@ -14,18 +14,12 @@ from murmur.protocol.errors import OperatorError
 from ...compute.cuda_rules import lenient_kernels
 from ...compute.devices import current_device
 from ...compute.ranks import Ranks, create_group_of_one, create_script_group, store_address
-from ...task.check_result import CheckResult, yellow
 from .patches import Patch
 
 VARIABLES = (  # those that torchrun sets
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
     *("GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE"),
     *("TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS"),
-)
-IGNORES_VISIBLE_DEVICES = yellow(
-    "gpu",
-    "the script sets CUDA_VISIBLE_DEVICES, which has no effect, because the site has already given it a GPU",
-    "set that variable for the site's agent instead",
 )
 
 
@@ -64,7 +58,6 @@ class Torchrun:
         self._place = place
         self._ranks = place.ranks
         self._is_joining = False
-        self._visible_devices = os.environ.get("CUDA_VISIBLE_DEVICES")
         self.is_distributed = False
 
         if self._ranks.device.type == "cuda":
@@ -87,10 +80,6 @@ class Torchrun:
     @property
     def training_ranks(self) -> Ranks:
         return self._ranks if self.is_distributed else Ranks(rank=0, world=1, device=self._ranks.device)
-
-    def warnings(self) -> Iterator[CheckResult]:
-        if self._ranks.device.type == "cuda" and os.environ.get("CUDA_VISIBLE_DEVICES") != self._visible_devices:
-            yield IGNORES_VISIBLE_DEVICES
 
     def require_processes(self, wanted: int) -> None:
         """Raise OperatorError if a script wants to start processes, and the site has another number."""

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 from murmur.protocol.recipes.patience import Patience
 from murmur.protocol.recipes.profile import OwnBest
 
-from ...task.check_result import Report, yellow
 from ..metrics import metric_name
 
 if TYPE_CHECKING:
@@ -15,7 +14,7 @@ if TYPE_CHECKING:
 METRIC_PREFIX = "eval_"
 
 
-def hand_over_best(trainer: Trainer, findings: Report) -> OwnBest | None:
+def hand_over_best(trainer: Trainer) -> OwnBest | None:
     """Turn both off at this site, and return them as the run takes them; None if the trainer has neither."""
     arguments = trainer.args
     is_kept = bool(arguments.load_best_model_at_end)
@@ -31,9 +30,6 @@ def hand_over_best(trainer: Trainer, findings: Report) -> OwnBest | None:
     if stopper is not None:
         trainer.callback_handler.callbacks = [callback for callback in callbacks if callback is not stopper]
         patience = _patience(arguments, max(1, stopper.early_stopping_patience))
-        if stopper.early_stopping_threshold:
-            problem = "the run ignores early_stopping_threshold, so any better value renews its patience"
-            findings.add(yellow("training", problem, "to stop sooner, lower early_stopping_patience"))
 
     metric = metric_name((arguments.metric_for_best_model or "loss").removeprefix(METRIC_PREFIX))
     direction = "max" if arguments.greater_is_better else "min"

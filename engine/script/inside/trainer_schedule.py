@@ -9,11 +9,12 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler
 
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.script_warnings import Warn
 
-from ...task.check_result import Report, yellow
+from ...task.check_result import Report, warning
 from .patches import Patch
 from .rates import rates_of, set_rates
-from .schedule_ends import MOST_TRIED_STEPS, NEAR, end_of, ends_with_own_steps, follows_steps, stretch_warning
+from .schedule_ends import MOST_TRIED_STEPS, NEAR, end_of, ends_with_own_steps, follows_steps
 
 
 class TrainerSchedule:
@@ -60,7 +61,6 @@ class TrainerSchedule:
             ends_near_zero = descent.last <= NEAR * descent.highest
             if ends_with_own_steps(end, own_steps, steps, epochs):
                 self._stretch(scheduler, own_steps / steps)
-                findings.add(stretch_warning(scheduler, remedy))
             elif is_sure and ends_near_zero and own_steps < end < (1 - 5 * NEAR) * min(steps, MOST_TRIED_STEPS):
                 name = type(scheduler).__name__
                 problem = f"the schedule of {name} ends after {end / steps:.0%} of the steps that auto trains"
@@ -69,7 +69,7 @@ class TrainerSchedule:
                         f"{problem}: {remedy}",
                         summary="the script's schedule ends within the first half of the steps that auto trains",
                     )
-                findings.add(yellow("training", problem, remedy))
+                findings.add(warning(Warn.SCHEDULE_ENDS_EARLY, said=problem, todo=remedy))
 
         if not is_sure:
             kept = [place for place, scheduler in enumerate(self._schedulers) if scheduler in self._stretched]

@@ -6,6 +6,7 @@ from murmur.commands.output import err, plain, print_warning
 from murmur.protocol.views import RunView
 from murmur.web.run.argument_warnings import argument_warnings
 from murmur.web.run.settings import RunSettings
+from murmur.web.run.site_warnings import code_warnings
 
 
 class NewRemarks:
@@ -42,3 +43,4 @@ def early_warnings(run: RunView, *, compares_sites: bool) -> Iterator[str]:
         yield from run.provenance.warnings
     if compares_sites and run.round:  # by then, all sites of the round have reported their arguments
         yield from argument_warnings(run)
+        yield from code_warnings(run)

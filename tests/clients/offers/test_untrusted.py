@@ -79,7 +79,7 @@ def test_implausible_figures_are_refused(change):
 
 def test_progress_is_bounded():
     reports = []
-    checked = CheckedProgress(reports.append)
+    checked = CheckedProgress(reports.append, OFFER)
     progress = JobProgress(step=99, steps=10, loss=SECRET, examples_per_s=1.0)
     for report in (progress, replace(progress, omitted={"cut": 3}), replace(progress, omitted={"cut": 4})):
         checked(report)

@@ -11,7 +11,7 @@ from murmur.protocol.data_names import Fingerprint, FoundNames
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.messages import Failure, Kind, Poll
 from murmur.protocol.omitted import Omitted
-from murmur.protocol.site_code import RanCode
+from murmur.protocol.site_code import RanCode, RanWith, ScriptWarning
 from murmur.web.run.site_warnings import site_warnings
 
 from ..harness import INFO, MASKED, PLAIN, SQLITE_IN_CI, Agent, World, masked_round, plain_round, service
@@ -101,11 +101,8 @@ def report_names(world: World, agent: Agent, kind: Any, names: str) -> None:
 @pytest.mark.parametrize(
     ("kind", "names", "warning"),
     [
-        ("columns", "yxz", "The columns at a are in another order than at b, c, d. This can spoil the model. Select"),
-        ("columns", "xyq", "The data at a has other columns than at b, c, d."),
-        ("classes", "yxz", "The classes at a are in another order than at b, c, d. This can spoil the model. Number"),
-        ("classes", "yz", "The data at a has fewer classes than at b, c, d."),
-        ("classes", "wxyz", "The data at a has other classes than at b, c, d."),
+        ("columns", "xyq", "The data at a has other columns than at b, c, d. Unless they are translations"),
+        ("classes", "uvw", "The data at a has other classes than at b, c, d. Unless they are translations"),
     ],
 )
 def test_a_site_with_other_names_is_named_also_after_a_restart(
@@ -124,6 +121,55 @@ def test_a_site_with_other_names_is_named_also_after_a_restart(
     assert not [*site_warnings(world.store.runs.detail(run))]
 
 
+@pytest.mark.parametrize(
+    ("kind", "names", "why"),
+    [
+        ("columns", "yxz", "the columns at a are in another order than at b, c, d, which would give a wrong model"),
+        ("classes", "yxz", "the classes at a have other numbers than at b, c, d"),
+        ("classes", "yz", "the classes at a have other numbers than at b, c, d"),
+        ("classes", "wxyz", "the classes at a have other numbers than at b, c, d"),
+    ],
+)
+def test_other_numbers_for_the_same_names_end_the_run(
+    world: World, agents: list[Agent], kind: str, names: str, why: str
+) -> None:
+    run = world.start(**PLAIN)
+    world.tick()
+    for agent in reversed(agents):
+        assert agent.poll() is not None
+        report_names(world, agent, kind, names if agent.name == "a" else "xyz")
+    view = world.store.runs.view(run)
+    assert (view.state, view.version, view.other_names) == ("failed", 0, ()) and view.reason.startswith(why)
+
+
+def test_a_warning_about_a_script_names_its_line_and_its_sites(world: World, agents: list[Agent]) -> None:
+    run = world.start(**PLAIN)
+    world.tick()
+    for agent in agents[:2]:
+        assert agent.poll() is not None
+        warning = ScriptWarning(code="OWN_SCALE", place="train.py, line 7")
+        world.conversation.report_job(agent.name, agent.assignment.id, RanWith(warnings=(warning,)))
+    (shown,) = site_warnings(world.store.runs.detail(run))
+    assert shown.startswith("train.py, line 7 at a, b: each site scales") and "murmur.shared" in shown
+
+
+@pytest.mark.parametrize(
+    ("detail", "state"),
+    [("Training failed: KeyError (train.py, line 9, in main)", "failed"), ("Training failed: died", "running")],
+)
+def test_an_error_of_the_code_at_two_sites_is_not_tried_again(
+    world: World, agents: list[Agent], detail: str, state: str
+) -> None:
+    run = world.start(**PLAIN)
+    world.tick()
+    for agent in agents:
+        assert agent.poll() is not None
+        failure = Failure(fence=agent.assignment.fence, code="trainer_failed", detail=detail)
+        world.conversation.fail(agent.name, agent.assignment.id, failure)
+    world.tick()
+    assert world.store.runs.view(run).state == state
+
+
 def test_omitted_examples_are_added_over_sites(world: World, agents: list[Agent]) -> None:
     run = world.start(**PLAIN)
     world.tick()
@@ -139,7 +185,7 @@ def test_omitted_examples_are_added_over_sites(world: World, agents: list[Agent]
 def test_names_and_code_are_recorded_side_by_side(world: World, agents: list[Agent]) -> None:
     run = world.start(**PLAIN)
     world.tick()
-    for agent, names in zip(agents, ("xy", "yx"), strict=False):
+    for agent, names in zip(agents, ("xy", "xz"), strict=False):
         assert agent.poll() is not None
         report_names(world, agent, "columns", names)
     report(world, a=OTHER, b=USUAL, c=USUAL)

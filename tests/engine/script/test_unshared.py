@@ -17,33 +17,15 @@ from murmur.protocol.recipes.training import Train
 from tests.scripts import WHOLE_JOB, write, write_patients
 
 
-@pytest.mark.parametrize(
-    ("code", "value", "subject"),
-    [
-        (
-            "counts = {}\nids = {{w: n for n, (w, _) in enumerate(counts.most_common(9))}}",
-            "Counter(words)",
-            "vocabulary",
-        ),
-        ("for n, name in enumerate({}): ids[name] = n + 1", "sorted(set(y))", "classes"),
-        ("for word in {}: ids[word] = len(ids)", "Counter(words)", "vocabulary"),
-        ("sd = {}\nx = (x - mean) / (sd + 1e-8)", "x.std(0)", "scales"),
-        ("x = pd.get_dummies(x); x = x.reindex(columns={})", "x.columns", "categories"),
-    ],
-)
-def test_a_derived_value_is_named_until_it_is_shared(code: str, value: str, subject: str):
-    (warning,) = unshared_values("train.py", ast.parse(code.format(value)))
-    assert warning.said.startswith("train.py, line") and subject in warning.said
-    assert not [*unshared_values("train.py", ast.parse(code.format(f"murmur.shared({value})")))]
+def test_a_scale_is_named_until_it_is_shared():
+    code = "sd = {}\nx = (x - mean) / (sd + 1e-8)"
+    (warning,) = unshared_values("train.py", ast.parse(code.format("x.std(0)")))
+    assert warning.said.startswith("train.py, line 2: each site scales")
+    assert not [*unshared_values("train.py", ast.parse(code.format("murmur.shared(x.std(0))")))]
 
 
 @pytest.mark.parametrize(
-    "code",
-    [
-        "ids = {name: n for n, name in enumerate(['a', 'b'])}",
-        "def __getitem__(self, row): return (image - image.mean()) / image.std()",
-        "x = (x - 0.5) / 0.25",
-    ],
+    "code", ["def __getitem__(self, row): return (image - image.mean()) / image.std()", "x = (x - 0.5) / 0.25"]
 )
 def test_constants_and_single_examples_need_no_sharing(code: str):
     assert not [*unshared_values("train.py", ast.parse(code))]

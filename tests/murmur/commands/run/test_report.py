@@ -14,6 +14,7 @@ from rich.console import Console
 
 from murmur import client as client_module
 from murmur.client import Client
+from murmur.commands.run.remarks import NewRemarks
 from murmur.protocol.errors import NotFound, OperatorError, Unavailable
 from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.recipe import Recipe
@@ -31,10 +32,9 @@ from murmur.protocol.views import (
     WorldRound,
 )
 from murmur.protocol.views.registry import AliasView
-from murmur.protocol.views.runs import NameDifference
+from murmur.protocol.views.runs import NameDifference, SiteWarning
 
 from ....command import murmur
-from ....waiting import wait_until
 from ...views import AT, detail_of, view
 
 with warnings.catch_warnings():  # typer triggers a deprecation warning of newer click versions
@@ -301,20 +301,14 @@ def test_the_board_that_stays_shows_how_the_run_ended(monkeypatch: pytest.Monkey
     assert last.startswith("finished") and "4 of 4 rounds" in last
 
 
-def test_following_warns_once_about_a_site_with_other_columns(monkeypatch: pytest.MonkeyPatch):
-    difference = NameDifference(kind="columns", relation="order", sites=("va",), usual_sites=("a", "b"))
-    detail = detail_of(other_names=(difference,))
-    client = Mock(Client, run=Mock(return_value=detail))
-
-    def no_events(*_, **__):
-        wait_until(lambda: client.run.call_count > 2, 5, "three refreshes", every_s=0.01)
-        return ()
-
-    client.watch.side_effect = no_events
-    monkeypatch.setattr(watching, "REFRESH_INTERVAL_S", 0.01)
-    screen = Console(file=io.StringIO(), width=100)
-    list(watching.follow(client, detail, screen))
-    assert screen.file.getvalue().count("warning: The columns at va are in another order than at a, b.") == 1
+def test_watching_warns_once_about_other_columns_and_about_a_script(capsys: pytest.CaptureFixture[str]):
+    difference = NameDifference(kind="columns", relation="other", sites=("va",), usual_sites=("a", "b"))
+    warning = SiteWarning(code="NO_AVERAGING", place="train.py, line 3", sites=("va",))
+    remarks = NewRemarks(detail_of().run, compares_sites=True)
+    for _ in range(2):
+        remarks.print(detail_of(other_names=(difference,), script_warnings=(warning,), round=1).run)
+    printed = capsys.readouterr().err
+    assert printed.count("The data at va has other columns") == printed.count("train.py, line 3 at va: Lightning") == 1
 
 
 def test_following_ends_when_its_time_is_over(monkeypatch: pytest.MonkeyPatch):
