@@ -55,6 +55,7 @@ class Folder(Section):
         task: The name for transformers' `pipeline`, if the folder has all that it needs.
         base: An adapter's base at the hub; empty if the sites have read it from a folder.
         labels: Those of a classifier with an adapter, whose files have no place for them.
+        problem_type: The same for this setting of transformers.
         files: The packed content of each file without weights.
         weights: For each other file, the names of its tensors and their names in the version.
     """
@@ -64,6 +65,7 @@ class Folder(Section):
     task: str = Field(default="", pattern=_WORD)
     base: str = Field(default="", pattern=HUB_NAME)
     labels: tuple[str, ...] = ()
+    problem_type: str = Field(default="", pattern=_WORD)
     files: dict[Annotated[str, Field(pattern=FILE_NAME)], str] = Field(max_length=200)
     weights: dict[Annotated[str, Field(pattern=WEIGHTS_NAME)], dict[str, str]] = Field(max_length=200)
 
@@ -75,6 +77,8 @@ class Folder(Section):
         """Return the lines of Python that load the folder at this path."""
         imports = [f"from {self.package} import {'PeftModel' if self.lacks_base else self.loader}"]
         labels = f"id2label={dict(enumerate(self.labels))!r}" if self.labels else ""
+        if labels and self.problem_type:
+            labels += f", problem_type={self.problem_type!r}"
         if self.lacks_base:
             base = f"base = ...  # load your copy as the script does{labels and ', with '}{labels}"
             steps = [base, f"model = PeftModel.from_pretrained(base, {path!r})"]

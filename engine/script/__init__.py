@@ -9,6 +9,8 @@
 4. Each round loads the shared weights, lets the script validate and save them, and trains the next epoch (`rounds.py`).
    The script pauses when its loop over the training loader ends (`inside/course.py`).
 
+With `test`, an earlier start shows how the loop calls its model (`trial.py`).
+
 `inside/patches.py` lists all that Murmur replaces in libraries.
 """
 

@@ -42,6 +42,22 @@ class LengthPlaces(NamedTuple):
     are_common: bool = True
 
 
+class LoopUse(NamedTuple):
+    """What a trial has seen in the first steps of a script's loop.
+
+    Attributes:
+        meaning: That of the model's outputs, as in `output_meaning`; "" if test data can't be measured.
+        network: The name of the module that the loop calls.
+        keywords: The names of that call's arguments.
+        problem_type: What a model of transformers has found out from its labels.
+    """
+
+    meaning: str = ""
+    network: str = ""
+    keywords: tuple[str, ...] = ()
+    problem_type: str = ""
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Command:
     """How a script is started.
@@ -67,6 +83,7 @@ class Command:
         pace: What decides the length of its epochs; None unless the run repeats its data.
         waits_for_count: Whether it pauses when it needs that length, because the sites have yet to count.
         extension: The rounds of a run that has begun, and the epochs of each. The script may have fewer epochs.
+        use: As an earlier start has found it.
     """
 
     file: Path
@@ -91,6 +108,7 @@ class Command:
     pace: Pace | None = None
     waits_for_count: bool = False
     extension: tuple[int, int] | None = None
+    use: LoopUse | None = None
 
     @property
     def has_part(self) -> bool:

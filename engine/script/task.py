@@ -38,6 +38,7 @@ from .metrics import metric_name
 from .process import start_script
 from .rounds import Rounds
 from .source import ANY_NAME, read_script
+from .trial import try_loop
 from .weights import sent_tensors, weights_from
 
 
@@ -93,13 +94,16 @@ class Script:
 
     def train(self, context: TrainContext) -> None:
         context.findings.add(*self._rounds.source.warnings)
+        self._try_loop_for_metrics()
         self._rounds.train(context)
 
     def evaluate(self, context: TrainContext) -> Totals:
         """Measure the shared model. Without a function for that, add what the script reported of its last epoch."""
+        self._try_loop_for_metrics()
         return self._rounds.evaluate(context)
 
     def metric_names(self) -> tuple[str, ...]:
+        self._try_loop_for_metrics()
         process = self._rounds.started()
         measured = process.ask("metric_names") if process.loop.measures else ()
         reported = () if process.loop.has_evaluate else self._rounds.source.reported_names
@@ -112,6 +116,8 @@ class Script:
         """Return the same, divided into sent tensors and a base as this version is, or else as a new run would."""
         if self._rounds.started().has_loaded_weights:
             self.close()
+        if version is None and self._rounds.started().ask("lacks_problem_type"):
+            try_loop(self._rounds)
         sent = [spec.name for spec in version.tensors] if version else None
         return weights_from(*self._rounds.started().ask("parts", sent=sent, with_base=with_base))
 
@@ -132,6 +138,7 @@ class Script:
 
     def describe_use(self) -> tuple[ModelUse | None, str]:
         """Return how the script calls its model, and the code that builds that, as far as they are known."""
+        self._try_loop_for_metrics()
         use, code = self._rounds.started().ask("describe_use")
         return ModelUse.model_validate_json(use) if use else None, code
 
@@ -236,6 +243,8 @@ class Script:
 
     def predict(self, model: nn.Module) -> Predictions:
         """Return the predictions of these weights for the script's test data."""
+        if self._rounds.loop.measures:
+            try_loop(self._rounds)
         kind, predicted, actual = self._rounds.started().ask("predict", weights=sent_tensors(model))
         return Predictions(kind, predicted.numpy(), actual.numpy(), people=np.arange(len(actual)))
 
@@ -291,6 +300,11 @@ class Script:
         if isinstance(process.state, Summand):
             return process.state
         return Summand.of_result(process.loop.values, process.ask("summed_columns"))
+
+    def _try_loop_for_metrics(self) -> None:
+        loop = self._rounds.loop
+        if loop.measures and not loop.has_evaluate and not loop.is_idle:
+            try_loop(self._rounds)
 
     def _change(self, **settings: Any) -> None:
         self._rounds.command = replace(self._rounds.command, **settings)

@@ -25,7 +25,7 @@ from ...shared.summands import Summand
 from ...shared.values import Sites, Values
 from ...task.check_result import Report, warning
 from ..host import Loop
-from ..link import MAX_NUMBERS, Command, describe_error, pace_from
+from ..link import MAX_NUMBERS, Command, LoopUse, describe_error, pace_from
 from ..source import Source
 from .channel import Channel
 from .course import Course, Event, Position
@@ -42,6 +42,7 @@ from .masked_batches import MaskedBatches
 from .model_tensors import ModelTensors, as_module
 from .numberings import Numberings
 from .own_model import OwnModel
+from .own_processes import OwnProcesses
 from .parsed_arguments import ParsedArguments
 from .progress import Progress
 from .saved_files import SavedFiles
@@ -63,6 +64,7 @@ class Execution:
         is_ending: Whether the code after the loop may run.
         shared_weights: The newest version.
         reported: What the script has passed to `report`.
+        use: What a trial has seen of its loop.
     """
 
     requests: Iterator[None]
@@ -77,6 +79,8 @@ class Execution:
         self.command = command
         self._channel = channel
         self.source = source
+        self.use = command.use or LoopUse()
+        self._processes = OwnProcesses(self.fail, stack)
         self._calls_synchronize = source.calls_synchronize
         self.ranks = place.ranks
         self.findings = Report(lambda finding: channel.send("finding", finding.to_json()))
@@ -118,6 +122,7 @@ class Execution:
     # The script calls these through `host`.
 
     def lengthen(self, loader: Any, *, data: Any = None, accumulated: int = 1, most_rounds: int | None = None) -> None:
+        self._processes.require_first()
         is_of_trainer = data is not None
         if self.command.max_examples or (self.has_entered and not is_of_trainer):
             return
@@ -126,6 +131,7 @@ class Execution:
         self.long_loaders.lengthen(replace(named, is_of_trainer=is_of_trainer, is_explicit=not is_of_trainer))
 
     def enter(self, loop: Loop) -> Iterator[Any]:
+        self._processes.require_first()
         if self.has_entered:
             if not self.is_ending:
                 self.leave_late()
@@ -150,7 +156,7 @@ class Execution:
     def end_step(self) -> bool:
         if self.long_epochs.ends_round and not self._is_paused:
             with with_other_workers(self.loops.last_loader):
-                self._pause_within_epoch()
+                self.pause_now()
             if self.is_ending:
                 self.long_epochs.stop()
         return self.is_ending
@@ -205,7 +211,17 @@ class Execution:
         self.course.advance(Event.LOOP_ENDS)
         self._pause()
 
+    def pause_now(self) -> None:
+        self._is_paused = True
+        try:
+            with self.own_model.paused(), torch.inference_mode(False):  # the script may be in its validation
+                next(self.requests)
+        except BaseException as error:  # the script must not catch it
+            self.fail(error)
+        self._is_paused = False
+
     def answer(self, content: object) -> None:
+        self._processes.require_first()
         self._channel.answer(content)
 
     def receive(self) -> tuple[str, Any]:
@@ -275,16 +291,7 @@ class Execution:
 
     def _pause(self) -> None:
         self.long_epochs.end_epoch()
-        self._pause_within_epoch()
-
-    def _pause_within_epoch(self) -> None:
-        self._is_paused = True
-        try:
-            with self.own_model.paused(), torch.inference_mode(False):  # the script may be in its validation
-                next(self.requests)
-        except BaseException as error:  # the script must not catch it
-            self.fail(error)
-        self._is_paused = False
+        self.pause_now()
 
     def _end_loader(self) -> None:
         if not self._calls_synchronize:

@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, cast
 
+import numpy as np
 from torch import Tensor, nn
 
 from murmur.protocol.encoding import canonical_json, sha256_hex
@@ -19,6 +20,8 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.library import FILE_NAME, HUB_NAME, MAX_CHARS, Folder, Library, Meaning, pack
 from murmur.protocol.system.callables import signature_of
 
+from ...data.examples import TARGETS
+from ...data.sources import is_map_style
 from .library_loaders import loader_of, pipeline_task
 from .patches import Patch
 
@@ -53,6 +56,28 @@ class ModelLibrary:
     @property
     def _saves_processor(self) -> bool:
         return hasattr(type(self.saver), "tokenizer")  # as a SentenceTransformer has
+
+    @property
+    def problem_type(self) -> str:
+        """A model of transformers sets it in its first step. It decides between softmax, sigmoid and plain outputs."""
+        return getattr(getattr(self.saver, "config", None), "problem_type", None) or ""
+
+    def set_problem_type(self, problem_type: str) -> None:
+        if problem_type:
+            self.saver.config.problem_type = problem_type
+
+    def lacks_problem_type(self, dataset: Any) -> bool:
+        """Return whether a folder would need it. One class for each example is the library's default."""
+        if self.saver is None or self.problem_type or not pipeline_task(self.saver).endswith("classification"):
+            return False
+        if len(self._labels()) < 2 or not is_map_style(dataset) or hasattr(dataset, "iloc"):
+            return True
+        example = dataset[0]
+        if isinstance(example, Mapping):
+            target = next((example[key] for key in TARGETS if key in example), [])
+        else:
+            target = example[-1] if isinstance(example, list | tuple) else []
+        return np.ndim(target) > 0
 
     def meaning(self) -> Meaning:
         if self.saver is None:
@@ -105,8 +130,16 @@ class ModelLibrary:
         task = pipeline_task(self.saver) if self._processor is not None else ""
         has_classes = package == "peft" and pipeline_task(self.saver).endswith("classification")
         labels = self._labels() if has_classes else ()
+        problem_type = self.problem_type if has_classes else ""
         return Folder(
-            package=package, loader=loader, task=task, base=base, labels=labels, files=packed, weights=weights
+            package=package,
+            loader=loader,
+            task=task,
+            base=base,
+            labels=labels,
+            problem_type=problem_type,
+            files=packed,
+            weights=weights,
         )
 
     def _save(self, root: Path, tensors: Mapping[str, Tensor]) -> dict[str, dict[str, str]]:

@@ -19,14 +19,25 @@ from ...data.sources import is_map_style
 from ...shared.pipelines import read_columns
 from ...shared.values import Fitted
 from .execution import Execution
-from .held_out import HeldOutData, OneArgument
+from .held_out import HeldOutData
+from .model_calls import OneArgument
 from .model_code import code_of_model
+from .output_meaning import CLASSES, LOG_ODDS, PROBABILITIES, VALUES
 from .raw_rows import Way, names_of_columns, way_to_inputs
 from .training_data import first_dataset, parts_of
 
 BATCH_SIZE = 4
 BATCHES = 4  # enough to see that a size varies
 TOLERANCE = 0.01  # of the largest output, for a GPU's rounding
+# What turns the outputs into probabilities. Softmax also undoes the logarithm that NLLLoss needs.
+ACTIVATIONS = {CLASSES: "softmax", LOG_ODDS: "sigmoid"}
+# A script without `test` has no trial. Then the loss that it names says what its outputs mean.
+LOSS_WORDS = {
+    LOG_ODDS: {"BCEWithLogitsLoss", "binary_cross_entropy_with_logits"},
+    PROBABILITIES: {"BCELoss", "binary_cross_entropy"},
+    CLASSES: {"CrossEntropyLoss", "cross_entropy", "NLLLoss", "nll_loss"},
+    VALUES: {"MSELoss", "mse_loss", "L1Loss", "l1_loss", "SmoothL1Loss", "smooth_l1_loss", "HuberLoss", "huber_loss"},
+}
 _NAME_OF_CLASSES = re.compile(r"class|label|target|^(le|enc|encoder)$", re.IGNORECASE)
 
 
@@ -44,14 +55,15 @@ def describe_use(script: Execution, test: HeldOutData) -> tuple[ModelUse, str] |
     output_shape: list[int | None] = [*output.shape[1:]]
     if has_any_length and output.ndim > 2:
         output_shape[0] = None
-    classes = 2 if test.activation == "sigmoid" and outputs < 2 else outputs
+    activation = ACTIVATIONS.get(script.use.meaning or _named_meaning(script.source.words), "")
+    classes = 2 if activation == "sigmoid" and outputs < 2 else outputs
 
     column_names = max(name_lists(dataset, "columns"), key=len, default=())
     class_names = next((names for names in name_lists(dataset, "classes") if len(names) == outputs), ())
     fields: dict[str, Any] = {
         "inputs": [*_inputs_of(batches, has_any_length=has_any_length)],
         "outputs": output_shape,
-        "activation": test.activation if output.ndim <= 2 else "",
+        "activation": activation if output.ndim <= 2 else "",
         "columns": _names_for_card(column_names),
         "classes": _names_for_card(class_names),
         "shared_classes": _shared_classes(script.values.fitted, classes),
@@ -60,6 +72,11 @@ def describe_use(script: Execution, test: HeldOutData) -> tuple[ModelUse, str] |
     if is_table and (way := way_to_inputs(script.values.fitted, inputs.double().numpy(force=True))):
         fields |= _describe_way(way, script.values.fitted)
     return ModelUse(**fields), code_of_model(script.model, partial(_gives, output, inputs, script.tensors.current()))
+
+
+def _named_meaning(words: frozenset[str]) -> str:
+    meanings = [meaning for meaning, names in LOSS_WORDS.items() if names & words]
+    return meanings[0] if len(meanings) == 1 else ""
 
 
 def _gives(expected: Tensor, inputs: Any, version: Mapping[str, Tensor], built: nn.Module) -> bool:

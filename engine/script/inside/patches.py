@@ -39,6 +39,7 @@ class Patch(Enum):
     DDP = Target("torch.nn.parallel.DistributedDataParallel", "__init__", "always", "creates a missing group")
     SPAWN = Target("torch.multiprocessing", "spawn", "always", "uses the site's processes instead of new ones")
     START_METHOD = Target("torch.multiprocessing", "set_start_method", "always", "allows it after Murmur's own call")
+    START_PROCESS = Target("multiprocessing.process.BaseProcess", "start", "always", "refuses own ranks", "python")
     COUNT_GPUS = Target("torch.cuda", "device_count", "with a GPU", "counts only the GPUs that have a process")
 
     LOADER_ITER = Target("loader", "__iter__", "always", "ends a round, and repeats the data")
@@ -63,9 +64,10 @@ class Patch(Enum):
     NEXT_BATCH = Target(
         "torch.utils.data.dataloader._BaseDataLoaderIter",
         "__next__",
-        "in a trial, and in round 1 with `test`",
+        "in a trial",
         "shortens the trial, and compares the batches with the model's inputs",
     )
+    MIXUP = Target("numpy.random", "beta", "in a trial", "leaves a batch unmixed", "numpy")
 
     LIGHTNING_FIT = Target("fit_loop", "run", "with Lightning", "leaves the loop when the run ends", "lightning")
     LIGHTNING_LOADER = Target(

@@ -40,7 +40,7 @@ from ...task.check_result import CheckResult, warning
 from ...task.job import Job
 from ...training.kept import Kept, fill_state, kept_state, storable
 from ...training.own_randomness import own_randomness
-from ..link import AtLoop, LengthPlaces, Trained, pace_from, rows_as_message, rows_from
+from ..link import AtLoop, LengthPlaces, LoopUse, Trained, pace_from, rows_as_message, rows_from
 from ..metrics import metric_name, totals_of
 from .course import Position
 from .dividing import NOT_DIVIDED
@@ -50,6 +50,7 @@ from .frozen_norms import holding_in_evaluation
 from .held_out import HeldOutData
 from .long_loaders import has_opacus
 from .loop_state import LoopState
+from .loop_trial import STEPS, LoopTrial
 from .model_use import describe_use
 from .own_loaders import has_batches
 from .own_steps import applying
@@ -106,8 +107,28 @@ class Requests:
             script.answer((yield from result) if inspect.isgenerator(result) else result)
 
     def parts(self, sent: list[str] | None, with_base: bool) -> tuple[list[Any], dict[str, Any]]:
+        self._model.library.set_problem_type(self._script.use.problem_type)
         with self._fixed_seed():
             return self._model.of_version(sent, with_base=with_base)
+
+    def lacks_problem_type(self) -> bool:
+        with self._fixed_seed():
+            return self._model.library.lacks_problem_type(first_dataset(self._script.loop.data))
+
+    def try_loop(self) -> Running[tuple[Any, ...]]:
+        """Run the first steps, and return what they show. This start can't train afterwards."""
+        script = self._script
+        script.files.are_replaced = False
+        with self._fixed_seed():
+            with script.long_loaders.unchanged():
+                trial = LoopTrial(script, self._test.first_batch())
+            trial.begin()
+            script.course.begin_round(script.numbers[: 1 if script.loop.unit == "epoch" else STEPS])
+            yield
+        return tuple(trial.result()._replace(problem_type=self._model.library.problem_type))
+
+    def take_use(self, use: tuple[Any, ...]) -> None:
+        self._script.use = LoopUse(*use)
 
     def example(self, row: int) -> Any:
         return example_at(self._script.loop.data, row)
@@ -216,7 +237,6 @@ class Requests:
             self._short_steps.evened_out(job.min_rows, None if "compile" in self._words else script.model),
             applying(rule),
             holding_in_evaluation(script.model, layers_to_freeze(script.model, script.tensors.all(), job)),
-            self._test.comparing_inputs(),
             self._watching_calls(),
         ):
             if numbers:
@@ -388,7 +408,7 @@ class Requests:
             self._batches = (count_batches(loop.data) if loop.unit == "epoch" else 0) or 1
         length_places = self._find_training_loaders()
         self._state = LoopState(loop, script.numbers, script.model, script.ranks.rank)
-        self._test = HeldOutData(script, self._words)
+        self._test = HeldOutData(script)
         self._model = ModelDescription(script)
         if has_opacus() and (private := PrivateTraining(script.progress)).is_used:
             self._private = private

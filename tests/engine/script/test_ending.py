@@ -259,17 +259,14 @@ def test_each_start_has_its_own_libraries_and_a_divided_script_starts_once_for_e
     ],
 )
 def test_test_data_gives_the_shared_models_metrics(loss: str, targets: list[int], expected: dict):
-    test = f"torch.nn.{loss}\ntest = (torch.tensor([[1.0], [-1.0]]), torch.tensor({targets}))\n"
-    file = write(Path(), SET_UP + test + LOOP.replace("loader", "loader, test=test"))
+    test = f"test = (torch.tensor([[1.0], [-1.0]]), torch.tensor({targets}))\n"
+    loop = f"""
+loader = torch.utils.data.DataLoader([(torch.ones(1), torch.ones(1))] * 2)
+for epoch in murmur.epochs(range(4), model, loader, test=test):
+    for x, y in loader:
+        torch.nn.{loss}()(model(x), y).backward()
+        step()
+"""
+    file = write(Path(), SET_UP + test + loop)
     history = simulate({site: Script(file, site) for site in "13"}, strategy={"name": "fedavg"})
     assert history.final == pytest.approx(expected, abs=1e-3)
-
-
-@pytest.mark.matrix(at_most=1)
-@pytest.mark.parametrize(("inputs", "warns"), [("x", False), ("x / 255", True)])
-def test_a_step_that_test_batches_lack_is_named(inputs: str, warns: bool, caplog):
-    data = "loader = torch.utils.data.DataLoader([(torch.ones(1), 1)]); torch.nn.MSELoss\n"
-    final_weight(
-        data + LOOP.replace("loader", "loader, test=loader").replace("train()", f"for x, _ in loader: model({inputs})")
-    )
-    assert ("changes a batch before its model gets it" in caplog.text) == warns
