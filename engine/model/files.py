@@ -146,7 +146,7 @@ def layout_of(module: nn.Module, parts: TensorRoles | None = None) -> Layout:
     tensors = named_tensors(module)
     parts = parts or roles_of(module)
     layout = _layout_of({name: tensors[name] for name in parts.travels}, parts.buffers, parts.base)
-    return replace(layout, frozen=frozenset(parts.resting), library=parts.library)
+    return replace(layout, frozen=frozenset(parts.resting), library=parts.library, complex=frozenset(parts.complex))
 
 
 def _layout_of(tensors: Mapping[str, Tensor], buffers: frozenset[str], base: str = "") -> Layout:
@@ -223,7 +223,13 @@ def check_model(layout: Layout, path: Path) -> Layout:
     stored = read_layout(path)
     # Extras are tensors that an algorithm adds to a version, such as SCAFFOLD's control variates. A layout's `base` is
     # the SHA-256 of the frozen tensors, which are not in the file.
-    expected = replace(with_extras(layout, stored), shared=stored.shared, frozen=stored.frozen, library=stored.library)
+    expected = replace(
+        with_extras(layout, stored),
+        shared=stored.shared,
+        frozen=stored.frozen,
+        library=stored.library,
+        complex=stored.complex,
+    )
     only_base_differs = stored.base != layout.base and replace(stored, base=layout.base) == expected
     if only_base_differs:
         raise OperatorError(

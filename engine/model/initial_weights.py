@@ -34,6 +34,7 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
 
     from safetensors import SafetensorError
     from safetensors.torch import load_file
+    from torch import view_as_real
 
     from murmur.engine.model.files import build_model, named_tensors, roles_of, tied_names, write_model, write_tensors
     from murmur.engine.model.tensor_roles import local_of
@@ -41,7 +42,7 @@ def as_model_file(given: Path, converted: Path, task: Task | None = None) -> Pat
     from murmur.engine.task.kind import is_script
 
     try:
-        weights = load_file(given)
+        weights = {name: view_as_real(each) if each.is_complex() else each for name, each in load_file(given).items()}
     except SafetensorError as error:
         raise OperatorError(f"{given.name} is not a safetensors file: {error}") from None
     if task is None:

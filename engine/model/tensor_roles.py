@@ -33,6 +33,7 @@ class TensorRoles:
         base: The SHA-256 of the frozen tensors, or "" if there are none.
         resting: The parameters that a script has frozen, and that are sent nevertheless.
         library: As in `Layout`.
+        complex: The same.
     """
 
     travels: tuple[str, ...]
@@ -42,10 +43,11 @@ class TensorRoles:
     base: str = ""
     resting: tuple[str, ...] = ()
     library: str = ""
+    complex: tuple[str, ...] = ()
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any]) -> TensorRoles:
-        names = {key: tuple(fields[key]) for key in ("travels", "frozen", "local", "resting")}
+        names = {key: tuple(fields[key]) for key in ("travels", "frozen", "local", "resting", "complex")}
         return cls(**names, buffers=frozenset(fields["buffers"]), base=fields["base"], library=fields["library"])
 
     def to_json(self) -> dict[str, Any]:

@@ -42,7 +42,11 @@ class ModelDescription:
             if is_switched:  # the end of this block may merge an adapter into a frozen weight
                 parts = [_copied(part) if part.names[0] in tensors.frozen else part for part in parts]
 
-        notes = {"resting": sorted(tensors.frozen.intersection(roles.travels)), "library": str(library or "")}
+        notes = {
+            "resting": sorted(tensors.frozen.intersection(roles.travels)),
+            "library": str(library or ""),
+            "complex": sorted(tensors.complex.intersection(roles.travels)),
+        }
         return [*map(tuple, parts)], roles.to_json() | notes
 
     def _first_model(self) -> tuple[set[str], Library | None]:

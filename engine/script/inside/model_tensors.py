@@ -44,6 +44,7 @@ class ModelTensors:
     Attributes:
         modes: Some models change their weights with their mode, so tensors are read and written in `modes.as_sent`.
         frozen: The names of the parameters that were frozen before the loop.
+        complex: Those of the tensors that safetensors can store as complex numbers. It lacks complex128.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -54,6 +55,7 @@ class ModelTensors:
         tensors = self.all()
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         self.frozen = {name for name, tensor in tensors.items() if _is_parameter(tensor) and not tensor.requires_grad}
+        self.complex = {name for name, tensor in tensors.items() if tensor.dtype == torch.complex64}
         self._may_stay = frozen_parameters(model, tensors)
         self._base = FrozenBase(frozenset(name for names in self._may_stay for name in names))
         self._roles: dict[frozenset[str], TensorRoles] = {}  # by the base's names

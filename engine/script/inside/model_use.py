@@ -71,7 +71,12 @@ def describe_use(script: Execution, test: HeldOutData) -> tuple[ModelUse, str] |
     is_table = isinstance(inputs, Tensor) and inputs.ndim == 2
     if is_table and (way := way_to_inputs(script.values.fitted, inputs.double().numpy(force=True))):
         fields |= _describe_way(way, script.values.fitted)
-    return ModelUse(**fields), code_of_model(script.model, partial(_gives, output, inputs, script.tensors.current()))
+    tensors = script.tensors.all()
+    version = {
+        name: tensors[name] if name in script.tensors.complex else sent
+        for name, sent in script.tensors.current().items()
+    }
+    return ModelUse(**fields), code_of_model(script.model, partial(_gives, output, inputs, version))
 
 
 def _named_meaning(words: frozenset[str]) -> str:

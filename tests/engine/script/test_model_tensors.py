@@ -1,12 +1,17 @@
 """A version has a script's extra state, and the weights of its optimizer's evaluation mode."""
 
+from pathlib import Path
+
 import pytest
 import torch
+from safetensors.torch import load_model
 from torch import nn
 
+from murmur import Script, simulate
 from murmur.engine.script.inside.model_tensors import ModelTensors
 from murmur.engine.script.weights import Role
 from murmur.protocol.errors import OperatorError
+from tests.scripts import write
 
 
 class WithState(nn.Linear):
@@ -86,3 +91,23 @@ def test_a_version_has_the_evaluation_weights_of_any_optimizer(is_training: bool
     assert model.weight == 7
     optimizer.train()
     assert model.weight == 8
+
+
+@pytest.mark.slow
+def test_complex_weights_load_with_safetensors(tmp_path: Path):
+    source = """
+import torch, murmur
+model = torch.nn.Linear(2, 1, dtype=torch.cfloat)
+model.register_buffer("a", torch.zeros(1))  # its 4 bytes come first in the file
+optimizer = torch.optim.SGD(model.parameters(), 0.5)
+for epoch in murmur.epochs(range(2), model, 8):
+    optimizer.zero_grad()
+    (model.weight - 2j).abs().square().sum().backward()
+    optimizer.step()
+"""
+    script = write(tmp_path, source)
+    history = simulate([Script(script)], strategy={"name": "fedavg"}, folder=tmp_path / "run")
+    model = nn.Linear(2, 1, dtype=torch.cfloat)
+    model.register_buffer("a", torch.zeros(1))
+    load_model(model, history.model)
+    torch.testing.assert_close(model.weight.data, torch.full((1, 2), 2j))
