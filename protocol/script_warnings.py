@@ -11,6 +11,10 @@ MAX_WARNINGS = 20  # of one site in one run
 # A line of the user's code, such as "train.py, line 7"; empty if there is none.
 PLACE = r"^(?:[\w. -]{1,100}, line \d{1,6})?$"
 
+WHY_UNMEASURABLE = (
+    "the loop changes its batches before the model or its outputs before the loss, or they are not those of a "
+    "classifier, a segmentation or a regression of one value"
+)
 _SYNCHRONIZE = (
     "call murmur.synchronize() once in each epoch, after its last step, and validate and save only after that call. "
     "With DDP, every process must call it"
@@ -74,6 +78,11 @@ class Warn(Enum):
         "model",
         "Lightning's weight averaging would give each site its own model, so Murmur switches it off",
         "remove that callback",
+    )
+    NOT_MEASURED = Wording(
+        "metrics",
+        f"the run has no metrics from `test`, because {WHY_UNMEASURABLE}",
+        "give murmur.epochs a function `evaluate` that returns them",
     )
     WITHHELD_MEAN = Wording(
         "metrics",

@@ -12,13 +12,14 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, RandomSamp
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.metrics import Totals
+from murmur.protocol.script_warnings import WHY_UNMEASURABLE, Warn
 
 from ...compute.devices import CPU, move
 from ...compute.trees import change_tensors
 from ...data.sources import is_map_style
 from ...loss.criterion import KnownLoss
 from ...model.onnx import EXAMPLE_ROWS
-from ...task.check_result import yellow
+from ...task.check_result import warning
 from ...training.predictions import infer_predictions, to_numpy
 from .execution import Execution
 from .model_calls import OneArgument, split_batch
@@ -26,15 +27,6 @@ from .output_meaning import CLASSES, main_output
 from .training_data import as_dataset, count_examples, parts_of
 
 BATCH_SIZE = 64  # for data without a loader
-_CAUSES = (
-    "the loop changes its batches before the model or its outputs before the loss, or they are not those of a "
-    "classifier, a segmentation or a regression of one value"
-)
-NOT_MEASURED = yellow(
-    "metrics",
-    f"the run has no metrics from `test`, because {_CAUSES}",
-    "give murmur.epochs a function `evaluate` that returns them",
-)
 
 
 class Unmeasurable(OperatorError):
@@ -68,7 +60,7 @@ class HeldOutData:
 
         use = self._script.use
         if not use.meaning:
-            raise _unmeasurable(_CAUSES)
+            raise _unmeasurable(WHY_UNMEASURABLE)
         network = self._script.model.get_submodule(use.network)
         loss = KnownLoss(getattr(F, use.meaning), (), (), {"reduction": "mean"})
 
@@ -80,7 +72,7 @@ class HeldOutData:
             try:
                 kind, *values = infer_predictions(output, target, loss)
             except OperatorError:
-                raise _unmeasurable(_CAUSES) from None
+                raise _unmeasurable(WHY_UNMEASURABLE) from None
             try:
                 parts.append(Predictions.of(kind, *map(to_numpy, values)))
             except OperatorError as error:
@@ -92,7 +84,7 @@ class HeldOutData:
         try:
             predictions = self.predict()
         except Unmeasurable:
-            self._script.findings.add(NOT_MEASURED)
+            self._script.findings.add(warning(Warn.NOT_MEASURED, self._script.loop_place))
             return {}
         share = float(self._script.ranks.rank == 0)
         return {name: (share * values.sum(), share * values.size) for name, values in _scores(predictions).items()}
