@@ -20,6 +20,7 @@ NAME_KINDS: tuple[NameKind, ...] = ("columns", "classes")
 HASH_DIGITS = 4  # 16 bits: too few to identify a person, and two different lists agree once in 65,536 cases
 MAX_MISSING_LAST_CLASSES = 3  # a site that lacks only its last classes has the same numbers as the others
 MAX_NUMBERINGS = 32
+UNGUESSABLE_NAMES = 200  # as in a vocabulary; a guess at one of them would have to know all others
 ShortHash = Annotated[str, Field(pattern=rf"^[0-9a-f]{{{HASH_DIGITS}}}$")]
 
 
@@ -65,12 +66,23 @@ class Numbering(Message):
 
     Attributes:
         number: Tells the lists of one line apart.
+        order: Of the names' ranks in the alphabet. It shows their number and their order, but no name.
+        names: Of the names themselves. None if a guess at it might find one that only a few rows have.
     """
 
     way: Way
     place: str = Field(pattern=PLACE)
     number: int = Field(ge=0, le=MAX_NUMBERINGS)
-    names: Fingerprint
+    order: Fingerprint
+    names: Fingerprint | None
+
+    @classmethod
+    def of(cls, way: Way, place: str, number: int, names: Sequence[str], *, are_common: bool) -> Numbering:
+        ranks = {name: f"rank {rank}" for rank, name in enumerate(sorted(names, key=plain_spelling))}
+        order = Fingerprint.of("columns", [ranks[name] for name in names])
+        may_hash = are_common or len(names) > UNGUESSABLE_NAMES
+        of_names = Fingerprint.of("columns" if way == "columns" else "classes", names) if may_hash else None
+        return cls(way=way, place=place, number=number, order=order, names=of_names)
 
 
 class FoundNames(Message):
@@ -107,29 +119,41 @@ def is_certain(difference: NameDifference) -> bool:
 def why_sites_disagree(sites_by_names: Mapping[FoundNames, Iterable[str]]) -> Reason | None:
     """Return why these sites would train a wrong model; None if they agree, or may only use other languages."""
     for difference in filter(is_certain, name_differences(sites_by_names)):
+        clients, others = listed(difference.sites), listed(difference.usual_sites)
         if difference.kind == "columns":
-            return Why.COLUMNS_DISAGREE(**_sides(difference), place="the code")
-        return Why.CLASSES_DISAGREE(**_sides(difference))
+            return Why.COLUMNS_DISAGREE(clients=clients, others=others, place="the code")
+        return Why.CLASSES_DISAGREE(clients=clients, others=others)
 
-    by_line = defaultdict[tuple[Way, str, str], defaultdict[Fingerprint, list[str]]](lambda: defaultdict(list))
+    by_list = defaultdict[tuple[Way, str, object], list[tuple[Numbering, Iterable[str]]]](list)
     for found, sites in sites_by_names.items():
         for each in found.numberings:
-            which = each.names.unordered if each.way == "columns" else str(each.number)  # other columns pass
-            by_line[each.way, each.place, which][each.names] += sites
+            which = each.names.unordered if each.way == "columns" and each.names else each.number  # translations pass
+            by_list[each.way, each.place or "the code", which].append((each, sites))
 
     remedies = {"encoder": Why.SHARE_ENCODER, "categories": Why.SHARE_CATEGORIES, "names": Why.SHARE_NAMES}
-    for (way, place, _), sites_by_list in by_line.items():
-        for difference in _compare_lists("columns" if way == "columns" else "classes", sites_by_list):
+    for (way, place, _), reports in by_list.items():
+        for difference in _compare_numberings(reports):
+            clients, others = listed(difference.sites), listed(difference.usual_sites)
             if way != "columns":
-                return Why.CODES_DISAGREE(**_sides(difference), place=place or "the code", what=remedies[way]())
-            if is_certain(difference):
-                return Why.COLUMNS_DISAGREE(**_sides(difference), place=place or "the code")
+                return Why.CODES_DISAGREE(clients=clients, others=others, place=place, what=remedies[way]())
+            if difference.relation == "order":
+                return Why.COLUMNS_DISAGREE(clients=clients, others=others, place=place)
     return None
 
 
-def _sides(difference: NameDifference) -> dict[str, str]:
-    sides = {"clients": difference.sites, "others": difference.usual_sites}
-    return {side: listed(sites) for side, sites in sides.items()}
+def _compare_numberings(reports: Sequence[tuple[Numbering, Iterable[str]]]) -> Iterator[NameDifference]:
+    """Compare the names of the sites that have hashed them. If one has not, also compare the orders of all."""
+    by_names = defaultdict[Fingerprint, list[str]](list)
+    by_order = defaultdict[Fingerprint, list[str]](list)
+    for numbering, sites in reports:
+        by_order[numbering.order] += sites
+        if numbering.names:
+            by_names[numbering.names] += sites
+
+    if by_names:
+        yield from _compare_lists("classes", by_names)
+    if not all(numbering.names for numbering, _ in reports):
+        yield from _compare_lists("classes", by_order)
 
 
 def _compare_lists(kind: NameKind, sites_by_list: Mapping[Fingerprint, Sequence[str]]) -> Iterator[NameDifference]:

@@ -271,7 +271,7 @@ def work_digest(assignment: Assignment, settings: Settings) -> str:
     inputs = {
         "client": settings.name,
         "training": training_digest(assignment.model_copy(update={"model_change": None}), settings),
-        "is_masked": assignment.secure is not None,
+        "clip_value": assignment.secure.clip_value if assignment.secure else None,  # kept work has this digest
         "holder": None if belongs_to_round(assignment) else (assignment.id, assignment.fence),
     }
     return _digest(inputs)

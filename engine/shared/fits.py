@@ -2,14 +2,17 @@
 
 import inspect
 import sys
+from collections import Counter
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
+
+import numpy as np
 
 from ..task.error_text import is_task_file
 from ..task.replacing import replacing
@@ -43,13 +46,14 @@ class Fits:
     Attributes:
         unshared: The class of each estimator that has learned numbers from the site's data alone, by the place of its
             fit.
-        own_codes: The lists of names that such estimators have numbered, likewise.
+        own_codes: The lists of names that such estimators have numbered, likewise, with the rows of each name. That
+            number is 0 if it is unknown.
         after_fit: For some estimators, a function that replaces each of their fits before it is used.
     """
 
     def __init__(self) -> None:
         self.unshared: dict[str, str] = {}
-        self.own_codes: dict[str, list[list[Any]]] = {}
+        self.own_codes: dict[str, list[Counter[Any]]] = {}
         self.after_fit = WeakKeyDictionary[Any, Callable[[Any], object]]()
         self._fits = WeakKeyDictionary[Any, OwnFit]()
         self._is_paused = False
@@ -109,15 +113,15 @@ class Fits:
 
         fit.was_used = transforms
         if is_task_file(Path(caller.f_code.co_filename)):
-            self._note_unshared(estimator, fit.place)
+            self._note_unshared(estimator, fit)
         return result
 
-    def _note_unshared(self, estimator: Any, place: str) -> None:
+    def _note_unshared(self, estimator: Any, fit: OwnFit) -> None:
         for part in filter(_learns, _fitted_parts(estimator)):
             if lists := _codes_of(part):
-                self.own_codes.setdefault(place, []).extend(lists)
+                self.own_codes.setdefault(fit.place, []).extend(_with_rows(names, fit.data) for names in lists)
             else:
-                self.unshared[place] = type(estimator).__name__
+                self.unshared[fit.place] = type(estimator).__name__
 
     def _transform(self, method: Callable[..., Any], estimator: Any, *arguments: Any, **options: Any) -> Any:
         if not self._is_paused:
@@ -147,6 +151,19 @@ def _codes_of(estimator: Any) -> list[list[Any]]:
     if vocabulary := fields.get("vocabulary_"):
         return [sorted(vocabulary, key=vocabulary.get)]
     return [[*names] for names in fields.get("categories_", [fields["classes_"]] if "classes_" in fields else [])]
+
+
+def _with_rows(names: list[Any], data: Any) -> Counter[Any]:
+    """Count the names in the column of the data that has just these."""
+    rows = Counter[Any]()
+    with suppress(TypeError, ValueError):  # sets of labels, or a sparse matrix
+        columns = (data[name] for name in data.columns) if hasattr(data, "columns") else _columns_of_array(data)
+        rows = next((counts for counts in map(Counter, columns) if counts.keys() == {*names}), rows)
+    return Counter({name: rows[name] for name in names})
+
+
+def _columns_of_array(data: Any) -> Any:
+    return np.asarray(data, object).reshape(len(data), -1).T
 
 
 def _learns(estimator: Any) -> bool:

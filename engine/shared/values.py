@@ -89,7 +89,7 @@ class Values:
         self._calls.clear()
 
     @property
-    def own_codes(self) -> dict[str, list[list[Any]]]:
+    def own_codes(self) -> dict[str, list[Counter[Any]]]:
         """As in `Fits`."""
         return self._fits.own_codes
 

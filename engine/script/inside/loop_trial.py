@@ -24,7 +24,6 @@ from murmur.protocol.errors import OperatorError
 
 from ...compute.devices import CPU
 from ...compute.trees import change_tensors, tensors_of
-from ...task.replacing import replacing
 from ..link import LoopUse
 from .execution import Execution
 from .loader_classes import SizedBatches
@@ -81,7 +80,7 @@ class LoopTrial(TorchFunctionMode):
         trained = {weight for weight in script.model.parameters() if weight.requires_grad}
         for name, network in script.model.named_modules():
             if trained <= {*network.parameters()} and not hasattr(network, "_orig_mod"):
-                hooks.enter_context(replacing(network, "forward", partial(self._forward, name)))
+                hooks.enter_context(Patch.FORWARD.replaced_by(partial(self._forward, name), network))
 
         hooks.enter_context(Patch.NEXT_BATCH.replaced_by(self._load))
         test_class = type(script.loop.test)

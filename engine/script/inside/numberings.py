@@ -17,12 +17,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import nn
 
-from murmur.protocol.data_names import MAX_NUMBERINGS, Fingerprint, Numbering, Way
+from murmur.protocol.data_names import MAX_NUMBERINGS, Numbering, Way
 from murmur.protocol.script_warnings import as_place
+from murmur.protocol.studies import MIN_PEOPLE
 
 from ...shared.call_site import place_of
-from ...task.replacing import replacing
 from .frames import is_script_file, script_frames
+from .patches import Patch
 from .syntax import name_of, tree_of
 
 FEW_NAMES = 20  # more are probably the ids of people or files, unless the model has a row for each
@@ -36,6 +37,7 @@ class _Seen(NamedTuple):
     way: Way
     place: str
     names: Sequence[Any]
+    are_common: bool = False  # whether each is known to belong to a group of rows
     is_for_model: bool = False  # whether that is certain
 
 
@@ -49,7 +51,7 @@ class Numberings:
     @contextmanager
     def watching(self, *, with_pandas: bool) -> Generator[None]:
         with ExitStack() as stack:
-            stack.enter_context(replacing(np, "unique", self._unique))
+            stack.enter_context(Patch.UNIQUE.replaced_by(self._unique))
             if with_pandas and find_spec("pandas"):
                 self._watch_pandas(import_module("pandas"), stack)
 
@@ -67,56 +69,56 @@ class Numberings:
         for frame in {id(frame.f_globals): frame for frame in frames}.values():
             self._note_variables(frame, frame.f_globals)
 
-    def to_compare(self, model: nn.Module, encoders: Mapping[str, Sequence[Sequence[Any]]]) -> tuple[Numbering, ...]:
-        """Return those that may matter for a model. `encoders` has the lists of scikit-learn's, by their places."""
-        self._seen += [_Seen("encoder", place, names) for place, lists in encoders.items() for names in lists]
+    def to_compare(self, model: nn.Module, encoders: Mapping[str, Sequence[Counter[Any]]]) -> tuple[Numbering, ...]:
+        """Return those that may matter for a model. `encoders` is as `Fits.own_codes`."""
+        for place, lists in encoders.items():
+            self._seen += [
+                _Seen("encoder", place, [*rows], are_common=min(rows.values()) >= MIN_PEOPLE) for rows in lists
+            ]
 
         sizes = _table_sizes(model)
         lists_by_place = Counter[str]()
         compared: list[Numbering] = []
-        for way, place, names, is_for_model in self._seen:
-            number = lists_by_place[place]
-            lists_by_place[place] += 1
-            fits_model = len(names) <= FEW_NAMES or any(len(names) in each for each in sizes)
-            if len(names) and number < MAX_NUMBERINGS and (is_for_model or fits_model):
-                fingerprint = Fingerprint.of("columns" if way == "columns" else "classes", [*map(_spelling, names)])
-                compared.append(Numbering(way=way, place=as_place(place), number=number, names=fingerprint))
+        for seen in self._seen:
+            number = lists_by_place[seen.place]
+            lists_by_place[seen.place] += 1
+            fits_model = len(seen.names) <= FEW_NAMES or any(len(seen.names) in each for each in sizes)
+            if len(seen.names) and number < MAX_NUMBERINGS and (seen.is_for_model or fits_model):
+                names = [*map(_spelling, seen.names)]
+                compared.append(Numbering.of(seen.way, as_place(seen.place), number, names, are_common=seen.are_common))
         self._seen.clear()
         return tuple(compared[:MAX_NUMBERINGS])
 
     def _watch_pandas(self, pandas: Any, stack: ExitStack) -> None:
-        replacements: list[tuple[Any, str, Callable[..., Any]]] = [
-            (pandas, "get_dummies", self._get_dummies),
-            (pandas, "factorize", self._factorize),
-            (pandas.Series, "factorize", self._factorize),
-            (pandas.Categorical, "codes", self._codes),
-            (pandas.Series.cat, "codes", self._codes),
-            (pandas.DataFrame, "values", self._as_array),
-            (pandas.DataFrame, "to_numpy", self._as_array),
-            (pandas.DataFrame, "__array__", self._as_array),
-        ]
-        for owner, name, replacement in replacements:
-            stack.enter_context(replacing(owner, name, replacement))
+        stack.enter_context(Patch.DUMMIES.replaced_by(self._get_dummies))
+        for owner in (pandas, pandas.Series):
+            stack.enter_context(Patch.FACTORIZE.replaced_by(self._factorize, owner))
+        for owner in (pandas.Categorical, pandas.Series.cat):
+            stack.enter_context(Patch.CODES.replaced_by(self._codes, owner))
+        for patch in (Patch.TABLE_VALUES, Patch.TABLE_TO_NUMPY, Patch.TABLE_AS_ARRAY):
+            stack.enter_context(patch.replaced_by(self._as_array))
 
-    def _note(self, way: Way, names: Iterable[Any]) -> None:
+    def _note(self, way: Way, names: Iterable[Any], codes: Any) -> None:
         """Take note of the result of a function that the script has called itself."""
         if (place := _place_of_caller(depth=4)) and len(self._seen) < MOST_SEEN:
-            self._seen.append(_Seen(way, place, [*names]))
+            counts = np.unique_counts(np.asarray(codes)).counts
+            self._seen.append(_Seen(way, place, [*names], are_common=_are_common(counts)))
 
     def _unique(self, unique: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         result = unique(*arguments, **options)
         if options.get("return_inverse") and result[0].ndim == 1 and _are_names(result[0]):
-            self._note("names", result[0])
+            self._note("names", result[0], codes=result[2 if options.get("return_index") else 1])
         return result
 
     def _factorize(self, factorize: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         result = factorize(*arguments, **options)
-        self._note("categories", result[1])
+        self._note("categories", result[1], codes=result[0])
         return result
 
     def _codes(self, codes: Callable[[Any], Any], column: Any) -> Any:
-        self._note("categories", column.categories)
-        return codes(column)
+        result = codes(column)
+        self._note("categories", column.categories, result)
+        return result
 
     def _get_dummies(self, get_dummies: Callable[..., Any], data: Any, *arguments: Any, **options: Any) -> Any:
         """Only remember the columns, because the script may still align them."""
@@ -135,9 +137,10 @@ class Numberings:
             kinds = {dtype.kind for dtype in table.dtypes}
             seen = None
             if dummy_place := next(filter(None, map(self._dummy_places.get, columns)), None):
-                seen = _Seen("categories", dummy_place, columns, is_for_model=True)
+                counts = table[[name for name in columns if name in self._dummy_places]].sum()
+                seen = _Seen("categories", dummy_place, columns, _are_common(counts), is_for_model=True)
             elif len(columns) > 1 and kinds <= {*"biuf"} and kinds != {"b"}:  # `isna` gives only booleans
-                seen = _Seen("columns", place_of(frame), columns, is_for_model=True)
+                seen = _Seen("columns", place_of(frame), columns, are_common=True, is_for_model=True)
             if seen and seen not in self._seen:
                 self._seen.append(seen)
         return convert(table, *arguments, **options)
@@ -164,6 +167,10 @@ def _place_of_caller(depth: int) -> str:
     """Return the place of the frame that has called a replaced function; "" unless it is the script's."""
     frame = sys._getframe(depth)  # pyright: ignore[reportPrivateUsage]: documented
     return place_of(frame) if is_script_file(frame.f_code.co_filename) else ""
+
+
+def _are_common(counts: Iterable[int]) -> bool:
+    return not any(0 < count < MIN_PEOPLE for count in counts)
 
 
 def _are_names(values: np.ndarray) -> bool:

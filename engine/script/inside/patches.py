@@ -12,7 +12,14 @@ from murmur.protocol.errors import OperatorError
 from ...task.replacing import replacing
 
 # The releases with which the tests of this release have run.
-TESTED = {"torch": "2.16", "lightning": "2.6", "transformers": "5.27", "scikit-learn": "1.10", "opacus": "1.6"}
+TESTED = {
+    "torch": "2.16",
+    "lightning": "2.6",
+    "transformers": "5.27",
+    "scikit-learn": "1.10",
+    "opacus": "1.6",
+    "pandas": "3.1",
+}
 _BATCH_NORM = "torch.nn.modules.batchnorm._BatchNorm"
 
 
@@ -68,6 +75,14 @@ class Patch(Enum):
         "shortens the trial, and compares the batches with the model's inputs",
     )
     MIXUP = Target("numpy.random", "beta", "in a trial", "leaves a batch unmixed", "numpy")
+    FORWARD = Target("model", "forward", "in a trial", "shows the model's inputs and outputs")
+    UNIQUE = Target("numpy", "unique", "before the loop", "shows the codes of classes", "numpy")
+    FACTORIZE = Target("pandas", "factorize", "before the loop", "shows the codes of categories", "pandas")
+    CODES = Target("categories", "codes", "before the loop", "the same", "pandas")
+    DUMMIES = Target("pandas", "get_dummies", "before the loop", "the same", "pandas")
+    TABLE_VALUES = Target("pandas.DataFrame", "values", "before the loop", "shows the order of columns", "pandas")
+    TABLE_TO_NUMPY = Target("pandas.DataFrame", "to_numpy", "before the loop", "the same", "pandas")
+    TABLE_AS_ARRAY = Target("pandas.DataFrame", "__array__", "before the loop", "the same", "pandas")
 
     LIGHTNING_FIT = Target("fit_loop", "run", "with Lightning", "leaves the loop when the run ends", "lightning")
     LIGHTNING_LOADER = Target(

@@ -36,9 +36,10 @@ def talk(tmp_path, identities, party):
     return talk
 
 
-def test_names_are_reported_once_for_each_run(talk):
+def test_names_are_reported_once_for_each_run_and_again_when_it_is_resumed(talk):
     assert talk() == [FOUND]
-    assert talk(attempt=2) == []
+    assert talk(round=2) == []
+    assert talk(round=2, attempt=2) == [FOUND]
 
 
 @pytest.mark.parametrize("shares", [False, True])

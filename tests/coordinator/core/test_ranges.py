@@ -10,7 +10,9 @@ import pytest
 from murmur.coordinator.core import aggregate
 from murmur.engine.task.job import Result
 from murmur.engine.task.masked_upload import write_masked
+from murmur.privacy.terms import context_of
 from murmur.privacy.verification import verify
+from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
 from ..harness import SQLITE_IN_CI, Agent, World, masked_up_to, start
@@ -126,3 +128,20 @@ def test_a_poisoned_group_does_not_widen_the_range_of_the_others(world: World) -
         attempt(world, sites, [30_000] + [0.001] * 8)
     assert sum(bool(site.assignment.secure.widening) for site in sites) == 3
     assert world.model(run)["large"][-1] == pytest.approx(0.001, rel=1e-4)
+
+
+def test_a_wide_range_keeps_small_changes(world: World) -> None:
+    sites = [world.agent(name) for name in "abcdefghi"]
+    run = begin(world, cohort={"min": 9}, secure={"groups": 3}, strategy={"combine": "median"})
+    while not world.store.runs.detail(run).run.version:
+        attempt(world, sites, [3000] * 9, rows=100)
+    attempt(world, sites, [0.01] * 9, rows=100)
+    assert world.model(run)["large"][-1] - 3000 == pytest.approx(0.01, rel=0.05)
+
+
+def test_a_site_refuses_a_bound_that_could_find_its_size(world: World, sites: list[Agent]) -> None:
+    begin(world)
+    masked_up_to(world, sites)
+    assignment = sites[0].assignment
+    with pytest.raises(PrivacyRefusal, match="not a power of two"):
+        context_of(assignment, MODEL, assignment.secure.model_copy(update={"total_weight": 316}))

@@ -20,6 +20,7 @@ FIRST_POWER_OF_CHOICE = "a22f0086f6f4ed94095299ca34717a8ebdffa9c4f6a3ef7855e23ed
 def upgrade_from_0_7_0(world: World) -> None:
     with world.store.db.write() as transaction:
         transaction.execute(text("UPDATE alembic_version SET version_num = '0037'"))
+        transaction.execute(text("ALTER TABLE attempt DROP COLUMN widening"))
     world.restart()
 
 

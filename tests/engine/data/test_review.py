@@ -10,6 +10,7 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset, rand
 
 from murmur import Contract
 from murmur.engine.data.contract_check import check_contract
+from murmur.engine.data.names import HOW_TO_ALIGN
 from murmur.engine.data.review import review_data
 from murmur.engine.data.sources import Sets
 from murmur.engine.model.tensor_roles import shared_kinds
@@ -102,12 +103,17 @@ def test_a_share_of_the_data_keeps_its_names():
 )
 def test_training_and_test_data_must_mean_the_same(kind, test_names, differ):
     found = problems(table(**{kind: [*"xyz"]}), table(**{kind: [*test_names]}))
-    assert found == [f"the training and test data differ in their {kind}"] * differ
+    assert found == [f"the training and test data differ in their {kind}: {HOW_TO_ALIGN[kind]}"] * differ
 
 
 def test_joined_data_sets_must_mean_the_same():
     joined = ConcatDataset([table(classes=[*"xyz"]), table(classes=[*"yz"])])
-    assert problems(joined) == ["the parts of the training data differ in their classes"]
+    assert reviewed(joined).obstacle.startswith("the parts of the training data differ in their classes")
+
+
+def test_parts_with_translated_columns_only_get_a_warning():
+    review = reviewed(table(columns=[*"xyz"]), table(columns=[*"xyq"]))
+    assert len(review.warnings) == 1 and not review.obstacle
 
 
 @pytest.mark.parametrize(("classes", "rule"), [("yz", "others"), ("wxyz", "others"), ("zyx", "in another order")])

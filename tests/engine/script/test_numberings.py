@@ -21,16 +21,19 @@ SWAPPED = USUAL[["hdl", "ldl", "diagnosis", "patient"]]
 HEAD = "import numpy as np, pandas as pd\nfrom sklearn import compose, preprocessing as pre\n"
 
 
+def found_with(file: Path, table: pd.DataFrame) -> FoundNames:
+    numberings, fits = Numberings(), Fits()
+    with numberings.watching(with_pandas=True), fits.watching():
+        runpy.run_path(str(file), {"df": table.copy(), "at_loop": numberings.look_at_loop})
+    return FoundNames(numberings=numberings.to_compare(nn.Linear(2, 3), fits.own_codes))
+
+
 def why_stopped(code: str, other: pd.DataFrame, folder: Path) -> str | None:
     """Run a line with the usual table at two sites, and with another at a third."""
     file = write(folder, f"{HEAD}{code}\nat_loop()\n")
     sites_by_names: dict[FoundNames, list[str]] = {}
     for site, table in {"north": other, "south": USUAL, "west": USUAL}.items():
-        numberings, fits = Numberings(), Fits()
-        with numberings.watching(with_pandas=True), fits.watching():
-            runpy.run_path(str(file), {"df": table.copy(), "at_loop": numberings.look_at_loop})
-        found = FoundNames(numberings=numberings.to_compare(nn.Linear(2, 3), fits.own_codes))
-        sites_by_names.setdefault(found, []).append(site)
+        sites_by_names.setdefault(found_with(file, table), []).append(site)
     return why_sites_disagree(sites_by_names)
 
 
@@ -77,6 +80,24 @@ def test_columns_in_another_order_are_named_unless_they_are_selected_or_translat
 )
 def test_lists_that_give_no_wrong_codes_pass(code: str, other: pd.DataFrame, tmp_path: Path):
     assert not why_stopped(code, other, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "pre.LabelEncoder().fit(df.diagnosis)",
+        "pre.OrdinalEncoder().fit(df[['diagnosis']])",
+        "df.diagnosis.astype('category').cat.codes",
+        "np.unique(df.diagnosis, return_inverse=True)",
+        "pd.get_dummies(df.diagnosis).values",
+        "ids = {name: code for code, name in enumerate(sorted(set(df.diagnosis)))}",
+    ],
+)
+def test_no_hash_depends_on_the_name_that_one_patient_has(code: str, tmp_path: Path):
+    file = write(tmp_path, f"{HEAD}{code}\nat_loop()\n")
+    first, second = (pd.concat([USUAL, USUAL[:1].assign(diagnosis=name)]) for name in ("breast cancer", "cancer"))
+    assert found_with(file, first) == found_with(file, second) != FoundNames()
+    assert "other codes at north" in why_stopped(code, first, tmp_path)
 
 
 SCRIPT = """

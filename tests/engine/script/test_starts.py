@@ -51,7 +51,7 @@ def test_a_restarted_script_does_not_train_with_edited_code_under_the_old_hash(t
         result = site.train()
 
     assert result.code != first_code
-    assert any("has 6 training examples, and it had 4" in str(finding) for finding in result.findings)
+    assert result.examples == 6
 
 
 def test_the_table_has_every_patch():
