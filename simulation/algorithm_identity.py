@@ -154,6 +154,8 @@ class _ContentWithSettings(_Content):
     def _counts_member(self, cls: type[Any], name: str, value: Any) -> bool:
         # An algorithm's own special methods are generated from its options, which already count.
         is_written_method = isinstance(value, FunctionType) and not issubclass(cls, Algorithm)
+        if name == "__annotate_func__":  # with slots, it leads to a discarded class, which the collector empties
+            return False
         return super()._counts_member(cls, name, value) or is_written_method
 
     def _add_function(self, function: FunctionType, name: str) -> None:

@@ -1,5 +1,6 @@
 """A comparison repeats an algorithm's runs after any edit in its module, and only then."""
 
+import gc
 import sys
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
@@ -66,6 +67,13 @@ def test_an_edit_changes_the_hash(case: str, tmp_path: Path, monkeypatch: pytest
         hash_of(DEFINITIONS[case].replace("VALUE", value), tmp_path, monkeypatch) for value in "115"
     )
     assert first == again != edited
+
+
+def test_the_garbage_collector_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    algorithm = algorithm_with(DEFINITIONS["slots"].replace("VALUE", "1"), tmp_path, monkeypatch)
+    before = fingerprint(algorithm, with_settings=True)
+    gc.collect()
+    assert fingerprint(algorithm, with_settings=True) == before
 
 
 def test_using_a_logger_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
