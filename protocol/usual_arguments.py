@@ -20,7 +20,7 @@ _REGULARIZATION = (
 )
 _MODEL_SIZE = (
     r"model|arch|width|depth|d_model|lora_(r|rank|alpha)|n?(hidden|embed|embedding|latent)(_?(size|dim|units))?"
-    r"|(n|num)_?(hidden|hid|embd|units|filters)|((n|num)_?)?(hidden_)?(layers?|heads?|blocks)"
+    r"|(n|num)_?(hidden|hid|embd|units|filters)|(n|num)_?head|((n|num)_?)?(hidden_)?(layers?|heads|blocks)"
 )
 _SEED = r"((random|manual)_?)?seed"
 _BATCH = r"(per_device_)?(train_)?(mini_?)?batch(_?size)?|bs"

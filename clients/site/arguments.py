@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from murmur.engine.task.script_arguments import declarations_of, own_words
-from murmur.protocol.arguments import MAX_ARGUMENTS, UNSET, Argument, Value, is_name, is_same_value, is_value
+from murmur.protocol.arguments import MAX_ARGUMENTS, UNSET, Argument, Value, is_name, is_same_value, is_value, name_of
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.recipes.site_arguments import how_to_open, why_not_open
 from murmur.protocol.studies import MIN_PEOPLE
@@ -56,7 +56,10 @@ class SiteArguments:
     def is_harmless(self, name: str) -> bool:
         """Return whether the site may open an argument without naming it."""
         unknown = (own for own in self.own if own not in self.declarations.by_name)  # argparse takes --batch too
-        return is_usual(name) and name not in self.own and not any(name.startswith(own) for own in unknown)
+        declared = self.declarations.by_name.get(name)
+        spellings = [name, *map(name_of, declared.flags if declared else ())]
+        is_abbreviated = any(spelling.startswith(own) for own in unknown for spelling in spellings)
+        return is_usual(name) and name not in self.own and not is_abbreviated
 
     def with_listed(self, names: Collection[str]) -> SiteArguments:
         return replace(self, listed=(*self.listed, *names))

@@ -143,7 +143,8 @@ def _as_loader(data: Any) -> Iterable[Any]:
     first = parts[0] if isinstance(data, tuple | list | Mapping) else data  # a wrapper may prepare the batches
     if isinstance(first, DataLoader) and isinstance(first.sampler, DistributedSampler):
         return DataLoader(first.dataset, first.batch_size, collate_fn=first.collate_fn)
-    if _is_shuffled(first):  # predictions are in the order of the rows
+    drops_rows = isinstance(first, DataLoader) and first.drop_last and as_dataset(first) is not None
+    if drops_rows or _is_shuffled(first):  # predictions are of all rows, in their order
         return DataLoader(as_dataset(first), first.batch_size, collate_fn=first.collate_fn)
     if isinstance(first, int):
         raise OperatorError("the script names no data: add test=test_loader to murmur.epochs")

@@ -4,11 +4,9 @@ With 321 rows and batches of 32, an epoch's last step would be one patient with 
 seed of its own, as Trainer has, would give the same update in a run with another seed and other sites.
 """
 
-import sys
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack
 from copy import copy
-from itertools import chain, cycle, islice
 from typing import Any
 
 import torch
@@ -62,8 +60,6 @@ class MaskedBatches:
         batches = iterate(ordered)
         if self._must_swap(sampler, is_shuffled=ordered is not sampler):
             batches = self._with_swapped_group([*batches])
-        elif self._must_even_out(sampler):
-            batches = self._evened_out([*batches], sampler)
 
         first: list[Any] = []
         for batch in batches:
@@ -79,29 +75,6 @@ class MaskedBatches:
         rest = [row for batch in others for row in batch]
         places = permutation(len(rest), derive_seed("repeated", self._seed, len(first)))[: self._min_rows].tolist()
         return iter([with_swapped_rows(first, [rest[place] for place in places], self._min_rows, self._seed), *others])
-
-    def _must_even_out(self, sampler: BatchSampler) -> bool:
-        """Return whether the run's batch size gives a few test rows their own weight in a mean of batches' means."""
-        if (
-            not self._has_batch_size_of_run
-            or self._processes_sharing(sampler)
-            or not isinstance(sampler.sampler, Sized)
-        ):
-            return False
-        batches, rest = divmod(len(sampler.sampler), sampler.batch_size)
-        is_cut_by_library = "accelerate" in sys.modules  # it shortens the last outputs to the rest that it expects
-        return batches > 0 and 0 < rest < self._min_rows and not is_cut_by_library
-
-    def _evened_out(self, batches: list[list[Any]], sampler: BatchSampler) -> Batches:
-        """Give the last batch a whole group, from the batches before it. The rows keep their order."""
-        if sampler.drop_last:
-            return self._with_swapped_group(batches)
-        sizes = [*map(len, batches)]
-        for donor in islice(cycle(range(len(sizes) - 1)), self._min_rows - sizes[-1]):
-            sizes[donor] -= 1
-            sizes[-1] += 1
-        rows = chain.from_iterable(batches)
-        return iter([[*islice(rows, size)] for size in sizes])
 
     def _must_swap(self, sampler: BatchSampler, *, is_shuffled: bool) -> bool:
         """Return whether the sums of two runs could otherwise differ by the few rows that their batches set apart."""

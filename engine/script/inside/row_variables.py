@@ -56,8 +56,9 @@ class RowVariables:
         return [dataset for dataset in datasets if len(dataset) == rows]
 
     def data_with_rows(self, rows: int) -> Any:
-        """Return a data set of this length, or else a tuple of such arrays."""
-        return next(iter(self.datasets_with_rows(rows)), tuple(filter(is_table, self.with_rows(rows))))
+        """Return a data set of this length, or else a tuple of such arrays, unless these are only positions."""
+        arrays = tuple(filter(is_table, self.with_rows(rows)))
+        return next(iter(self.datasets_with_rows(rows)), () if all(map(_is_whole_numbers, arrays)) else arrays)
 
     def recount(self, rows: int, remaining: int) -> None:
         """Correct each variable with the number of rows, unless the script has written that number itself."""
@@ -112,12 +113,14 @@ def _take(array: Any, rows: NDArray[np.int64]) -> Any:
 
 
 def _as_numbers(array: Any) -> Any:
-    """Return a list or a table of pandas as an array; None if it has anything but numbers."""
+    """Return a list or a table of pandas as an array; None if it has no numbers."""
     if type(array) is list and not all(isinstance(value, int | float | np.number | list) for value in array):
         return None
+    if hasattr(array, "select_dtypes"):
+        array = array.select_dtypes(["number", "bool"]).astype("float64")
     with suppress(ValueError):  # lists of different lengths
         numbers = np.asarray(array)
-        return numbers if numbers.dtype.kind in "biuf" else None
+        return numbers if numbers.dtype.kind in "biuf" and numbers.size else None
     return None
 
 

@@ -25,6 +25,7 @@ from ...data.sources import is_map_style
 from .dividing import shorten_loaders
 from .execution import Execution
 from .own_loaders import is_own_loader
+from .patches import Patch
 from .repeated_means import may_be_of_training
 from .row_variables import RowVariables, is_row_numbers
 from .share_samplers import ShareSampler
@@ -76,9 +77,34 @@ class ScriptRows:
         self._variables.recount(remaining + len(places), remaining)
 
     def leave_out_held_out(self) -> None:
-        for split, places in self._script.command.left_out.items():
-            if split != TRAIN and split in self.held_out():
-                self._leave_out(split, places)
+        """Shorten each split. One that the script might then misread keeps its size, so its site sends no metrics."""
+        script = self._script
+        left_out = {split: places for split, places in script.command.left_out.items() if split != TRAIN}
+        if not left_out:
+            return
+        sizes = {split: self._count(data) for split, data in self.held_out().items()}
+        all_sizes = [*sizes.values(), self._count(script.loop.data)]
+
+        for split in filter(sizes.__contains__, left_out):
+            size = sizes[split]
+            has_unclear_arrays = all_sizes.count(size) > 1 and self._variables.with_rows(size)
+            if self._measures_itself and (has_unclear_arrays or self._variables.may_refer_to(size)):
+                continue
+            self._leave_out(split, left_out[split])
+            if self._measures_itself and (self._variables.with_rows(size) or self._evaluation_fails()):
+                self.held_out()[split] = size
+
+    @property
+    def _measures_itself(self) -> bool:
+        return self._script.loop.evaluate is not None or bool(self._script.source.reported_names)
+
+    def _evaluation_fails(self) -> bool:
+        try:
+            if self._evaluate is not None:
+                self._evaluate()
+        except Exception:
+            return True
+        return False
 
     def held_out(self) -> dict[str, Any]:
         """Return the data of each split other than the training data."""
@@ -111,7 +137,7 @@ class ScriptRows:
     def _with_labels(self, data: Any) -> Any:
         """Add the further arrays of this length to data that may lack its labels.
 
-        That is data whose examples have a single value, and the arrays that Murmur has found by itself.
+        That is data whose examples have a single value, and test data that the script measures itself.
         """
         loop = self._script.loop
         parts = parts_of(data)
@@ -120,13 +146,17 @@ class ScriptRows:
         is_named = data is loop.data or data is loop.test
         if (len(parts) > 1 and is_named) or not is_map_style(dataset) or len(dataset) != rows or not rows:
             return data
+        if isinstance(parts[0], DataLoader) and len(drawn_rows(parts[0])) != rows:
+            return data
 
         tables = [as_tensor(part) for part in parts if is_table(part)]
         further = [*map(as_tensor, self._variables.numbers_with_rows(rows))]
         further = [array for array in further if not any(have_same_bytes(array, table) for table in tables)]
         if further and tables:
             return (*parts, *further)
-        return (parts[0], TensorDataset(*further)) if further and len(digests(dataset, [0])[0]) == 1 else data
+        if further and ((self._measures_itself and data is not loop.data) or len(digests(dataset, [0])[0]) == 1):
+            return parts[0], TensorDataset(*further)
+        return data
 
     def _find_held_out(self) -> Iterator[Any]:
         script = self._script
@@ -136,7 +166,7 @@ class ScriptRows:
         named = [part for part in named if self._count(part)]
         yield from [loop.test] if named and all(map(is_table, named)) else named
         is_trainer = loop.frame is None
-        is_complete = (is_trainer and named) or (loop.evaluate is None and not script.source.reported_names)
+        is_complete = (is_trainer and named) or not self._measures_itself
         if is_complete and not has_stream:
             return
 
@@ -147,8 +177,17 @@ class ScriptRows:
                 known.append(loader)
                 yield loader
 
-        sizes = [*map(self._count, known[len(parts_of(loop.data)) :])]
-        rows = self._count_evaluated_rows()
+        has_read_loader = False
+
+        def load(next_batch: Callable[[object], object], batches: object) -> object:
+            nonlocal has_read_loader
+            has_read_loader = True
+            return next_batch(batches)
+
+        with Patch.NEXT_BATCH.replaced_by(load):
+            rows = self._count_evaluated_rows()
+        measured = known[len(parts_of(loop.data)) :] if has_read_loader else named
+        sizes = [*map(self._count, measured)]
         processes = script.torchrun.training_ranks.world  # each may measure a part
         if not rows or rows in sizes or any(abs(rows * processes - size) < processes for size in sizes):
             return
@@ -182,20 +221,15 @@ class ScriptRows:
         parts = parts_of(data)
         if isinstance(data, int):  # they were only counted
             return
-        is_used_by_script = script.loop.evaluate is not None or script.source.reported_names
-        if is_used_by_script and self._variables.may_refer_to(self._count(data)):  # its metrics would be wrong
-            return
         if not all(map(is_table, parts)):
             shorten_loaders(parts[0], script.long_loaders.early_loaders(), places)
             self._shorten_companions(parts[0], places)
             return
 
-        if is_used_by_script and not all(map(self._variables.has, parts)):
-            return
-        if is_used_by_script and len(parts[0]) == self._count(script.loop.data):  # its variables can't be told apart
-            return
         rows = np.delete(np.arange(len(parts[0])), places)
-        if is_used_by_script:
+        if self._measures_itself:
+            if not all(map(self._variables.has, parts)):
+                return
             evaluated = self._count_evaluated_rows()
             self._variables.shorten(len(parts[0]), places, data=parts)
             if evaluated and not 0 < self._count_evaluated_rows() < evaluated:  # it has kept the whole arrays

@@ -137,8 +137,8 @@ def test_a_closed_argument_stays_closed_in_later_offers(site: Path):
         assert offers.find(third.sha256).open_args == ()
 
 
-@pytest.mark.parametrize("own", ["-b64", "-b 64", "-b=64", "--batch 64"])
+@pytest.mark.parametrize("own", ["-b64", "-b 64", "-b=64", "--batch 64", "--mini 64"])
 def test_a_sites_own_value_stays_its_own_in_any_spelling(own: str, tmp_path: Path):
-    script = write(tmp_path, 'parser.add_argument("--batch-size", "-b", type=int, default=32)' + SCRIPT)
+    script = write(tmp_path, 'parser.add_argument("--batch-size", "-b", "--minibatch", type=int, default=32)' + SCRIPT)
     entry = TaskEntry(reference=str(script), options={"args": own}, open_args=("batch_size", "lr"))
     assert SiteArguments.of("t", entry).open_names == ["lr"]

@@ -326,12 +326,19 @@ def test_a_corrected_label_beside_the_test_inputs_takes_others_with_it(labels: s
 
 
 @pytest.mark.release
-def test_a_runs_batch_size_gives_no_test_row_a_batch_of_its_own(tmp_path: Path):
-    evaluate = "evaluate=lambda: {'loss': min(len(rows) for rows, _ in test if model(rows) is not None)}"
-    with closing(Site(tmp_path, MEASURES.format(data="test = DataLoader(Own(x), 10)", named=evaluate))) as site:
-        site.train("first", range(41), arguments={"batch_size": 10})
-    total, count = site.result.metrics["loss"]
-    assert total / count == 5
+@pytest.mark.parametrize(
+    ("data", "labels"),
+    [
+        ("test = DataLoader(Own(x)); other = DataLoader(Own(x.flip(0)))", "y"),
+        ("test = DataLoader(Own(x), sampler=[*range(len(x))]); model.y = y.copy(); del y", "model.y"),
+        ("ids = [*range(5, len(x))]; test = DataLoader(Own(x), sampler=ids)", "y[ids]"),
+    ],
+    ids=["equal splits", "labels out of reach", "positions"],
+)
+def test_labels_that_would_no_longer_fit_their_loader_give_no_wrong_metric(data: str, labels: str, tmp_path: Path):
+    predicted = "torch.cat([rows for rows, _ in test if model(rows) is not None]).numpy()"
+    source = MEASURES.format(data=data, named=f"evaluate=lambda: {{'loss': ({predicted} == {labels}).mean()}}")
+    assert means_of(source, tmp_path, [range(1, 31), [90, *range(1, 31)]]) in ([1, None], [1, 1])
 
 
 @pytest.mark.release
@@ -380,6 +387,13 @@ def test_a_validation_loader_hides_no_test_tensors(tmp_path: Path):
         data=data, named="evaluate=lambda: [model(rows) for rows, _ in validation] and mean([(x,)])"
     )
     assert means_of(source, tmp_path, [range(30), [90, *range(30)]]) == [14.5, 14.5]
+
+
+@pytest.mark.release
+def test_an_unused_loader_of_the_same_size_hides_no_test_tensors(tmp_path: Path):
+    data = "spare = DataLoader(Own(torch.zeros(30, 2)))"
+    source = MEASURES.format(data=data, named="evaluate=lambda: mean([(x,)])")
+    assert means_of(source, tmp_path, [range(30), [90, *range(30)]]) in ([14.5, 14.5], [14.5, None])
 
 
 def test_a_task_with_groups_waits_for_five_people(tmp_path: Path):
