@@ -42,8 +42,19 @@ def may_hide_a_correction(rows: Rows, of_task: Sequence[Rows]) -> bool:
 
     With `fillna(mean)` or a scaler that is not shared, it changes the hashes of many rows, but hardly their gradients.
     """
-    alike = [earlier for earlier in of_task if earlier.examples == rows.examples and earlier.content]
+    alike = _of_same_size(rows, of_task)
     return bool(rows.content and alike) and not _is_among(rows, alike)
+
+
+def is_new_split(rows: Rows, of_task: Sequence[Rows], of_other_splits: Sequence[Rows], min_people: int) -> bool:
+    """Return whether the rows differ from each set of their size by a group that has come from another split."""
+    has_moved = np.isin(rows.hashes, np.concatenate([rows.hashes[:0], *(each.hashes for each in of_other_splits)]))
+    groups = (rows.people[has_moved & surplus(rows.hashes, earlier.hashes)] for earlier in _of_same_size(rows, of_task))
+    return all(len(np.unique(group)) >= min_people for group in groups)
+
+
+def _of_same_size(rows: Rows, earlier_sets: Sequence[Rows]) -> list[Rows]:
+    return [earlier for earlier in earlier_sets if earlier.examples == rows.examples and earlier.content]
 
 
 def rows_at_random(rows: Rows, people: int, earlier_sets: Sequence[Rows], min_people: int) -> list[int]:

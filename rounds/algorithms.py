@@ -259,6 +259,7 @@ class AlgorithmServer:
             asked=state.asked,
             reports=state.reports,
             rng=random.Random(f"{method}/{self.recipe.seed}/{round}"),
+            seed=self.recipe.seed,
             buffers=version.buffers,
             maker=self.maker,
         )

@@ -51,6 +51,7 @@ class Network(RiskModel):
         """Return random weights whose output starts at the base risk, and the numbers of rows and sites."""
         no_rows = torch.zeros(0, len(self.columns), dtype=torch.int64)
         input_count = self._inputs(server.model, no_rows).shape[1]
+        torch.manual_seed(server.seed)
         weights = Tensors(_new_network(self.hidden, input_count).state_dict())
         weights["2.bias"].fill_(server.model["base"])  # of the output layer
         counts = Tensors(rows=torch.tensor(server.state["rows"]), sites=torch.tensor(len(server.asked)))

@@ -146,6 +146,7 @@ class Server:
         updates: The individual clients' updates, if `Algorithm.sees` allows it.
         weight: The sum of the clients' weights in the round.
         rng: Random numbers that are new in each round, and the same when a round is repeated.
+        seed: The run's seed, for what must not depend on the round.
         buffers: The model's buffers, such as BatchNorm's statistics. They are averaged automatically.
         mover: The function behind `move`, set by Murmur.
         maker: The function that creates the task's model for `module`, set by Murmur.
@@ -161,6 +162,7 @@ class Server:
     updates: dict[str, Tensors] = field(default_factory=dict[str, Tensors])
     weight: float = 0.0
     rng: random.Random
+    seed: int = 0
     buffers: Tensors = field(default_factory=Tensors)
     mover: Callable[[Tensors], Tensors] | None = None
     maker: "Callable[[], nn.Module] | None" = None

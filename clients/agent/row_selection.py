@@ -107,7 +107,11 @@ class RowAgreement:
         of_task = self._record.of_size(sizes, split, self._task)
         left_out = row_changes.rows_to_leave_out(rows, earlier, least, of_task=of_task)
         protection = Protection.HASHED if rows.content else Protection.COUNTED
-        if not left_out and row_changes.may_hide_a_correction(rows, of_task):
+        if (
+            not left_out
+            and row_changes.may_hide_a_correction(rows, of_task)
+            and not row_changes.is_new_split(rows, of_task, self._record.of_other_splits(split, self._task), least)
+        ):
             left_out = row_changes.rows_at_random(rows, least, earlier, least)
             if rows.without(left_out).count_people() < least:
                 left_out, protection = [], Protection.COUNTED

@@ -100,6 +100,14 @@ class TrainedRows:
         )
         return [Rows(*row) for row in self._file.read(query, sizes[0], sizes[-1], split, task)]
 
+    def of_other_splits(self, split: str, task: str) -> list[Rows]:
+        """Return the newest sets of a task's other splits."""
+        query = (
+            f"SELECT {_ROWS} FROM {_ROW_SETS} WHERE digest IN "
+            "(SELECT digest FROM used_rows WHERE split != ? AND task = ?) ORDER BY row_set.rowid DESC LIMIT 10"
+        )
+        return [Rows(*row) for row in self._file.read(query, split, task)]
+
     def of_runs(self, runs: Iterable[str]) -> Iterator[Rows]:
         """Yield the sets that have trained these runs. Their `examples` include the rows that were left out."""
         query = (

@@ -57,6 +57,7 @@ def downgrade_to_0_3_0(transaction: Transaction) -> None:
     transaction.execute(text('ALTER TABLE "round" DROP COLUMN resting'))
     transaction.execute(text("ALTER TABLE attempt DROP COLUMN resting"))
     transaction.execute(text("ALTER TABLE attempt DROP COLUMN ends_with"))
+    transaction.execute(text("ALTER TABLE attempt DROP COLUMN widening"))
     transaction.execute(text("UPDATE alembic_version SET version_num = '0028'"))
 
 

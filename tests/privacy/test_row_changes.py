@@ -5,7 +5,7 @@ from itertools import combinations
 
 import pytest
 
-from murmur.privacy.row_changes import may_hide_a_correction, rows_to_leave_out
+from murmur.privacy.row_changes import is_new_split, may_hide_a_correction, rows_to_leave_out
 from murmur.protocol.row_hashes import Rows
 
 
@@ -101,3 +101,12 @@ def test_a_mean_in_four_rows_does_not_make_one_new_row_a_group():
 def test_a_correction_under_a_scaler_is_not_taken_for_compared():
     before, after = (Rows.of((f"{row * scale}".encode() for row in range(1, 51)), 50) for scale in (1.0, 1.001))
     assert may_hide_a_correction(after, [before]) and not may_hide_a_correction(after, [after, before])
+
+
+def test_rows_from_the_test_data_make_a_new_split():
+    def hashed(rows) -> Rows:
+        return Rows.of((str(row).encode() for row in rows), len(rows))
+
+    before, test = hashed(range(40)), hashed(range(40, 50))
+    assert is_new_split(hashed(range(5, 45)), [before], [test], 5)
+    assert not is_new_split(hashed([*range(5, 44), 99]), [before], [test], 5)

@@ -43,12 +43,12 @@ class Nameless(Table):
 @pytest.mark.matrix(at_most=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["sequential", "vectorized", "processes"])
-def test_a_client_with_another_order_is_named_once_before_round_1(backend, caplog):
-    before_round_1 = []
+def test_a_client_with_another_order_stops_the_run_before_round_1(backend):
     clients = {"a": Table(["bp", "age", "sex"]), "b": Table(), "c": Table}
-    simulate(clients, rounds=2, cohort=1, backend=backend, on_round=lambda _: before_round_1.append(caplog.text))
-    warning = "the columns at a are in another order than at b, c (number 0 is 'bp' at a and 'age' at b): select"
-    assert warning in before_round_1[0] and caplog.text.count("another order") == 1
+    with pytest.raises(
+        OperatorError, match=r"at a are in another order than at b, c \(number 0 is 'bp' at a and 'age'"
+    ):
+        simulate(clients, rounds=2, cohort=1, backend=backend, on_round=pytest.fail)
 
 
 @pytest.mark.slow

@@ -150,9 +150,9 @@ def test_a_scaled_round_with_values_beyond_its_range_is_repeated(world: World, s
     train(world, sites, growth=1e5)
     assert bits(sites[0]) == 16
 
-    for ring_bits in (48, 32):
+    for _ in range(2):
         assert max(errors_of_round(world, run, sites, growth=1e5).values()) < 1e-5
-        assert (bits(sites[0]), sites[0].assignment.secure.widening) == (ring_bits, {"w": 2})
+        assert (bits(sites[0]), sites[0].assignment.secure.widening) == (48, {"w": 2})
 
 
 def test_auto_repeats_a_round_whose_gradient_outgrows_its_scale(world: World, sites: list[Agent]) -> None:

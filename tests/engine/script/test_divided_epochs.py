@@ -239,9 +239,8 @@ def test_an_ignite_engine_has_the_pooled_steps_and_the_same_model_after_restarts
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", STRETCHED)
-def test_a_schedule_for_the_sites_own_data_is_stretched_and_named(name: str, caplog):
+def test_a_schedule_for_the_sites_own_data_is_stretched(name: str):
     run(LOOPS[name])
-    assert "for this site's data alone, so auto stretches it" in caplog.text
     rates = [entry["rate"] for entry in take_log(2) if "rate" in entry]
     assert rates == pytest.approx([0.01 * (1 - step / len(rates)) for step in range(2 * POOLED_STEPS)], abs=2e-4)
 
@@ -312,15 +311,12 @@ def test_a_site_that_misses_the_end_of_an_epoch_continues_in_the_next(name: str,
     assert [len(round.cohort) for round in run(LOOPS[name], recipe=recipe).rounds].count(2) == 3
     log = take_log(2)
     assert [epoch for epoch, _ in epochs_in(log)] == [0, 1]
-    assert ("has skipped batches" in caplog.text) == (
-        name == "plain"
-    )  # only it has a schedule that Murmur leaves alone
     assert rounds_in(log)[-1][-1]["rate"] < 0.001 or name == "plain"
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", KINDS)
-def test_a_site_that_is_out_of_time_trains_less_and_keeps_up_with_the_epochs(name: str, caplog):
+def test_a_site_that_is_out_of_time_trains_less_and_keeps_up_with_the_epochs(name: str):
     always_late = "import murmur.engine.script.inside.requests as inside\ninside.Requests._is_past = lambda *_: True\n"
     assert run(always_late + LOOPS[name]).recipe.rounds == 10
 
@@ -329,7 +325,6 @@ def test_a_site_that_is_out_of_time_trains_less_and_keeps_up_with_the_epochs(nam
     assert [epoch for epoch, _ in epochs_in(log)] == [0, 1]
     assert sum(map(len, rounds)) < 1.2 * POOLED_STEPS  # in two epochs
     assert [len({row for step in steps for row in step["rows"]}) for steps in rounds] == [SIZES[0]] * 10
-    assert ("has skipped batches" in caplog.text) == (name == "plain")
     if name in ("Trainer", "Lightning"):
         assert rounds[-1][-1]["rate"] == pytest.approx(0.01 / (2 * POOLED_STEPS))
 

@@ -107,7 +107,7 @@ def test_a_validation_without_a_loader_is_told_where_to_synchronize(use: str, ca
     loop = LOOP.replace("loader", "2").replace("train()", f"step(); step()\n    {use}")
     assert final_weight(loop + "    note()") == 8
     assert notes() == [1, 3, 5, 7]
-    assert "line 23 uses this site's own model" in caplog.text
+    assert "line 23: the script uses this site's own model" in caplog.text
     assert "call murmur.synchronize() once in each epoch, after its last step in train.py, line 22" in caplog.text
 
 
@@ -123,7 +123,7 @@ def test_a_step_after_the_last_batch_counts_in_the_next_round(caplog):
 @pytest.mark.release
 def test_an_epoch_with_two_loops_loses_no_step_and_is_told_where_to_synchronize(caplog):
     assert final_weight(LOOP + "    train()") == 16
-    assert "line 12 trains after its loop over the training loader" in caplog.text
+    assert "line 12: the script trains after its round" in caplog.text
 
     with pytest.raises(OperatorError, match="the model lacks 2 steps"):
         final_weight(LOOP + "    train()", rounds=1)
@@ -133,7 +133,7 @@ def test_an_epoch_with_two_loops_loses_no_step_and_is_told_where_to_synchronize(
 @pytest.mark.release
 def test_a_call_before_the_last_step_is_named_and_loses_no_step(caplog):
     assert final_weight(LOOP + "    murmur.synchronize(); train()") == 16
-    assert "line 12 trains after murmur.synchronize()" in caplog.text
+    assert "line 12: the script trains after its round" in caplog.text
 
 
 FIT = "def fit():\n    for epoch in murmur.epochs(range(2), model, loader):\n        train(); note()\n"
@@ -215,7 +215,7 @@ def test_a_scripts_own_processes_end_with_it():
 
 def test_a_checkpoint_from_the_middle_of_a_round_is_named(caplog):
     final_weight(LOOP + "    torch.save(model.state_dict(), 'best.pt')", train={"epochs": 2})
-    assert "train.py, line 23 saves weights that may be one site's own" in caplog.text
+    assert "train.py, line 23: the script saves or loads weights that may be one site's own" in caplog.text
 
 
 def test_a_rehearsal_replaces_no_checkpoint_and_does_not_end():

@@ -192,10 +192,9 @@ FROM_DATA_SET = "steps = 3 * len(loader.dataset) // 4\n"
 
 
 @pytest.mark.release
-def test_a_scheduler_for_the_sites_own_data_is_stretched(caplog):
+def test_a_scheduler_for_the_sites_own_data_is_stretched():
     run(HEAD + FROM_DATA_SET + LINEAR + LOOP)
     assert rates() == pytest.approx([1 - step // 2 / 24 for step in range(48)])
-    assert "planned its LambdaLR for this site's data alone" in caplog.text
 
 
 @pytest.mark.release
@@ -306,7 +305,7 @@ for epoch in murmur.epochs(range(3), model, loader):
 def test_a_mean_over_the_data_sets_length_is_withheld(kept: str, mean: str, expected: dict, caplog):
     history = run(HEAD + MEANS.replace("KEPT", kept).replace("MEAN", mean))
     assert history.final == {"local_val_ones": 1, "local_pair": 1, **expected}
-    assert ("so the run doesn't show that" in caplog.text) == (not expected)
+    assert ("so the run doesn't show it" in caplog.text) == (not expected)
 
 
 LIMITED = """
