@@ -86,7 +86,7 @@ class Why(Enum):
     SHARE_ENCODER = "create the encoder within murmur.shared, as in murmur.shared(LabelEncoder())"
     SHARE_CATEGORIES = (
         "first write df[c] = pd.Categorical(df[c], murmur.shared(sorted(df[c].dropna().unique()), c)) for each such "
-        "column c, and use its codes"
+        "column c"
     )
     SHARE_NAMES = (
         "number murmur.shared(sorted(set(labels))) or murmur.shared(Counter(words)), with the label of every row"

@@ -19,6 +19,7 @@ from ..compute.devices import CPU
 from ..compute.ranks import Ranks
 from ..compute.watchdog import watchdog
 from ..data.review import review_data
+from ..data.sources import read
 from ..inspect.extra_calls import count_training_examples
 from ..inspect.profile import profile_of
 from ..inspect.written_settings import site_report, whole_report
@@ -122,7 +123,7 @@ class TaskRunner:
     def _announce_names(self, job: Job, report: Callable[[JobProgress], None] | None) -> None:
         """Let the sites compare a script's names as early as it knows them. A training's own round does that too."""
         if is_script(self._task) and self._task.is_at_loop() and job.run_kind is RunKind.TRAINING and self._rank == 0:
-            review = review_data(self._task, self._task.data("train"), None)
+            review = review_data(self._task, read(self._task, "train"), None)
             announce_names(review.found_names(NAME_KINDS), report)
 
     def _end_task(self) -> None:

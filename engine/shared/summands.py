@@ -78,7 +78,8 @@ def read_headers(total: Integers) -> NextSum:
     if not all(map(are_equal, hashes[:HASHES], hashes[HASHES:], strict=False)):
         raise OperatorError(
             f"the sites give murmur.shared different columns, types or settings{where}: select the columns by one "
-            "list, and share categories before you expand them. A derived value must follow from shared ones alone"
+            "list, so that they have the same order, and share categories before you expand them. A derived "
+            "value must follow from shared ones alone"
         )
     if sizes // sites > MAX_NUMBERS:
         raise OperatorError(f"murmur.shared needs more than {MAX_NUMBERS:,} sums{where}: share fewer names or columns")

@@ -159,7 +159,8 @@ def test_other_notes_in_its_header_dont_make_it_another_model(tmp_path: Path):
     assert sha256_without_extras(with_notes, read_layout(with_notes)) == file_sha256(plain)
 
 
-@pytest.mark.parametrize("strategy", ["auto", pytest.param("fedavg", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("strategy", ["auto", "fedavg"])
 def test_frozen_weights_are_only_sent_while_they_train(strategy: str, federation: Federation):
     federation.install(UNFREEZING)
     done = federation.train("--set", f"strategy.name={strategy}")

@@ -6,7 +6,7 @@ A site that lacks the first of three diagnoses gives the others the codes 0 and 
 import ast
 import sys
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 from importlib.util import find_spec
@@ -41,12 +41,19 @@ class _Seen(NamedTuple):
     is_for_model: bool = False  # whether that is certain
 
 
+class _Dummy(NamedTuple):
+    """Where `get_dummies` has made a column, and from which."""
+
+    place: str
+    source: Any
+
+
 class Numberings:
     """The lists of names that a script has turned into numbers within `watching`."""
 
     def __init__(self) -> None:
         self._seen: list[_Seen] = []
-        self._dummy_places: dict[Any, str] = {}  # by the name of the column
+        self._dummies: dict[Any, _Dummy] = {}  # by the name of the column
 
     @contextmanager
     def watching(self, *, with_pandas: bool) -> Generator[None]:
@@ -124,7 +131,10 @@ class Numberings:
         """Only remember the columns, because the script may still align them."""
         table = get_dummies(data, *arguments, **options)
         if place := _place_of_caller(depth=3):
-            self._dummy_places |= dict.fromkeys({*table.columns} - {*getattr(data, "columns", ())}, place)
+            sources = [*getattr(data, "columns", ())]
+            for name in {*table.columns} - {*sources}:
+                source = next((source for source in sources if str(name).startswith(f"{source}_")), "")
+                self._dummies[name] = _Dummy(place, source)
         return table
 
     def _as_array(self, convert: Callable[..., Any], table: Any, *arguments: Any, **options: Any) -> Any:
@@ -133,17 +143,21 @@ class Numberings:
         frame = next(script_frames(), None)
         is_for_script = caller is frame or caller.f_globals.get("__name__", "").startswith(NUMERIC_LIBRARIES)
         if frame and is_for_script and len(self._seen) < MOST_SEEN:
-            columns = [*table.columns]
-            kinds = {dtype.kind for dtype in table.dtypes}
-            seen = None
-            if dummy_place := next(filter(None, map(self._dummy_places.get, columns)), None):
-                counts = table[[name for name in columns if name in self._dummy_places]].sum()
-                seen = _Seen("categories", dummy_place, columns, _are_common(counts), is_for_model=True)
-            elif len(columns) > 1 and kinds <= {*"biuf"} and kinds != {"b"}:  # `isna` gives only booleans
-                seen = _Seen("columns", place_of(frame), columns, are_common=True, is_for_model=True)
-            if seen and seen not in self._seen:
-                self._seen.append(seen)
+            self._seen += [seen for seen in self._lists_in(table, place_of(frame)) if seen not in self._seen]
         return convert(table, *arguments, **options)
+
+    def _lists_in(self, table: Any, place: str) -> Iterator[_Seen]:
+        """Yield the columns first, because another order of them also moves the dummies."""
+        columns = [*table.columns]
+        dummies = [name for name in columns if name in self._dummies]
+        kinds = {dtype.kind for dtype in table.dtypes}
+        if dummies or (len(columns) > 1 and kinds <= {*"biuf"} and kinds != {"b"}):  # `isna` gives only booleans
+            sources = dict.fromkeys(self._dummies[name].source if name in self._dummies else name for name in columns)
+            read_at = self._dummies[dummies[0]].place if dummies else place
+            yield _Seen("columns", read_at, [*sources], are_common=True, is_for_model=True)
+        if dummies:
+            are_common = _are_common(table[dummies].sum())
+            yield _Seen("categories", self._dummies[dummies[0]].place, columns, are_common, is_for_model=True)
 
     def _note_return(self, code: CodeType, *_: object) -> object:
         """Look at the variables of each function of the script once, because they end with it."""

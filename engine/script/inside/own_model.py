@@ -81,7 +81,8 @@ class OwnModel:
             return
         common_frames = (frame for frame in use.stack if frame in self._last_step)
         if frame := next(common_frames, None):
-            self._findings.add(warning(Warn.USES_OWN_MODEL, use.stack[frame]))
+            remedy = Warn.USES_OWN_MODEL.value.remedy.replace("last step", f"last step in {self._last_step[frame]}")
+            self._findings.add(warning(Warn.USES_OWN_MODEL, use.stack[frame], todo=remedy))
 
     @contextmanager
     def paused(self) -> Generator[None]:

@@ -116,8 +116,8 @@ def _as_numbers(array: Any) -> Any:
     """Return a list or a table of pandas as an array; None if it has no numbers."""
     if type(array) is list and not all(isinstance(value, int | float | np.number | list) for value in array):
         return None
-    if hasattr(array, "select_dtypes"):
-        array = array.select_dtypes(["number", "bool"]).astype("float64")
+    if select_dtypes := getattr(array, "select_dtypes", None):
+        array = select_dtypes(["number", "bool"]).astype("float64")
     with suppress(ValueError):  # lists of different lengths
         numbers = np.asarray(array)
         return numbers if numbers.dtype.kind in "biuf" and numbers.size else None

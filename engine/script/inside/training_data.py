@@ -145,4 +145,4 @@ def is_table(part: Any) -> bool:
 
 def as_tensor(table: Any) -> Tensor:
     """Copy only an array that torch can't share, such as the read-only `values` of pandas."""
-    return table if isinstance(table, Tensor) else torch.as_tensor(np.require(table, requirements="CW"))
+    return table if isinstance(table, Tensor) else torch.as_tensor(np.require(table, requirements=("C", "W")))

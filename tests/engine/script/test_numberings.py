@@ -66,6 +66,12 @@ def test_columns_in_another_order_are_named_unless_they_are_selected_or_translat
     assert not why_stopped(code, USUAL.rename(columns={"ldl": "cholesterin"}), tmp_path)
 
 
+def test_columns_in_another_order_are_not_taken_for_other_dummies(tmp_path: Path):
+    code = "pd.get_dummies(df.drop(columns='patient')).values"
+    assert "north are in another order" in why_stopped(code, SWAPPED, tmp_path)
+    assert not why_stopped(f"df = df[{[*USUAL]}]; {code}", SWAPPED, tmp_path)
+
+
 @pytest.mark.parametrize(
     ("code", "other"),
     [
