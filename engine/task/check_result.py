@@ -21,22 +21,22 @@ class CheckResult:
         level: Green if all is well, yellow for a warning, and red for a problem that must be fixed.
         said: What was found.
         todo: What to do about it; empty if green.
-        code: Its name in `Warn`, if the script's author should learn of it.
-        place: The line of the script that such a warning is about, if that is known.
         picture: A PNG file in base64 that shows some of the data, for the site's page. It is not part of a report.
         cases: A CSV file of all cases with a problem, if the lines name only some. It is not part of a report.
         table: A CSV file of the usable cases, with their labels, people and splits. It is not part of a report.
+        code: Its name in `Warn`, if the script's author should learn of it.
+        place: The line of the script that such a warning is about, if that is known.
     """
 
     subject: str
     level: Level
     said: str
     todo: str = ""
-    code: str = ""
-    place: str = ""
     picture: str = ""
     cases: str = ""
     table: str = ""
+    code: str = ""
+    place: str = ""
 
     def __str__(self) -> str:
         return f"{self.said}: {self.todo}" if self.todo else self.said

@@ -154,7 +154,7 @@ def test_a_second_loop_that_only_shows_at_the_end_fails_the_run(caplog):
 
     with pytest.raises(OperatorError, match="starts a second training"):
         final_weight(FIT + "for fold in range(2):\n    fit()")
-    assert "the run fails at its end if the loop in train.py, line 24" in caplog.text
+    assert "train.py, line 24: the run fails at its end if this loop" in caplog.text
 
 
 @pytest.mark.release
