@@ -118,27 +118,36 @@ def is_certain(difference: NameDifference) -> bool:
 
 def why_sites_disagree(sites_by_names: Mapping[FoundNames, Iterable[str]]) -> Reason | None:
     """Return why these sites would train a wrong model; None if they agree, or may only use other languages."""
-    for difference in filter(is_certain, name_differences(sites_by_names)):
-        clients, others = listed(difference.sites), listed(difference.usual_sites)
-        if difference.kind == "columns":
-            return Why.COLUMNS_DISAGREE(clients=clients, others=others, place="the code")
-        return Why.CLASSES_DISAGREE(clients=clients, others=others)
+    difference = next(filter(is_certain, name_differences(sites_by_names)), None)
+    if difference:
+        return _why(difference, way=difference.kind, place="the code")
 
-    by_list = defaultdict[tuple[Way, str, object], list[tuple[Numbering, Iterable[str]]]](list)
+    reports_by_list = defaultdict[tuple[Way, str, object], list[tuple[Numbering, Iterable[str]]]](list)
     for found, sites in sites_by_names.items():
-        for each in found.numberings:
-            which = each.names.unordered if each.way == "columns" and each.names else each.number  # translations pass
-            by_list[each.way, each.place or "the code", which].append((each, sites))
+        for numbering in found.numberings:
+            reports_by_list[numbering.way, numbering.place, _list_in_line(numbering)].append((numbering, sites))
 
-    remedies = {"encoder": Why.SHARE_ENCODER, "categories": Why.SHARE_CATEGORIES, "names": Why.SHARE_NAMES}
-    for (way, place, _), reports in by_list.items():
+    for (way, place, _), reports in reports_by_list.items():
         for difference in _compare_numberings(reports):
-            clients, others = listed(difference.sites), listed(difference.usual_sites)
-            if way != "columns":
-                return Why.CODES_DISAGREE(clients=clients, others=others, place=place, what=remedies[way]())
-            if difference.relation == "order":
-                return Why.COLUMNS_DISAGREE(clients=clients, others=others, place=place)
+            if way != "columns" or difference.relation == "order":
+                return _why(difference, way, place or "the code")
     return None
+
+
+def _list_in_line(numbering: Numbering) -> object:
+    """Tell the lists of one line apart. Columns are only compared with the same ones, so translations pass."""
+    return numbering.names.unordered if numbering.way == "columns" and numbering.names else numbering.number
+
+
+def _why(difference: NameDifference, way: Way | NameKind, place: str) -> Reason:
+    clients = listed(difference.sites)
+    others = listed(difference.usual_sites)
+    if way == "columns":
+        return Why.COLUMNS_DISAGREE(clients=clients, others=others, place=place)
+    if way == "classes":
+        return Why.CLASSES_DISAGREE(clients=clients, others=others)
+    remedies = {"encoder": Why.SHARE_ENCODER, "categories": Why.SHARE_CATEGORIES, "names": Why.SHARE_NAMES}
+    return Why.CODES_DISAGREE(clients=clients, others=others, place=place, what=remedies[way]())
 
 
 def _compare_numberings(reports: Sequence[tuple[Numbering, Iterable[str]]]) -> Iterator[NameDifference]:

@@ -50,7 +50,7 @@ class RowAgreement:
         for _ in range(MAX_LOOKS):
             try:
                 result = self._look(run_job)
-            except Exception as error:  # the code may not bear that rows are missing
+            except Exception as error:  # the code may fail because rows are missing
                 if not self._if_unselectable or isinstance(error, Cancelled) or getattr(error, "killed", False):
                     raise
                 for split in [*self._if_unselectable]:

@@ -70,7 +70,7 @@ class MaskedBatches:
             yield batch
 
     def _with_swapped_group(self, batches: list[list[Any]]) -> Batches:
-        """Let each batch size repeat other rows, in the place of a group of the first batch."""
+        """Replace a group of the first batch with later rows, which differ for each batch size."""
         first, *others = batches
         rest = [row for batch in others for row in batch]
         places = permutation(len(rest), derive_seed("repeated", self._seed, len(first)))[: self._min_rows].tolist()

@@ -1,6 +1,6 @@
 """Observes how a script numbers its classes, categories and columns before its loop, so that sites can compare that.
 
-A site that lacks the first of three diagnoses gives the others the codes 0 and 1. Only the model shows it.
+A site that lacks the first of three diagnoses gives the others the codes 0 and 1. Nothing fails.
 """
 
 import ast

@@ -364,7 +364,7 @@ class Requests:
             return [warning(Warn.NOT_CORRECTED)]
 
         cursor = script.long_epochs.cursor
-        if cursor and cursor.take_skipped():  # a trainer takes its own
+        if cursor and cursor.take_skipped():  # skipped batches explain a short round
             return []
         used_batches = cursor.used if cursor else 0
         is_plain = script.loop.frame is not None and not script.loop.whole_epochs
