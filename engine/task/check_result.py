@@ -108,7 +108,8 @@ def warning(code: Warn, place: str = "", *, said: str = "", todo: str = "") -> C
     """Return a warning for a script's author. `said` and `todo` may tell the site's own staff more."""
     subject, problem, remedy = code.value
     said = said or problem
-    return CheckResult(subject, "yellow", f"{place}: {said}" if place else said, todo or remedy, code.name, place)
+    with_place = f"{place}: {said}" if place else said
+    return CheckResult(subject, "yellow", with_place, todo or remedy, code=code.name, place=place)
 
 
 def red(subject: str, said: str, todo: str) -> CheckResult:
