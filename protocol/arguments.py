@@ -1,8 +1,11 @@
 """A script's arguments as settings of a run: `args.batch_size` is its `--batch-size`.
 
+A script with Hydra or OmegaConf takes *overrides* instead of flags: `args.optimizer.lr` is its `optimizer.lr=0.1`.
+
 A site *opens* some of them. A run may set these, and learns their values. All others are *closed*, such as paths.
 """
 
+import json
 import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,6 +22,8 @@ MAX_ARGUMENTS = 200  # of one script
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9]*([_.-][A-Za-z0-9]+)*")
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,63}")  # it can't be a further option, nor lead to another folder
+_OVERRIDE = re.compile(r"[+~]{0,2}[A-Za-z_][\w./@-]*=.*|~[\w./@-]+", re.ASCII | re.DOTALL)  # + adds a key, ~ removes it
+_PLAIN_TEXT = re.compile(r"[\w./+-]+", re.ASCII)  # that an override takes without quotes
 _NUMBER = re.compile(r"[-+]?(\d{1,20}\.?\d{0,20}|\.\d{1,20})([eE][-+]?\d{1,2})?", re.ASCII)
 
 Value = int | float | str
@@ -26,8 +31,8 @@ UNSET = ""  # the value of an argument without a default that nobody has given
 
 
 def name_of(flag: str) -> str:
-    """Return "batch_size" for "--batch-size"."""
-    return flag.lstrip("-").replace("-", "_")
+    """Return "batch_size" for "--batch-size", and for the key of the override "+batch_size=8"."""
+    return flag.lstrip("-+~").replace("-", "_")
 
 
 def is_name(text: str) -> bool:
@@ -36,6 +41,16 @@ def is_name(text: str) -> bool:
 
 def is_flag(word: str) -> bool:
     return word.startswith("-") and is_name(word.lstrip("-"))
+
+
+def is_override(word: str) -> bool:
+    """Return whether a word has the form `key=value`."""
+    return _OVERRIDE.fullmatch(word) is not None
+
+
+def is_key(flag: str) -> bool:
+    """Return whether this spelling of an argument is the key of an override, and no flag."""
+    return not flag.startswith("-")
 
 
 def is_value(value: object) -> bool:
@@ -69,13 +84,13 @@ def _checked_value(value: object) -> object:
     return value
 
 
-def _with_dotted_names(arguments: object) -> object:
+def with_dotted_names(arguments: object) -> object:
     """Turn {"model": {"lr": 1}}, which is what `args.model.lr = 1` gives, into {"model.lr": 1}."""
     if not isinstance(arguments, Mapping):
         return arguments
     flat: dict[Any, Any] = {}
     for name, value in cast(Mapping[Any, Any], arguments).items():
-        inner: Any = _with_dotted_names(value) if isinstance(value, Mapping) else {}
+        inner: Any = with_dotted_names(value) if isinstance(value, Mapping) else {}
         flat |= {f"{name}.{key}": each for key, each in inner.items()} or {name: value}
     return flat
 
@@ -90,7 +105,7 @@ def _checked_options(options: dict[str, Any]) -> dict[str, Any]:
 RunOptions = Annotated[dict[str, Any], AfterValidator(_checked_options)]
 ArgumentName = Annotated[str, AfterValidator(_checked_name)]
 ArgumentValue = Annotated[Value, BeforeValidator(_checked_value)]
-Arguments = Annotated[dict[ArgumentName, ArgumentValue], BeforeValidator(_with_dotted_names)]
+Arguments = Annotated[dict[ArgumentName, ArgumentValue], BeforeValidator(with_dotted_names)]
 # What a site has trained with. None stands for a value of its own that it doesn't show.
 UsedArguments = dict[ArgumentName, ArgumentValue | Literal[""] | None]
 
@@ -118,29 +133,59 @@ class Argument(Section):
 
 
 class Option(NamedTuple):
-    """An option with one value on a command line. `words` are the places of its one or two words."""
+    """An option with one value on a command line.
+
+    Attributes:
+        flag: Such as "--lr", or the key of an override.
+        words: The places of its one or two words.
+    """
 
     flag: str
     value: str
     words: range
 
 
-def options_in(words: Sequence[str]) -> Iterator[Option]:
-    """Yield each `--name value` and `--name=value`, in their order."""
+def options_in(words: Sequence[str], *, takes_overrides: bool = False) -> Iterator[Option]:
+    """Yield each `--name value`, `--name=value` and `key=value`, in their order.
+
+    `--where age=18` is one option, unless the script `takes_overrides`. It then has a switch and an override.
+    """
+    value_place = -1
     for place, (word, following) in enumerate(pairwise([*words, "--"])):
         flag, equals, attached = word.partition("=")
-        if not is_flag(flag):
+        if place == value_place:
             continue
-        if equals:
+        if is_override(word) or (is_flag(flag) and equals):
             yield Option(flag, attached, range(place, place + 1))
-        elif not following.startswith("-") or _NUMBER.fullmatch(following):
+        elif is_flag(flag) and _can_follow_flag(following, takes_overrides):
+            value_place = place + 1
             yield Option(flag, following, range(place, place + 2))
+
+
+def _can_follow_flag(word: str, takes_overrides: bool) -> bool:
+    if word.startswith("-"):
+        return _NUMBER.fullmatch(word) is not None
+    return not (takes_overrides and is_override(word))
 
 
 def words_for(flag: str, value: Value) -> list[str]:
     """Return the words that give an option a value. Alone, a negative number could pass for another option."""
     text = str(value)
+    if is_key(flag):
+        return [override_for(flag, value)]
     return [f"{flag}={text}"] if text.startswith("-") else [flag, text]
+
+
+def override_for(key: str, value: object) -> str:
+    """Return a word such as `amp=true`, `sizes=[8,4]` or `data="/my scans"`."""
+    return f"{key}={_as_yaml(value)}"
+
+
+def _as_yaml(value: object) -> str:
+    if isinstance(value, list | tuple):
+        return f"[{','.join(map(_as_yaml, cast(Sequence[object], value)))}]"
+    text = str(value).lower() if isinstance(value, bool) else str(value)
+    return text if _PLAIN_TEXT.fullmatch(text) else json.dumps(text, ensure_ascii=False)
 
 
 def as_settings(arguments: Mapping[str, Any]) -> dict[str, Any]:

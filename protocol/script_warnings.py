@@ -90,6 +90,11 @@ class Warn(Enum):
         "length, so the run doesn't show it",
         "report a pair (sum, count), with the examples that the loop has counted",
     )
+    UNSEEN_OVERRIDES = Wording(
+        "training",
+        "the script parses `key=value` words itself, so Murmur can't tell whether it uses the run's values",
+        "check their names, or let Hydra, `OmegaConf.merge` or the flags of argparse take them",
+    )
     NOT_TRAINED = Wording(
         "training",
         "the script has left its loop before a round's first step, so this site has sent no change",
@@ -136,6 +141,12 @@ class Warn(Enum):
         "the script has left its loop, as early stopping does, and has ended with the shared model of that round. One "
         "site can't end a run, so Murmur starts the script again for the other rounds",
         "to stop all sites together, set stop.metric and stop.patience instead",
+    )
+    DISPLACED = Wording(
+        "training",
+        "the script was restarted, because the site's memory was too small for it and the script or job of another "
+        "run. It has lost the variables that don't survive a restart",
+        "if its model depends on these, name them in `keep`, and start a new run",
     )
     ENDS_WITH_LAST = Wording(
         "training",

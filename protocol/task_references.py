@@ -9,6 +9,7 @@ SHARE_OPTION = "murmur_share"  # an option of any task: with "2/4", it has the s
 FOLDER_OPTION = "murmur_folder"  # an option of a script: the folder in which it runs
 CACHE_OPTION = "murmur_cache"  # an option of any task, which a site sets: the folder for its prepared data
 ARGS_OPTION = "murmur_args"  # an option of a script: the arguments that its run sets, by name
+COPIES_OPTION = "murmur_copies"  # an option of a script: by path, the file that it reads instead
 OFFERS = "offers:"  # starts the reference of an open task. Its data follows: a path, or "study:" and a name.
 FLOWER = "flower:"  # prefix of references to Flower ClientApps
 SCRIPT = "__main__"  # the name within its file of a task that is a script

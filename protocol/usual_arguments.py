@@ -23,8 +23,12 @@ _MODEL_SIZE = (
     r"|(n|num)_?(hidden|hid|embd|units|filters)|(n|num)_?head|((n|num)_?)?(hidden_)?(layers?|heads|blocks)"
 )
 _SEED = r"((random|manual)_?)?seed"
-_BATCH = r"(per_device_)?(train_)?(mini_?)?batch(_?size)?|bs"
-_SECTION = r"((model|optim|optimizer|scheduler|train|trainer|training)\.)*"  # as in "optimizer.lr"
+# Only the batch size is usual in a section about data. Its seed or its width may select rows.
+_DATA_SECTION = r"((data(set|_?module)?|(data_?|train_)?loader)\.((train|args|params)\.)*)?"
+_BATCH = rf"{_DATA_SECTION}((per_device_)?(train_)?(mini_?)?batch(_?size)?|bs)"
+_SECTION = (  # as in "optimizer.lr"
+    r"((model|module|arch|net|network|optim|optimizer|(lr_)?scheduler|train|trainer|training|args|h?params)\.)*"
+)
 _USUAL = "|".join((_RATE, _EPOCHS, _OPTIMIZER, _REGULARIZATION, _MODEL_SIZE, _SEED, _BATCH))
 
 

@@ -4,16 +4,33 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from murmur.engine.task.script_arguments import declarations_of, own_words
-from murmur.protocol.arguments import MAX_ARGUMENTS, UNSET, Argument, Value, is_name, is_same_value, is_value, name_of
+from murmur.protocol.arguments import (
+    MAX_ARGUMENTS,
+    UNSET,
+    Argument,
+    Value,
+    is_key,
+    is_name,
+    is_same_value,
+    is_value,
+    name_of,
+)
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.recipes.site_arguments import how_to_open, why_not_open
 from murmur.protocol.studies import MIN_PEOPLE
-from murmur.protocol.system.declared_arguments import NO_DECLARATIONS, Declarations, declarations_in_offer
+from murmur.protocol.system.declared_arguments import (
+    NO_DECLARATIONS,
+    Declarations,
+    declarations_in_offer,
+    has_extension,
+)
 from murmur.protocol.task_references import OFFERS, names_script
 from murmur.protocol.usual_arguments import is_usual, why_unusual
 
 from ..offers.decisions import SiteOffers
 from ..settings import TaskEntry
+
+_OWN_CONFIG = ("config", "config_name", "config_path", "config_dir", "cn", "cp", "cd")  # flags that choose YAML files
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +59,7 @@ class SiteArguments:
             listed += received.open_args
 
         try:
-            own = declarations.written_in(own_words(entry.options))
+            own = declarations.written_in(own_words(entry.options, declarations))
         except ValueError:  # a quote is not closed, which the script's start reports
             own = {}
         by_name = (tuple(map(declarations.name_for, names)) for names in (listed, entry.named_args))
@@ -59,7 +76,8 @@ class SiteArguments:
         declared = self.declarations.by_name.get(name)
         spellings = [name, *map(name_of, declared.flags if declared else ())]
         is_abbreviated = any(spelling.startswith(own) for own in unknown for spelling in spellings)
-        return is_usual(name) and name not in self.own and not is_abbreviated
+        is_own = self._may_be_own_override(name) if self._is_override(name) else is_abbreviated
+        return is_usual(name) and name not in self.own and not is_own
 
     def with_listed(self, names: Collection[str]) -> SiteArguments:
         return replace(self, listed=(*self.listed, *names))
@@ -75,6 +93,8 @@ class SiteArguments:
         for name, value in of_run.items():
             if wanted := self._argument(name).why_not(value):
                 raise NotAllowed(f"args.{name} must be {wanted}, not {value}").without_data()
+            if self._is_override(name) and has_extension(value):  # `_target_: ${model}` would call it
+                raise NotAllowed(f"args.{name} must not name a file or a class, as {value} does").without_data()
             is_free = name in self.named or is_same_value(value, self._argument(name).default)
             if not is_free and (wanted := why_unusual(name, value, min_people)):
                 command = how_to_open(self.task, [name])
@@ -87,16 +107,39 @@ class SiteArguments:
         it to an open argument. Any other is None: it may be computed from data, or be a level of noise.
 
         Args:
-            parsed: What argparse has given the script; empty if that doesn't use it.
+            parsed: What argparse, Hydra or OmegaConf has given the script; empty if it uses none of them.
         """
-        declared = (name for name in self.declarations.by_name if name in parsed)
+        declared = (name for name in self.declarations.by_name if name in parsed and self._is_listed(name, parsed))
         own_numbers = (name for name, value in self.own.items() if not isinstance(value, str) and is_name(name))
         names = [*dict.fromkeys((*of_run, *declared, *own_numbers))][:MAX_ARGUMENTS]
         return {name: self._shown_value(name, of_run, parsed) for name in names}
 
+    def _is_override(self, name: str) -> bool:
+        return is_key(self.declarations.flag_for(name))
+
+    def _may_be_own_override(self, name: str) -> bool:
+        """Return whether the site may have set a key in another way.
+
+        For "optimizer.lr", that is `optimizer=sgd`, `model.lr=0.1`, which may be `${optimizer.lr}`, or its own file.
+        """
+        last_part = name.rpartition(".")[2]
+        for own in self.own:
+            is_nested = name.startswith(f"{own}.") or own.startswith(f"{name}.")
+            if is_nested or own.rpartition(".")[2] == last_part or own in _OWN_CONFIG:
+                return True
+        return False
+
+    def _is_listed(self, name: str, parsed: Mapping[str, Value]) -> bool:
+        """Return whether a run's record has a declared argument. YAML files are a site's own, unlike its source."""
+        if not self._is_override(name):
+            return True
+        return name in self.open_names and self._shown_value(name, {}, parsed) is not None
+
     def _shown_value(self, name: str, of_run: Mapping[str, Value], parsed: Mapping[str, Value]) -> Value | None:
         default = self._argument(name).default
-        candidates = [of_run.get(name), UNSET if default is None else default]
+        candidates = [of_run.get(name)]
+        if not self._is_override(name):
+            candidates.append(UNSET if default is None else default)
         if name in self.open_names:
             candidates.append(self._with_own_value(name).default)
 
@@ -111,7 +154,8 @@ class SiteArguments:
         """Return an argument with the site's number or choice as its default. Other text may be a path."""
         argument = self._argument(name)
         if name not in self.own:
-            return argument
+            is_unknown = self._is_override(name) and self._may_be_own_override(name)
+            return argument.model_copy(update={"default": None}) if is_unknown else argument
         value = self.own[name]
         is_public = is_value(value) and (not isinstance(value, str) or value in argument.choices)
         return argument.model_copy(update={"default": value if is_public else None})

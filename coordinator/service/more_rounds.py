@@ -11,7 +11,7 @@ from murmur.protocol.recipes.site_arguments import open_at_site
 from murmur.protocol.recipes.sites import sites_with_task
 from murmur.protocol.views import ClientView, RunView
 
-_PREFIXES = r"((num|number|nb|no|n|of|max|total|train|training)_?)*"
+_PREFIXES = r"(\w+\.)*((num|number|nb|no|n|of|max|total|train|training)_?)*"
 _NAMES = {"epoch": re.compile(_PREFIXES + "epochs?"), "step": re.compile(_PREFIXES + "(step|iter|iteration)s?")}
 
 

@@ -137,7 +137,9 @@ def recipe_and_code(target: str, recipe: Path | None) -> tuple[Path | None, str]
 
 def target_and_arguments(target: str, arguments: list[str] | None) -> tuple[str, list[str] | None]:
     """Return both as the user meant them. Without a target, the parser takes the first word after `--` for it."""
-    if target.startswith("-"):
+    from murmur.protocol.arguments import is_override
+
+    if target.startswith("-") or (is_override(target) and not Path(target).exists()):
         return "", [target, *(arguments or ())]
     return target, arguments
 

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from pydantic import Field, ValidationError, field_validator, model_validator
 
-from ..arguments import MAX_ARGUMENTS, Arguments
+from ..arguments import MAX_ARGUMENTS, Arguments, with_dotted_names
 from ..errors import OperatorError
 from ..methods import Algorithm, Method
 from ..metrics import VALIDATION, Direction, is_clearly_worse, parse_metric, selecting_metric, why_target_is_unclear
@@ -633,6 +633,9 @@ def apply_changes(values: dict[str, Any], changes: dict[str, Any]) -> dict[str, 
     """Apply changes with keys such as `train__lr` to a recipe's values, in place, and return the values."""
     for nested_key, value in changes.items():
         *tables, key = nested_key.split("__")
+        if tables[:1] == ["args"]:  # it has no tables, because a run may set both `optimizer` and `optimizer.lr`
+            values["args"] = with_dotted_names(values.get("args", {}))
+            tables, key = ["args"], ".".join([*tables[1:], key])
         table = values
         for name in tables:
             table = table.setdefault(name, {})

@@ -1,16 +1,20 @@
-"""The arguments that a script declares as numbers or choices. Its source is only parsed, so it may be anybody's."""
+"""The arguments that a script declares as numbers or choices. Its files are only parsed, so they may be anybody's."""
 
 import ast
+import posixpath
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 from ..arguments import (
     MAX_ARGUMENTS,
     Argument,
+    Option,
     Value,
+    is_key,
     is_name,
     is_value,
     name_of,
@@ -19,6 +23,8 @@ from ..arguments import (
 )
 from ..offers import Offer
 from ..task_references import names_script
+from ..usual_arguments import is_usual
+from .settings_files import YAML_SUFFIXES, Composed, ReadFolder, compose
 
 # The numbers of Hugging Face's TrainingArguments that decide a training, with their defaults.
 TRAINER_DEFAULTS: dict[str, int | float] = {
@@ -37,7 +43,12 @@ _SCHEDULES = ("linear", "cosine", "cosine_with_restarts", "polynomial", "constan
 _TRAINER_CLASSES = ("TrainingArguments", "Seq2SeqTrainingArguments")
 _DERIVED_CLASSES = ("SFTConfig", "DPOConfig", "RewardConfig", "SentenceTransformerTrainingArguments")  # other defaults
 _DATACLASS_PARSERS = ("HfArgumentParser", "TrlParser")
+_HYDRA_KEYWORDS = ("config_path", "config_name", "version_base")
+_HYDRA_FLAGS = ("--config-path", "--config-name", "--config-dir")
+_OVERRIDE_PARSERS = ("from_cli", "from_dotlist", "merge_with_cli", "merge_with_dotlist")  # of OmegaConf
 _FILE_EXTENSION = re.compile(r"\.[A-Za-z]\w*$")
+_DATA_ARGUMENT = re.compile(r"(\w+\.)*(data|data(set|module|_?loader)?[_.]?(dir|path|root|folder|file|csv))")
+_REFERENCE = re.compile(r"\$\{[\w.]+\}")  # to another key of the configuration
 
 
 class Declared(NamedTuple):
@@ -53,10 +64,45 @@ class Declarations(NamedTuple):
     Attributes:
         by_name: Its numbers and choices. Paths, other text, lists and switches are not among them.
         flags: All texts in the files that look like options, as those of other parsers do.
+        takes_overrides: Whether it has words such as `lr=0.1`, as with Hydra.
+        uses_argparse: Whether all its flags are among `flags`.
+        settings_files: The YAML files that have its overrides' keys, by their paths from its folder.
+        data_keys: Those keys that name its data, with their values.
     """
 
     by_name: dict[str, Declared]
     flags: tuple[str, ...]
+    takes_overrides: bool = False
+    uses_argparse: bool = False
+    settings_files: tuple[str, ...] = ()
+    data_keys: Mapping[str, str] = {}
+
+    @property
+    def data_argument(self) -> str:
+        """The option that takes the path of its data, such as "data-dir" or "data.root"; "" if it has none or several.
+
+        The arguments of other parsers are unknown, so they get "data". A script without a parser ignores that.
+        """
+        if "--data" in self.flags or not (self.uses_argparse or self.takes_overrides):
+            return "data"
+        names = {flag[2:] for flag in self.flags if names_data(name_of(flag))} or {*self.data_keys}
+        return names.pop() if len(names) == 1 else ""
+
+    def with_settings(self, read_folder: ReadFolder) -> Declarations:
+        """Add the numbers and the groups of its YAML files. Flags of the same names come first."""
+        composed = compose(self.settings_files, read_folder)
+        overrides = sorted(_of_settings(composed), key=lambda declared: not is_usual(declared.argument.name))
+        flag_names = {*map(name_of, self.flags)}
+        overrides = [declared for declared in overrides if declared.argument.name not in flag_names]
+        paths = {key: text for key, text in composed.values.items() if names_data(key)}
+        return self._replace(
+            by_name=_by_name(chain(self.by_name.values(), overrides)),
+            settings_files=tuple(composed.files),
+            data_keys={key: text for key, text in paths.items() if not _REFERENCE.fullmatch(text)},
+        )
+
+    def options_in(self, words: Sequence[str]) -> list[Option]:
+        return [*options_in(words, takes_overrides=self.takes_overrides)]
 
     def name_for(self, flag: str) -> str:
         """Return the name of the argument that has this spelling, as "batch_size" for "-b"."""
@@ -64,20 +110,24 @@ class Declarations(NamedTuple):
         return name_of(flag) if name_of(flag) in self.by_name else next(names, name_of(flag))
 
     def flag_for(self, name: str, words: Sequence[str] = ()) -> str:
-        """Return how the script spells an argument, or else how the `words` of its command line do."""
+        """Return how the script spells an argument, or else how the `words` of its command line do.
+
+        That is a flag such as "--lr", or the key of an override.
+        """
         if declared := self.by_name.get(name):
             return declared.flags[0]
-        known_flags = (*(option.flag for option in options_in(words)), *self.flags)
-        return next((flag for flag in known_flags if name_of(flag) == name), f"--{name}")
+        written = [option.flag.lstrip("+~") for option in self.options_in(words)]
+        unknown = name if self.takes_overrides or any(map(is_key, written)) else f"--{name}"
+        return next((flag for flag in (*written, *self.flags) if name_of(flag) == name), unknown)
 
     def written_in(self, words: Sequence[str]) -> dict[str, Value]:
         """Return the values that a command line gives, by name."""
-        options = options_in([*map(self._with_equals_sign, words)])
+        options = self.options_in([*map(self._with_equals_sign, words)])
         return {self.name_for(option.flag): value_of(option.value) for option in options}
 
     def _with_equals_sign(self, word: str) -> str:
         """Turn -b64 into -b=64, as argparse does if it knows -b, and no flag of the whole name."""
-        flags = {flag for declared in self.by_name.values() for flag in declared.flags}
+        flags = {flag for declared in self.by_name.values() for flag in declared.flags if not is_key(flag)}
         is_attached = word[:2] in flags and word.partition("=")[0] not in flags
         return f"{word[:2]}={word[2:]}" if is_attached else word
 
@@ -85,12 +135,30 @@ class Declarations(NamedTuple):
 NO_DECLARATIONS = Declarations({}, ())
 
 
+def names_data(name: str) -> bool:
+    """Return whether an argument such as "data_dir" or "dataset.root" is for the path of a script's data."""
+    return _DATA_ARGUMENT.fullmatch(name) is not None
+
+
+def has_extension(value: Value) -> bool:
+    """Return whether a word could name a file or a class, as "rows.csv" and "os.system" do."""
+    return _FILE_EXTENSION.search(str(value)) is not None
+
+
 def declarations_in_offer(offer: Offer) -> Declarations:
     """Return what an offered script declares. A task's class has no command line."""
     main_file = offer.reference.partition(":")[0]
     names = sorted((name for name in offer.files if name.endswith(".py")), key=lambda name: name != main_file)
     sources = (offer.files[name].encode() for name in names)
-    return declarations_in(*sources) if names_script(offer.reference) else NO_DECLARATIONS
+    if not names_script(offer.reference):
+        return NO_DECLARATIONS
+    return declarations_in(*sources).with_settings(partial(_yaml_texts, offer, posixpath.dirname(main_file)))
+
+
+def _yaml_texts(offer: Offer, script_folder: str, folder: str) -> dict[str, str]:
+    place = posixpath.normpath(posixpath.join(script_folder, folder))
+    names = (name for name in offer.files if name.endswith(YAML_SUFFIXES) and (posixpath.dirname(name) or ".") == place)
+    return {posixpath.basename(name): offer.files[name] for name in names}
 
 
 @lru_cache(maxsize=64)
@@ -101,14 +169,26 @@ def declarations_in(*sources: bytes) -> Declarations:
         with suppress(SyntaxError, ValueError, RecursionError, MemoryError):
             trees.append(ast.parse(source))
 
+    reader = _Reader(trees)
+    constants = (node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant))
+    texts = [text for text in constants if isinstance(text, str)]
+    flags = tuple(text for text in texts if text.startswith("--") and is_name(text[2:]))
+    of_flags = Declarations(_by_name(reader.declared()), flags, uses_argparse=reader.uses_argparse())
+
+    if (primary_file := reader.hydra_config()) is not None:
+        return of_flags._replace(flags=(*flags, *_HYDRA_FLAGS), takes_overrides=True, settings_files=(primary_file,))
+    if reader.parses_overrides():
+        named_files = dict.fromkeys(text for text in texts if text.endswith(YAML_SUFFIXES))
+        return of_flags._replace(takes_overrides=True, settings_files=tuple(named_files))
+    return of_flags
+
+
+def _by_name(all_declared: Iterable[Declared]) -> dict[str, Declared]:
     by_name: dict[str, Declared] = {}
-    for declared in _Reader(trees).declared():
+    for declared in all_declared:
         if len(by_name) < MAX_ARGUMENTS:
             by_name.setdefault(declared.argument.name, declared)
-
-    texts = (node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant))
-    flags = tuple(text for text in texts if isinstance(text, str) and text.startswith("--") and is_name(text[2:]))
-    return Declarations(by_name, flags)
+    return by_name
 
 
 class _Reader:
@@ -135,6 +215,31 @@ class _Reader:
             elif function in _DATACLASS_PARSERS:
                 for name in map(_last_name, ast.walk(call)):
                     yield from self._of_dataclass(name)
+
+    def uses_argparse(self) -> bool:
+        functions = {_last_name(call.func) for call in self._calls}
+        return "ArgumentParser" in functions and functions.isdisjoint(_DATACLASS_PARSERS)
+
+    def hydra_config(self) -> str | None:
+        """Return the file that `@hydra.main` names, as "conf/config"; "" if that is unknown, and None without Hydra."""
+        for call in self._calls:
+            keywords = {keyword.arg: keyword.value for keyword in call.keywords}
+            owner = _last_name(call.func.value) if isinstance(call.func, ast.Attribute) else ""
+            if _last_name(call.func) == "main" and (owner == "hydra" or keywords.keys() & _HYDRA_KEYWORDS):
+                given = dict(zip(_HYDRA_KEYWORDS, call.args, strict=False)) | keywords
+                folder = self._literal(given["config_path"]) if "config_path" in given else "."
+                name = self._literal(given.get("config_name"))
+                return posixpath.join(folder, name) if isinstance(folder, str) and isinstance(name, str) else ""
+        return None
+
+    def parses_overrides(self) -> bool:
+        """Return whether it calls a parser of OmegaConf, or has a positional argument of this name."""
+        for call in self._calls:
+            function = _last_name(call.func)
+            first = self._literal(call.args[0]) if call.args else None
+            if function in _OVERRIDE_PARSERS or (function, first) == ("add_argument", "overrides"):
+                return True
+        return False
 
     def _of_argparse(self, call: ast.Call) -> Iterator[Declared]:
         keywords = {keyword.arg: keyword.value for keyword in call.keywords}
@@ -185,6 +290,16 @@ class _Reader:
         return None
 
 
+def _of_settings(composed: Composed) -> Iterator[Declared]:
+    for key, group in composed.groups.items():
+        yield from _declared([key], [], group.options, group.default if group.default in group.options else None)
+    for key, text in composed.values.items():
+        value = value_of(text)
+        if not isinstance(value, str) and not key.startswith(("hydra.", "-")):
+            # YAML has no types, so `weight_decay: 0` may become 0.01.
+            yield from _declared([key], ["float"], None, value if composed.is_exact else None)
+
+
 def _of_trainer(*, has_usual_defaults: bool) -> Iterator[Declared]:
     for name, default in TRAINER_DEFAULTS.items():
         kind = "float" if name == "warmup_steps" else type(default).__name__  # it may be a share of all steps
@@ -219,7 +334,7 @@ def _plain_words(choices: Any) -> list[Value]:
     if not isinstance(choices, list | tuple) or len(choices) > MAX_ARGUMENTS:
         return []
     words = [word for word in choices if word is not None]
-    return words if all(is_value(word) and not _FILE_EXTENSION.search(str(word)) for word in words) else []
+    return words if all(is_value(word) and not has_extension(word) for word in words) else []
 
 
 def _last_name(node: ast.AST | None) -> str:

@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from murmur.commands.output import err, plain, print_warning
-from murmur.engine.task.script_arguments import declarations_of, own_words
-from murmur.protocol.arguments import is_value, options_in, value_of, words_for
+from murmur.engine.task.script_arguments import declarations_of, own_words, with_argument
+from murmur.protocol.arguments import is_value, value_of
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.site_arguments import common_defaults, how_to_open, open_at_any
 from murmur.protocol.recipes.sites import sites_with_task
@@ -42,11 +42,13 @@ def divide_arguments(
     if is_offer:
         open_names |= declarations.by_name.keys()
 
-    words = own_words(options)
+    words = own_words(options, declarations)
     carried = [
         option
-        for option in options_in(words)
-        if declarations.name_for(option.flag) in open_names and is_value(value_of(option.value))
+        for option in declarations.options_in(words)
+        if declarations.name_for(option.flag) in open_names
+        and is_value(value_of(option.value))
+        and not option.flag.startswith("~")
     ]
     carried_places = {place for option in carried for place in option.words}
     local_words = [word for place, word in enumerate(words) if place not in carried_places]
@@ -67,7 +69,7 @@ def divide_arguments(
     for name, value in of_sites.items():
         declared = declarations.by_name.get(name)
         if name not in args and (declared is None or declared.argument.default != value):
-            local_words += words_for(declarations.flag_for(name), value)
+            local_words = with_argument(local_words, declarations.flag_for(name, words), value, declarations)
 
     names_sample = len(carried_places) < len(words)
     recipe = recipe.model_copy(update={"args": args}) if args else recipe

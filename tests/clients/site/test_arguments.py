@@ -7,9 +7,10 @@ import pytest
 from pydantic import ValidationError
 
 from murmur.clients.offers.decisions import SiteOffers
-from murmur.clients.settings import TaskEntry, load_settings, parse_settings, write_settings
+from murmur.clients.settings import TaskEntry, change_settings, load_settings, parse_settings, write_settings
 from murmur.clients.site.arguments import SiteArguments
 from murmur.clients.site.record import FILE, Record
+from murmur.engine.task.task_code import task_code
 from murmur.protocol.errors import NotAllowed, OperatorError
 from murmur.protocol.evaluation.question import Training
 from murmur.protocol.messages import Assignment
@@ -17,7 +18,9 @@ from murmur.protocol.offers import Offer
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.usual_arguments import is_usual
 
+from ...bubblewrap import needs_bubblewrap
 from ...command import murmur
+from ...hydra_project import write_project
 from ...scripts import write
 
 SCRIPT = """
@@ -142,3 +145,54 @@ def test_a_sites_own_value_stays_its_own_in_any_spelling(own: str, tmp_path: Pat
     script = write(tmp_path, 'parser.add_argument("--batch-size", "-b", "--minibatch", type=int, default=32)' + SCRIPT)
     entry = TaskEntry(reference=str(script), options={"args": own}, open_args=("batch_size", "lr"))
     assert SiteArguments.of("t", entry).open_names == ["lr"]
+
+
+USUAL_KEYS = ["model", "optimizer", "model.width", "optimizer.lr", "optimizer.weight_decay", "data.batch_size"]
+
+
+def test_a_site_opens_the_usual_keys_of_a_hydra_project(site: Path):
+    murmur("client", "task", "add", f"t={write_project(site)}", "-o", "args=trainer.epochs=4", "--dir", site)
+    arguments = SiteArguments.of("t", load_settings(site).tasks["t"])
+    assert arguments.open_names == USUAL_KEYS
+
+    arguments.require_allowed({"optimizer": "adam", "optimizer.weight_decay": 0.01, "data.batch_size": 5})
+    refused = {"data.batch_size": 4, "data.seed": 1, "trainer.epochs": 1, "optimizer": "other", "optimizer.lr": "a"}
+    for name, value in refused.items():
+        with pytest.raises(NotAllowed):
+            arguments.require_allowed({name: value})
+
+
+@pytest.mark.parametrize(
+    "own", ["optimizer.lr=1", "++optimizer.lr=1", "~optimizer.lr", "optimizer=adam", "model.lr=1", "-cn ours"]
+)
+def test_a_sites_own_override_stays_its_own_in_any_spelling(own: str, tmp_path: Path):
+    entry = TaskEntry(reference=str(write_project(tmp_path)), options={"args": own}, open_args=("optimizer.lr",))
+    assert SiteArguments.of("t", entry).open_names == []
+
+
+def test_a_closed_value_of_a_sites_settings_file_is_not_reported(tmp_path: Path):
+    entry = TaskEntry(reference=str(write_project(tmp_path)), open_args=("optimizer.lr", "model.width"))
+    parsed = {"optimizer.lr": 0.1, "model.width": 8, "data.min_age": 18, "data.path": "rows.csv"}
+    assert SiteArguments.of("t", entry).used({"model.width": 8}, parsed) == {"model.width": 8, "optimizer.lr": 0.1}
+
+
+def test_an_override_names_no_class_and_no_other_key(tmp_path: Path):
+    entry = TaskEntry(reference=str(write_project(tmp_path)), named_args=("loss",))
+    with pytest.raises(NotAllowed, match="must not name a file or a class"):
+        SiteArguments.of("t", entry).require_allowed({"loss": "nets.other.Loss"})
+    for args in ({"model._target_": "a"}, {"+lr": 1}, {"lr": "${data.min_age}"}, {"lr": "1,2"}, {"lr": "{a:1}"}):
+        with pytest.raises(OperatorError):
+            parse_recipe({"name": "t", "task": "t", "args": args})
+
+
+@needs_bubblewrap
+def test_an_installed_task_is_opened_to_offers_under_its_own_name(site: Path):
+    script = write(site, SCRIPT)
+    murmur("client", "task", "add", f"t={script}", "--option", "noise=1.3", "--dir", site)
+    change_settings(site, ("tasks", "t"), {"dataset": "ward"})
+    installed = load_settings(site).tasks["t"]
+
+    assert murmur("client", "task", "open", "t", "--data", script, "--dir", site).code == 0
+    assert load_settings(site).tasks["t"] == installed.model_copy(update={"reference": f"offers:{script}"})
+    with closing(Record(site / FILE)) as record:
+        assert [offer.installed_code for offer in SiteOffers(record).all()] == [task_code(str(script))]
