@@ -6,8 +6,10 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query, Response
 from pydantic import BaseModel, ConfigDict, Field
 
+from murmur.protocol.errors import NotFound
 from murmur.protocol.evaluation.question import Request
 from murmur.protocol.evaluation.results import Evaluation
+from murmur.protocol.offers import Offer, Sha256
 from murmur.protocol.recipes.base import Name
 from murmur.protocol.views.registry import Alias, AliasView, LineageView, Retention
 
@@ -69,6 +71,15 @@ def promote(run: str, n: VersionNumber, wanted: Promote, who: Admin, p: WithPart
 def lineage(run: str, n: VersionNumber, p: WithParts) -> LineageView:
     """The origin of a version."""
     return p.service.lineage(run, n)
+
+
+@router.get("/offers/{sha256}")
+def offered_code(sha256: Sha256, p: WithParts) -> Offer:
+    """The files and requirements of the code that a run has offered, by its recipe's `task_sha256`."""
+    offer = p.service.offered_code(sha256)
+    if offer is None:
+        raise NotFound("no run has offered this code")
+    return offer
 
 
 @router.get("/runs/{run}/versions/{n}/card")

@@ -25,6 +25,7 @@ from murmur.protocol.errors import (
     NotAuthenticated,
     NotFound,
     OperatorError,
+    PeerError,
     Unavailable,
 )
 from murmur.protocol.evaluation.results import Evaluation
@@ -35,6 +36,7 @@ from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.choices import request_values
 from murmur.protocol.recipes.clones import cloned_recipe, keeps_first_model
 from murmur.protocol.recipes.profile import TaskProfile
+from murmur.protocol.script_output import ScriptOutput
 from murmur.protocol.studies import StudyView
 from murmur.protocol.views import (
     OVER,
@@ -253,6 +255,13 @@ class Client(Transport):
         """
         return self._request_json("POST", "/offers", json=offer.model_dump(mode="json"))["sha256"]
 
+    def offered_code(self, sha256: str) -> Offer:
+        """Get the files that a run has offered, by its recipe's `task_sha256`, and check their hash."""
+        offer = Offer.model_validate(self._request_json("GET", f"/offers/{sha256}"))
+        if offer.sha256 != sha256:
+            raise PeerError("the coordinator sent other files than the offer's hash names")
+        return offer
+
     def clone_run(self, run: str, *, init: str = "", renew_shared: bool = False, **changes: Any) -> str:
         """Start a run with the settings that were chosen for another, and return its id. All others are derived again.
 
@@ -285,6 +294,14 @@ class Client(Transport):
     def stop_run(self, run: str) -> RunDetail:
         """End a run. Its versions stay."""
         return RunDetail.model_validate(self._request_json("POST", f"/runs/{run}/stop"))
+
+    def ask_for_output(self, run: str, site: str) -> None:
+        """Ask a site's staff for what its script has printed in a run. `script_outputs` has their answer."""
+        self._request("POST", f"/runs/{run}/outputs/{quote(site, safe='')}")
+
+    def script_outputs(self, run: str) -> list[ScriptOutput]:
+        """Return what each site has sent of its script's output."""
+        return [*map(ScriptOutput.model_validate, self._request_json("GET", f"/runs/{run}/outputs"))]
 
     def pause_run(self, run: str) -> RunDetail:
         """Pause a run. Sites may finish and upload their current work."""

@@ -1,4 +1,4 @@
-"""A version as a download: its library's folder as a ZIP file if it has one, or else its own file."""
+"""A version as a download: its library's folder as a ZIP file if it has one, or else its own file. Its code too."""
 
 import io
 from collections.abc import Iterator, Mapping
@@ -12,6 +12,8 @@ from fastapi.responses import FileResponse, StreamingResponse
 from murmur.protocol.errors import BadUpdate, NotFound
 from murmur.protocol.library import library_of
 from murmur.protocol.library_files import library_files
+from murmur.protocol.offers import Offer
+from murmur.protocol.site_code import short_hash
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views import VersionView
 
@@ -30,7 +32,15 @@ def download_version(console: Console, version: VersionView) -> Response:
     if not has_folder(console, version):
         return FileResponse(file, filename=f"{name}.safetensors")
 
-    files = library_files(file, console.card(version.run, version.n))
+    return _zip_response(name, library_files(file, console.card(version.run, version.n)))
+
+
+def download_code(offer: Offer) -> Response:
+    files = {name: iter([text.encode()]) for name, text in offer.files.items()}
+    return _zip_response(f"code-{short_hash(offer.sha256)}", files)
+
+
+def _zip_response(name: str, files: Mapping[str, Iterator[bytes]]) -> Response:
     headers = {"content-disposition": f'attachment; filename="{name}.zip"'}
     return StreamingResponse(_zipped(name, files), media_type="application/zip", headers=headers)
 

@@ -15,6 +15,7 @@ from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadRequest, NotFound
 from murmur.protocol.evaluation.question import Request as EvaluationRequest
 from murmur.protocol.mistakes import in_one_line
+from murmur.protocol.offers import Offer
 from murmur.protocol.views.registry import ALIAS_RULE, Alias, AliasView, LineageView, Retention, VersionRef
 from murmur.protocol.views.roles import Right
 from murmur.protocol.views.run_lists import RunQuery
@@ -28,7 +29,7 @@ from ..run.model_card import FIGURES
 from ..run.site_warnings import omitted_warnings
 from ..text.language import _
 from .differences import differences_between
-from .downloads import download_version, has_folder
+from .downloads import download_code, download_version, has_folder
 from .start_run import Fields
 
 ALIAS: TypeAdapter[str] = TypeAdapter(Alias)
@@ -54,6 +55,7 @@ def routes(console: Console, html: Callable[..., Response]) -> Iterator[tuple[st
     yield "/runs/{id}/versions/{n:int}/model", pages.download, "GET"
     yield "/runs/{id}/versions/{n:int}/promote", pages.promote, "POST"
     yield "/code/{sha256}", pages.code, "GET"
+    yield "/code/{sha256}/download", pages.download_code, "GET"
     yield "/models/retention", pages.retention, "GET"
     yield "/models/retention", pages.set_retention, "POST"
     yield "/models/retention/remove", pages.remove_retention, "POST"
@@ -203,10 +205,16 @@ class Registry:
 
     def code(self, request: Request, sha256: str) -> Response:
         """The files of offered or uploaded code."""
+        return self._html(request, "code.html", offer=self._find_offer(sha256))
+
+    def download_code(self, sha256: str) -> Response:
+        return download_code(self._find_offer(sha256))
+
+    def _find_offer(self, sha256: str) -> Offer:
         offer = self._console.offered_code(sha256) if DIGEST.fullmatch(sha256) else None
         if offer is None:
             raise NotFound(_("No run has offered this code."))
-        return self._html(request, "code.html", offer=offer)
+        return offer
 
     def difference(self, request: Request, old: str, new: str) -> Response:
         """What differs between two versions, each given as RUN@N."""

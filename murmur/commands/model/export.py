@@ -65,7 +65,8 @@ def export(
     data: Data = None,
     json_: Json = False,
 ) -> None:
-    """Export a version: smaller, as ONNX, or as a folder for model hubs."""
+    """Export a version: smaller, as ONNX, or as a folder for model hubs. Its offered code comes with it."""
+    from murmur.commands.model.offered_code import deliver_code
     from murmur.protocol.recipes.inputs import Feature
 
     compresses = bool(prune or int8 or bf16)
@@ -83,7 +84,8 @@ def export(
 
     with exit_on_error(), open_version(version, task, parse_values(option), recipe, data) as tuned:
         if hf is not None:
-            return _export_folder(tuned, hf, license_, merged, data, json_)
+            _export_folder(tuned, hf, license_, merged, data, json_)
+            return deliver_code(tuned.offer, hf, is_quiet=json_)
 
         assert to is not None
         if onnx:
@@ -92,12 +94,14 @@ def export(
         if onnx and not task_is_known:
             fail("--onnx needs --task, because a version has only weights", USAGE)
         if onnx:
-            return _export_onnx(tuned.name, tuned.file, to, tuned.reference, tuned.options, json_)
+            _export_onnx(tuned.name, tuned.file, to, tuned.reference, tuned.options, json_)
+            return deliver_code(tuned.offer, to, is_quiet=json_)
 
         exported = compress(
             tuned.file, to, prune=prune, int8=int8, bf16=bf16, task=task, options=tuned.options, version_name=tuned.name
         )
-    _print_export(exported, json_)
+        _print_export(exported, json_)
+        deliver_code(tuned.offer, to, is_quiet=json_)
 
 
 def _export_folder(

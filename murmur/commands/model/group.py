@@ -17,7 +17,7 @@ from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
     from murmur import Client
-    from murmur.protocol.views.registry import AliasView, LineageView
+    from murmur.protocol.views.registry import AliasView, LineageView, VersionView
 
 model = typer.Typer(
     help="List, download, promote and export model versions.", no_args_is_help=True, suggest_commands=False
@@ -111,16 +111,24 @@ def pull(
     data: Data = None,
     json_: Json = False,
 ) -> None:
-    """Download a version as a safetensors file or as its library's folder, and check its hash."""
-    from murmur.aggregation.control_variates import extras
+    """Download a version as a safetensors file or as its library's folder, with its offered code. Check its hash."""
     from murmur.commands.model import library_folder
+    from murmur.commands.model.offered_code import deliver_code, offered_code_of
     from murmur.commands.run.report import find_version
-    from murmur.protocol.tensors import read_layout
 
     with exit_on_error(), connected(data) as client:
         view = find_version(client, version)
         library_folder.pull(client, view, to)
-        _warn_if_outdated(client, client.lineage(view.run, view.n))
+        lineage = client.lineage(view.run, view.n)
+        _warn_if_outdated(client, lineage)
+        _print_pulled(view, to, json_)
+        deliver_code(offered_code_of(client, lineage), to, is_quiet=json_)
+
+
+def _print_pulled(view: VersionView, to: Path, json_: bool) -> None:
+    from murmur.aggregation.control_variates import extras
+    from murmur.commands.model import library_folder
+    from murmur.protocol.tensors import read_layout
 
     if to.is_dir() and json_:
         return print_json({"folder": str(to), "sha256": view.sha256, "run": view.run, "version": view.n})

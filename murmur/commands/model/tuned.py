@@ -15,6 +15,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.files import file_sha256
 
 if TYPE_CHECKING:
+    from murmur.protocol.offers import Offer
     from murmur.protocol.recipes.inputs import InputKind
     from murmur.protocol.views.registry import LineageView
 
@@ -34,6 +35,7 @@ class OpenedVersion:
         reference: The task's built-in name or "file.py:Class"; empty if it is unknown.
         options: The task's options, including those of the recipe.
         lineage: The version's origin; None if it was given as a file.
+        offer: The offered code that has trained it, if any.
     """
 
     name: str
@@ -41,6 +43,7 @@ class OpenedVersion:
     reference: str
     options: dict[str, Any]
     lineage: LineageView | None
+    offer: Offer | None = None
 
     @property
     def sha256(self) -> str:
@@ -94,6 +97,7 @@ def open_version(
         recipe: The run's recipe file. A coordinator's version uses the recipe of its run instead.
         data: The data folder of a coordinator on this machine.
     """
+    from murmur.commands.model.offered_code import offered_code_of
     from murmur.commands.run.report import find_version
     from murmur.engine.task.task import built_in
     from murmur.protocol.recipe import load_recipe
@@ -101,7 +105,7 @@ def open_version(
 
     with tempfile.TemporaryDirectory() as folder:
         file = Path(version)
-        lineage = None
+        lineage = offer = None
         run_recipe = load_recipe(recipe) if recipe else None
         if not file.is_file():
             with connected(data) as client:
@@ -109,6 +113,7 @@ def open_version(
                 file = Path(folder) / "model.safetensors"
                 client.pull(stored_version.sha256, file)
                 lineage = client.lineage(stored_version.run, stored_version.n)
+                offer = offered_code_of(client, lineage)
             run_recipe = lineage.run.recipe
             version = f"{stored_version.run}@{stored_version.n}"
 
@@ -122,7 +127,7 @@ def open_version(
         if run_recipe:
             task = task or built_in(run_recipe)  # empty unless the recipe has a built-in task and a [model] table
             options = options | run_recipe.task_options
-        yield OpenedVersion(name=version, file=file, reference=task, options=options, lineage=lineage)
+        yield OpenedVersion(name=version, file=file, reference=task, options=options, lineage=lineage, offer=offer)
 
 
 def _has_other_code(reference: str, lineage: LineageView) -> bool:
@@ -137,9 +142,13 @@ def _has_other_code(reference: str, lineage: LineageView) -> bool:
         return False
     if lineage.offer_requirements is None:
         return True
-    included = [task_file(reference).parent / name for name in lineage.offer_files]
+    file = task_file(reference)
+    root = next((folder for folder in file.parents if file.relative_to(folder).as_posix() in lineage.offer_files), None)
+    if root is None:
+        return True
     try:
-        offer = make_offer(lineage.run.recipe.task, reference, include=included)
+        included = [root / name for name in lineage.offer_files]
+        offer = make_offer(lineage.run.recipe.task, reference, include=included, root=root)
     except OperatorError:
         return True
     as_offered = Offer.model_validate(offer.model_dump() | {"requirements": lineage.offer_requirements})
