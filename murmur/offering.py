@@ -13,14 +13,15 @@ from pydantic import ValidationError
 
 from murmur.engine.task.task_code import code_files
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.offers import MAX_BYTES, Offer
+from murmur.protocol.offers import MAX_BYTES, ROOT_MARKER, Offer
+from murmur.protocol.project_files import SETTINGS_SUFFIXES
 from murmur.protocol.recipes.inputs import Feature, InputKind
 from murmur.protocol.task_references import split_reference
 
-ONLY_SETTINGS_SUFFIXES = (".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml")  # not JSON, which often holds data
 
-
-def make_offer(task: str, reference: str, requirements: Sequence[str] = (), include: Sequence[Path] = ()) -> Offer:
+def make_offer(
+    task: str, reference: str, requirements: Sequence[str] = (), include: Sequence[Path] = (), root: Path | None = None
+) -> Offer:
     """Return the offer of a task's file and of the files that it imports from its folder. Nothing is imported.
 
     Args:
@@ -29,6 +30,7 @@ def make_offer(task: str, reference: str, requirements: Sequence[str] = (), incl
         requirements: Such as "monai>=1.4". Other packages that the files import are required in any version.
         include: Further text files below the task's folder. Of a folder, only code and settings are taken, so that no
             data is sent by accident.
+        root: The project's folder, if files are above the task's own, as "configs" is for "src/train.py".
 
     Raises:
         OperatorError: The files can't be read or offered.
@@ -43,12 +45,16 @@ def make_offer(task: str, reference: str, requirements: Sequence[str] = (), incl
     code = code_files(reference, [file for file in included if file.suffix == ".py"])
     if not code:
         raise OperatorError(f"{source} or a file that it imports is not valid Python: `python {source}` shows where")
-    files = {_name_of(path, main_file.parent): _read(path) for path in sorted({*code, *included})}
+    root = root or main_file.parent
+    if (root / ROOT_MARKER).is_file():
+        included.append(root / ROOT_MARKER)
+    files = {_name_of(path, root): _read(path) for path in sorted({*code, *included})}
 
     try:
-        offer = Offer(task=task, reference=f"{main_file.name}:{class_name}", files=files, requirements=(*requirements,))
+        own_reference = f"{_name_of(main_file, root)}:{class_name}"
+        offer = Offer(task=task, reference=own_reference, files=files, requirements=(*requirements,))
         named = {canonicalize_name(Requirement(text).name) for text in offer.requirements}
-        all_requirements = sorted({*requirements, *(_imported_packages(files) - named)})
+        all_requirements = sorted({*requirements, *(_imported_packages(offer) - named)})
         return Offer.model_validate(offer.model_dump() | {"requirements": all_requirements})
     except ValidationError as error:
         problem = error.errors()[0]["msg"].removeprefix("Value error, ")
@@ -89,7 +95,7 @@ def _code_and_settings(folder: Path) -> Iterator[Path]:
     """Yield the code and settings below a folder, without hidden files such as a notebook's checkpoints."""
     for file in folder.rglob("*"):
         is_hidden = any(part.startswith(".") for part in file.relative_to(folder).parts)
-        if file.suffix in (".py", *ONLY_SETTINGS_SUFFIXES) and file.is_file() and not is_hidden:
+        if file.suffix in (".py", *SETTINGS_SUFFIXES) and file.is_file() and not is_hidden:
             yield file
 
 
@@ -104,10 +110,12 @@ def _read(path: Path) -> str:
         raise OperatorError(f"{path} can't be offered: an offer has only text in UTF-8") from None
 
 
-def _imported_packages(files: dict[str, str]) -> set[str]:
+def _imported_packages(offer: Offer) -> set[str]:
     """Return the distributions that the files always import, as they are called on this machine."""
-    own_modules = {name.partition("/")[0].removesuffix(".py") for name in files}
-    modules = {module for tree in python_trees(files) for module in _unconditional_imports(tree)}
+    task_folder = offer.reference.rpartition("/")[0]
+    names = {*offer.files, *(name.removeprefix(f"{task_folder}/") for name in offer.files)}
+    own_modules = {name.partition("/")[0].removesuffix(".py") for name in names}
+    modules = {module for tree in python_trees(offer.files) for module in _unconditional_imports(tree)}
     modules -= {"murmur", *own_modules, *sys.stdlib_module_names}
 
     distributions_by_module = packages_distributions()

@@ -24,7 +24,8 @@ MAX_FILES = 200
 MAX_BYTES = 1_000_000  # of an offer as JSON, which fits into one message
 MAX_LISTED = 20  # offers in one list
 MAX_REVIEWS = 50  # of one offer in that list
-_FILE = re.compile(r"(\w[\w.-]*/){0,10}\w[\w.-]*", re.ASCII)
+ROOT_MARKER = ".project-root"  # by which the package rootutils finds a project. Other hidden files may have secrets.
+_FILE = re.compile(rf"(\w[\w.-]*/){{0,10}}\w[\w.-]*|{re.escape(ROOT_MARKER)}", re.ASCII)
 _NOT_TEXT = (".pth", ".pyc", ".so")  # Python would load these in other ways than as the source that a reviewer reads
 _REVIEW_CONTEXT = b"murmur-code-review-1\n"
 
@@ -58,13 +59,15 @@ class Offer(Message):
 
     Attributes:
         task: The name of the open task at the sites.
-        reference: The task's class, as in "task.py:Heart".
-        files: The text of each file, by its path below the folder of the task's own file.
+        reference: The task's class, as in "task.py:Heart" or "src/train.py:__main__".
+        files: The text of each file, by its path below the project's folder.
         requirements: The packages that a site must have installed.
     """
 
     task: Name
-    reference: str = Field(pattern=r"^[A-Za-z0-9_-]{1,100}\.py:[A-Za-z_][A-Za-z0-9_.]{0,99}$")
+    reference: str = Field(
+        pattern=r"^([A-Za-z0-9_.-]{1,100}/){0,10}[A-Za-z0-9_-]{1,100}\.py:[A-Za-z_][A-Za-z0-9_.]{0,99}$"
+    )
     files: dict[str, str]
     requirements: tuple[Requirement, ...] = Field(default=(), max_length=100)
 

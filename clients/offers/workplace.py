@@ -4,28 +4,34 @@ code/   the offer's files                            read-only
 in/     a job's model and state, a study's table     read-only
 run/    the current folder, with links into code/    untrusted
 out/    what the trainer writes                      untrusted
+
+A script that trains has its run's folder instead of run/. That stays until the run is deleted (`run_folders.py`).
 """
 
 import os
 import shutil
 import stat
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from tempfile import mkdtemp
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.offers import Offer
 from murmur.protocol.studies import STUDY
+from murmur.protocol.system.declared_arguments import declarations_in_offer
 from murmur.protocol.system.folders import bases_folder, require_readable_data
+from murmur.protocol.task_references import names_script
 
 from ..launcher.launcher import Launcher
 from ..launcher.sandbox import Sandbox
 from ..settings import Settings, TaskEntry
 from .hub_models import hub_cache, named_model_paths
+from .run_folders import create_run_folder, tidy_run_folder
 
 FOLDER = "offers"  # in the agent's work folder
 DATA_OPTION = "data"  # the argument with which an offered class gets its path
+DATA_FOLDER = "data"  # where an offered script finds its data by a relative path
 _WORKPLACES = "tmp????????"  # as `mkdtemp` names them; the folder may also have the user's own files
 
 
@@ -59,6 +65,12 @@ def write_files(offer: Offer, folder: Path) -> str:
     return str(folder / offer.reference)
 
 
+def _link(link: Path, target: Path) -> None:
+    """Create a link, unless the offer or an earlier start has taken its name."""
+    with suppress(FileExistsError):
+        link.symlink_to(target)
+
+
 def _sandbox_of(settings: Settings, *, readable: Sequence[str], writable: Sequence[str] = ()) -> Sandbox:
     """Return a sandbox with these paths, and with the site's algorithms and pretrained models."""
     algorithm_sources = [reference.rpartition(".py")[0] for reference in settings.algorithms.values()]
@@ -90,7 +102,8 @@ class Workplace:
         entry: The task as a trainer loads it.
     """
 
-    def __init__(self, settings: Settings, offer: Offer) -> None:
+    def __init__(self, settings: Settings, offer: Offer, run: str = "") -> None:
+        """`run` is the training in whose folder a script's files stay. Without one, `close` deletes them."""
         root = settings.workdir.resolve() / FOLDER
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._settings = settings
@@ -98,20 +111,38 @@ class Workplace:
         self.inputs = self._folder / "in"
         self.outputs = self._folder / "out"
         self._code = self._folder / "code"
-        self._current_folder = self._folder / "run"
+        is_script = names_script(offer.reference)
+        self._current_folder = create_run_folder(settings, run) if run and is_script else self._folder / "run"
         for folder in (self.inputs, self.outputs, self._current_folder):
-            folder.mkdir()
+            folder.mkdir(exist_ok=True)
 
         source = settings.open_tasks[offer.task]
         self._study = source.removeprefix(STUDY) if source.startswith(STUDY) else ""
         self._data = self.inputs / "table.csv" if self._study else Path(source).resolve()
-        options = settings.tasks[offer.task].options | {DATA_OPTION: str(self._data)}
+        options = {name: value for name, value in settings.tasks[offer.task].options.items() if name != DATA_OPTION}
+        declarations = declarations_in_offer(offer)
+        if data_option := declarations.data_argument:
+            options.pop(data_option, None)  # the last one counts
+            options[data_option] = str(self._data)
         self.entry = TaskEntry(reference=write_files(offer, self._code), options=options)
         self._model_paths = named_model_paths(offer.files.values(), map(str, options.values()))
 
         # As on the author's machine, the code finds these files by relative paths.
         for name in {name.partition("/")[0] for name in offer.files if not name.endswith(".py")}:
-            (self._current_folder / name).symlink_to(self._code / name)
+            _link(self._current_folder / name, self._code / name)
+        if is_script and "--data" not in declarations.flags:  # otherwise it may write into a folder of that name
+            self._link_data(self._data.name if self._study else Path(source).name)
+
+    def _link_data(self, name: str) -> None:
+        """Let a script read "rows.csv" and "data/rows.csv", or a folder by its name and as "data"."""
+        data_folder = named = self.inputs / DATA_FOLDER
+        if self._study or os.path.isfile(self._data):
+            data_folder.mkdir()
+            named = data_folder / name
+        named.symlink_to(self._data)
+        for folder in (self._current_folder, self._code):  # the latter is for a path from `__file__`
+            _link(folder / DATA_FOLDER, data_folder)
+            _link(folder / name, named)
 
     def prepare_data(self) -> None:
         """Write a study's current table, or check that the data is there. Raises OperatorError."""
@@ -181,5 +212,6 @@ class Workplace:
                 Path(entry.path).unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Delete the folder."""
+        """Delete the folder. What a script has saved in its run's folder stays."""
+        tidy_run_folder(self._current_folder, self._folder)
         shutil.rmtree(self._folder, ignore_errors=True)

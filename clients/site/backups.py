@@ -10,6 +10,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.files import sync_folder, sync_tree
 from murmur.protocol.system.folders import is_empty
 
+from ..offers.run_folders import FOLDER as RUNS
 from ..settings import FILE as SETTINGS
 from ..settings import load_settings
 from .prepared_data import FOLDER as PREPARED
@@ -18,7 +19,7 @@ from .stop_switch import REQUEST_FILE, STOPPING_FILE
 
 OUTER_WORKDIR = "outer-workdir"  # in a backup: a working folder that is not inside the client's folder
 _TEMPORARY = ("agent.lock", ".cache", REQUEST_FILE, STOPPING_FILE)  # in the client's folder
-_TEMPORARY_WORK = ("models", "kept", "updates", "trainers", PREPARED)  # in the working folder
+_TEMPORARY_WORK = ("models", "kept", "updates", "trainers", PREPARED, RUNS)  # in the working folder
 _JOURNAL_LOG = "journal.log"
 
 

@@ -62,7 +62,7 @@ def tune(
         typer.Option(
             "--set",
             help='a range: train.lr=1e-3..1e-1:log, train.batch_size=8..64:8, train.optimizer=["SGD", "Adam"]; or '
-            "one value for all trials. args.lr is a script's own --lr",
+            "one value for all trials. args.lr is a script's own --lr or lr=",
         ),
     ] = None,
     metric: Annotated[
@@ -146,16 +146,17 @@ def tune(
             of_task = parse_recipe({"name": "search", "task": task_name})
             divided = divide_arguments(code, options, of_task, client.clients(), is_offer=bool(offer))
             search_settings["space"] = as_settings(divided.recipe.args) | space
+            must_run = divided.names_sample
             if offer:
                 InputKind.of(offer).require(Feature.OFFER)
                 used_paths = [path for path in (recipe_file, init, folder) if path]
-                offering = offered_copy(of_task.task, offer, require or (), include or (), used_paths)
-                offered = stack.enter_context(offering)
+                offered = stack.enter_context(offered_copy(offer, divided, require or (), include or (), used_paths))
                 code = offered.reference
+                must_run = offered.local_error is None  # the copy must get as far as the original
                 search_settings["space"]["task_sha256"] = client.offer(offered.offer)
                 if not json_:
                     report_offer(offered.offer)
-            models = TrialModels(code, divided.options, weights, names_sample=divided.names_sample)
+            models = TrialModels(code, divided.options, weights, must_run=must_run)
             where_to_run = {"coordinator": client, "first_model": models.first_model, "profile": models.profile}
         else:
             where_to_run = {"federation": code or None, "options": options or None, "init": init}
@@ -185,7 +186,7 @@ def tune(
     if json_:
         print_json(search.to_json() | {"file": str(folder / BEST_RECIPE_FILE) if search.best else None})
     else:
-        _show_search(search, folder)
+        _show_search(search, folder, offer or code)
     raise typer.Exit(0 if search.best else FAILED)
 
 
@@ -202,8 +203,10 @@ def _progress_bar(*, hidden: bool) -> Progress:
     return Progress(*columns, console=screen, disable=hidden or not screen.is_terminal)
 
 
-def _show_search(search: Search, folder: Path) -> None:
+def _show_search(search: Search, folder: Path, code: str) -> None:
     """Print the trials, the privacy that they spent together, and where the best recipe is."""
+    from murmur.engine.task.script_arguments import declarations_of
+    from murmur.protocol.arguments import words_for
     from murmur.simulation.search.effects import script_arguments
     from murmur.simulation.search.privacy_cost import ALL_CLIENTS
 
@@ -229,8 +232,9 @@ def _show_search(search: Search, folder: Path) -> None:
         values = [trial.value for trial in search.trials if trial.state == "complete"]
         is_tie = len(values) > 1 and len({*values}) == 1
         if not is_tie and (best_arguments := script_arguments(search.best.params)):
-            flags = " ".join(f"--{name} {value}" for name, value in best_arguments.items())
-            out.print(f"the best arguments are [bold]{plain(flags)}[/]")
+            declarations = declarations_of(code)
+            words = (words_for(declarations.flag_for(name), value) for name, value in best_arguments.items())
+            out.print(f"the best arguments are [bold]{plain(' '.join(map(' '.join, words)))}[/]")
         out.print(f"the best recipe is in [bold]{plain(str(folder / BEST_RECIPE_FILE))}[/]", soft_wrap=True)
     else:
         out.print("[bold red]no trial finished[/]: see the reasons above")

@@ -1,6 +1,7 @@
 """`murmur client enroll` and `join`: create an organization's folder from a join string, and add its tasks."""
 
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ from murmur.clients.agent.first_start import enrol_once
 from murmur.clients.settings import TaskEntry, change_settings, load_settings, with_tasks
 from murmur.commands.client.arguments import with_open_arguments
 from murmur.commands.options import parse_values
+from murmur.commands.output import out, plain
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.studies import STUDY
 from murmur.protocol.system import environment
@@ -134,12 +136,18 @@ def install_task(directory: Path, task: str, options: dict[str, Any]) -> str:
 
 
 def install_open_task(directory: Path, name: str, data: Path | None, study: str) -> None:
-    """Add a task that runs offered code on a file or folder, or else on the site's table of a study."""
+    """Add a task that runs offered code on a file or folder, or else on the site's table of a study.
+
+    An installed task of that name then runs offered code instead. It keeps its other settings and its history.
+    """
+    from murmur.clients.offers.decisions import SiteOffers
+    from murmur.clients.offers.kept_code import KeptCode
     from murmur.clients.offers.workplace import find_sandbox_problem
+    from murmur.clients.site.record import FILE, Record
 
     settings = load_settings(directory)
-    if name in settings.tasks:
-        raise OperatorError(f"client.toml has a task or study {name!r} already: give the open task another name")
+    if name in settings.studies:
+        raise OperatorError(f"client.toml has a study {name!r} already: give the open task another name")
     if data is None and study not in settings.studies:
         map_command = command_line("murmur", "client", "map", study=study, table="FILE", dir=directory)
         raise OperatorError(f"this site has not joined the study {study}: `{map_command}` joins it")
@@ -149,7 +157,13 @@ def install_open_task(directory: Path, name: str, data: Path | None, study: str)
         raise OperatorError(f"{data} has the agent's own files: name the data's file, or a folder of its own")
     if problem := find_sandbox_problem(settings):
         raise OperatorError(problem)
-    change_settings(directory, ("tasks", name), {"offers": str(data.absolute()) if data else STUDY + study})
+
+    if name in settings.tasks.keys() - settings.open_tasks.keys():
+        with closing(Record(directory / FILE)) as record:  # its models still need this code
+            KeptCode(record, SiteOffers(record)).keep_files(name, settings.tasks[name])
+        out.print(f"{plain(name)} runs only offered code from now on. Its earlier models keep theirs.")
+    source = str(data.absolute()) if data else STUDY + study
+    change_settings(directory, ("tasks", name), {"offers": source}, without=("reference", "flower"))
 
 
 def study_from_variables(directory: Path) -> None:

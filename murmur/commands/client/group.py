@@ -163,7 +163,7 @@ def open_task(
     study: Annotated[str, typer.Option(help="instead, this site's cleaned table of this study")] = "",
     directory: Site = HERE,
 ) -> None:
-    """Add a task whose code runs may offer. Such code runs in a sandbox, and only after you have accepted it."""
+    """Open a new or an installed task to offered code. That runs in a sandbox, and only after you have accepted it."""
     from murmur.commands.client.enroll import install_open_task
 
     if bool(data) == bool(study):

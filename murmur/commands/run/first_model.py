@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, cast
 
 from murmur.client import Client
 from murmur.commands.output import USAGE, err, fail, plain, print_warning
+from murmur.commands.run.sample import missing_input
 from murmur.commands.run.shared_values import announce_values
 from murmur.engine.model.initial_weights import as_model_file, shared_values_in
 from murmur.engine.task.kind import is_script
@@ -21,6 +22,7 @@ from murmur.protocol.recipes.choices import Choices
 from murmur.protocol.recipes.inputs import InputKind
 from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.shared_values import value_names, without_sums
+from murmur.protocol.task_references import names_script
 from murmur.protocol.tensors import copy_with_values
 
 # How a script fails on a machine without its data, as an error's headline and argparse say it.
@@ -146,35 +148,40 @@ def first_model_if_possible(
     init: Path | None,
     *,
     share: Callable[[str], str],
-    names_sample: bool,
-    is_offer: bool = False,
+    must_run: bool,
     with_profile: bool = True,
 ) -> Generator[FirstModel]:
-    """Like `prepare_first_model`. If a script doesn't run here and the user names no data, leave it to the sites."""
+    """Like `prepare_first_model`. If a script doesn't run here, leave it to the sites, unless it `must_run`."""
+    if not must_run and names_script(code) and (missing := missing_input(code)):
+        _announce_preparation_at_sites(code, f"lacks {missing}")
+        code = ""
+
     prepare = partial(prepare_first_model, recipe=recipe, init=init, share=share, with_profile=with_profile)
     with ExitStack() as stack:
         first = None
         try:
             first = stack.enter_context(prepare(code, options)) if code else None
         except OperatorError as error:
-            lacks_module = is_offer and isinstance(error.__cause__, ImportError)  # the sites may lack it too
-            if names_sample or lacks_module or not error.facts.get("before_loop"):
+            if must_run or not error.facts.get("before_loop"):
                 raise
-            _explain_preparation_at_sites(code, error)
+            explain_preparation_at_sites(code, error)
 
         if first is None and init:
             first = stack.enter_context(prepare("", {}))
         yield first or FirstModel(file=None)
 
 
-def _explain_preparation_at_sites(code: str, error: OperatorError) -> None:
+def explain_preparation_at_sites(code: str, error: OperatorError) -> None:
     """Say why a script doesn't run here. Its error is of interest only if the cause is not the usual one."""
-    script = Path(code).name.partition(":")[0]
     missing = _MISSING_FILE.search(error.detail) or _MISSING_ARGUMENTS.search(error.detail)
-    cause = f"lacks {missing[1]}" if missing else "doesn't run"
-    err.print(plain(f"The sites will prepare the run, because {script} {cause} here."), soft_wrap=True)
+    _announce_preparation_at_sites(code, f"lacks {missing[1]}" if missing else "doesn't run")
     if not missing:
         err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)
+
+
+def _announce_preparation_at_sites(code: str, cause: str) -> None:
+    script = Path(code).name.partition(":")[0]
+    err.print(plain(f"The sites will prepare the run, because {script} {cause} here."), soft_wrap=True)
 
 
 def with_unused_seed(recipe: Recipe, client: Client) -> Recipe:

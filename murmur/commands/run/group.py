@@ -82,6 +82,7 @@ def start_run(
 ) -> None:
     """Start a run. Its first model comes from --init, from your code if it runs on this machine, or from a site."""
     from murmur.commands.run.first_model import (
+        explain_preparation_at_sites,
         first_model_if_possible,
         initial_weights,
         with_unused_seed,
@@ -125,23 +126,26 @@ def start_run(
         if code and not init:
             run_recipe = with_unused_seed(run_recipe, client)
         option_paths = [Path(value) for value in options.values() if isinstance(value, str)]
-        run_recipe, options, names_sample = divide_arguments(
-            code, options, run_recipe, client.clients(), is_offer=bool(offer)
-        )
+        divided = divide_arguments(code, options, run_recipe, client.clients(), is_offer=bool(offer))
+        run_recipe, options, needs_local_start = divided
 
         weights_file = stack.enter_context(initial_weights(init, client))
         offered = None
+        local_code = code
         if offer:
             used_paths = [path for path in (recipe_file, init, data, *option_paths) if path]
-            offering = offered_copy(run_recipe.task, offer, require or (), include or (), used_paths)
-            offered = stack.enter_context(offering)
-            code = offered.reference
+            offered = stack.enter_context(offered_copy(offer, divided, require or (), include or (), used_paths))
             run_recipe = run_recipe.model_copy(update={"task_sha256": offered.offer.sha256})
+            local_code = offered.reference
+            needs_local_start = True  # the copy must get as far as the original
+            if offered.local_error:
+                explain_preparation_at_sites(offer, offered.local_error)
+                local_code = ""
 
         share = partial(confirmed_values, run_recipe)
         first = stack.enter_context(
             first_model_if_possible(
-                code, options, run_recipe, weights_file, share=share, names_sample=names_sample, is_offer=bool(offer)
+                local_code, options, run_recipe, weights_file, share=share, must_run=needs_local_start
             )
         )
         values = first.values
@@ -353,13 +357,17 @@ def watch_run(run_id: RunId, timeout: Timeout = None, data: Data = None, json_: 
 def log_of_run(
     run_id: RunId,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="continue until the run ends")] = False,
+    site: Annotated[str, typer.Option(help="ask this site for its script's output instead, or print its answer")] = "",
     data: Data = None,
     json_: Json = False,
 ) -> None:
     """Print the events of a run, oldest first. With --json, one event per line."""
+    from murmur.commands.run.script_output import show_output
     from murmur.commands.run.watch import log_line
 
     with connect_for_runs(data, run_id) as client:
+        if site:
+            return show_output(client, run_id, site, as_json=json_)
         # The planned number of rounds. With `rounds=0`, the run is fetched without its list of rounds.
         rounds = client.run(run_id, rounds=0).run.rounds  # raises an error for an unknown run
         events = client.watch(run_id) if follow else client.history(run_id)

@@ -6,10 +6,11 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from murmur.offering import ONLY_SETTINGS_SUFFIXES, python_trees
+from murmur.offering import python_trees
 from murmur.protocol.offers import Offer
+from murmur.protocol.project_files import SETTINGS_SUFFIXES
 
-SETTINGS_SUFFIXES = (*ONLY_SETTINGS_SUFFIXES, ".json")
+_SUFFIXES = (*SETTINGS_SUFFIXES, ".json")
 # What most projects have, and no task reads.
 _PROJECT_FILES = (
     *(".*", "__pycache__", "*.egg-info", "*.ipynb", "*.lock", "*.log", "*.md", "*.rst"),
@@ -44,7 +45,7 @@ def find_left_files(offer: Offer, folder: Path, used: Collection[Path] = ()) -> 
     candidates = {Path(os.path.normpath(place / name)) for name in _settings_names(offer) for place in places}
     named = {path for path in candidates - accounted_for if os.path.isfile(path)}
 
-    others = sorted(left - named, key=lambda path: (path.suffix not in SETTINGS_SUFFIXES, path))
+    others = sorted(left - named, key=lambda path: (path.suffix not in _SUFFIXES, path))
     return LeftFiles(named_settings=sorted(named), others=others)
 
 
@@ -58,5 +59,5 @@ def _settings_names(offer: Offer) -> Iterator[str]:
     for tree in python_trees(offer.files):
         for node in ast.walk(tree):
             text = node.value if isinstance(node, ast.Constant) else None
-            if isinstance(text, str) and text.endswith(SETTINGS_SUFFIXES):
+            if isinstance(text, str) and text.endswith(_SUFFIXES):
                 yield text.lstrip("/")  # as in f"{folder}/config.json"

@@ -11,6 +11,7 @@ from murmur.commands.run import group
 from murmur.protocol.offers import Offer
 
 from ....command import RECIPE, TASK, murmur
+from ....hydra_project import FILES, ROWS, TRAIN, write_project
 
 pytestmark = pytest.mark.slow
 
@@ -127,3 +128,46 @@ def test_an_export_recognizes_code_with_included_files(offers):
     assert not _has_other_code("task.py:Line", lineage)
     write({"config.json": "2"})
     assert _has_other_code("task.py:Line", lineage)
+
+
+OF_HYDRA = ["conf/config.yaml", "conf/model/small.yaml", "conf/optimizer/sgd.yaml", "nets/small.py", "train.py"]
+READS_MORE = 'for name in ("data/config.yaml", "ward.yaml", "scale.yaml"):\n    open(name).close()\n'
+WARD = "".join(f"patient{number}: {{age: 70}}\n" for number in range(5))
+
+
+def offer_script(*words: str, script: str = "train.py"):
+    return murmur("run", "start", "recipe.toml", "--offer", script, *words)
+
+
+def test_a_scripts_offer_has_the_files_that_it_has_loaded_but_no_data(offers):
+    others = {"data/rows.csv": ROWS, "data/config.yaml": "rows: 20", "ward.yaml": WARD, "scale.yaml": "mean: 1"}
+    write_project(Path(), FILES | others | {"train.py": READS_MORE + TRAIN})
+    done = offer_script()
+    assert done.code == 0 and "The sites will prepare" not in done.err
+    assert [*offers[0].files] == sorted([*OF_HYDRA, "scale.yaml"])
+    assert offers[0].requirements == ("hydra-core", "numpy", "torch")
+
+
+def test_an_author_without_data_offers_the_same_files(offers):
+    write_project(Path())
+    assert "The sites will prepare the run" in offer_script().err
+    assert [*offers[0].files] == OF_HYDRA
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [('"conf"', '"configs"'), pytest.param("np.loadtxt", "loadtxt", marks=pytest.mark.release)],
+    ids=["settings", "name"],
+)
+def test_a_broken_script_is_not_offered(offers, old, new):
+    write_project(Path(), FILES | {"train.py": TRAIN.replace(old, new)})
+    refused = offer_script()
+    assert refused.code == 1 and "nothing was offered" in refused.err and not offers
+
+
+@pytest.mark.release
+def test_settings_above_the_scripts_folder_are_offered(offers):
+    files = {name.replace("nets/", "src/nets/"): text for name, text in FILES.items() if name != "train.py"}
+    write_project(Path(), files | {"src/train.py": TRAIN.replace('"conf"', '"../conf"'), "sample.csv": ROWS})
+    assert offer_script("--", "data.path=sample.csv", script="src/train.py").code == 0
+    assert offers[0].reference == "src/train.py:__main__" and "src/nets/small.py" in offers[0].files

@@ -1,0 +1,50 @@
+"""The folders in which offered scripts keep their checkpoints and logs, one for each run. Their files are untrusted."""
+
+import logging
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from murmur.protocol.errors import PeerError
+
+from ..settings import Settings
+
+log = logging.getLogger(__name__)
+
+FOLDER = "runs"  # in the agent's work folder
+
+
+def run_folder(settings: Settings, run: str) -> Path:
+    if run.startswith(".") or Path(run).name != run:  # the coordinator chooses it
+        raise PeerError("a run's id must be a plain name")
+    return settings.workdir.resolve() / FOLDER / run
+
+
+def create_run_folder(settings: Settings, run: str) -> Path:
+    """Return a run's folder with the files of earlier starts, but without the links that a killed agent has left."""
+    folder = run_folder(settings, run)
+    folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    folder.mkdir(exist_ok=True)
+    for path in folder.iterdir():
+        if path.is_symlink() and path.readlink().is_absolute():
+            path.unlink()
+    log.info("an offered script saves its files in its run's folder", extra={"run": run, "folder": str(folder)})
+    return folder
+
+
+def tidy_run_folder(folder: Path, workplace: Path) -> None:
+    """Remove the links that lead into a workplace, to a script's code and data."""
+    with suppress(OSError):  # the run may have been deleted
+        for path in folder.iterdir():
+            if path.is_symlink() and path.readlink().is_relative_to(workplace):
+                path.unlink()
+
+
+def runs_with_folders(settings: Settings) -> set[str]:
+    root = settings.workdir / FOLDER
+    return {name for name in os.listdir(root) if not name.startswith(".")} if root.is_dir() else set()
+
+
+def delete_run_folder(settings: Settings, run: str) -> None:
+    shutil.rmtree(run_folder(settings, run), ignore_errors=True)
