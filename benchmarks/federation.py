@@ -117,8 +117,8 @@ def end(processes: Iterable[subprocess.Popen[Any]]) -> None:
 
 class NoTraining:
     def __init__(self, *_: object) -> None:
-        self.warm = self.close = self.cancel = self.free_gpu = lambda **_: None
-        self.paused_run = None
+        self.warm = self.close = self.cancel = self.free_memory = self.end_script = lambda: None
+        self.waiting_script = None
 
     def run(self, job: Job, _: object) -> Result:
         if job.kind != "train":

@@ -27,7 +27,7 @@ class Wait(Message):
     Every code has at most one value, its `detail`. The constructors below write it, and `why` reads it.
     """
 
-    code: Literal["stopped", "shut_down", "hours", "busy", "data", "file"]
+    code: Literal["stopped", "shut_down", "hours", "busy", "memory", "data", "file"]
     detail: Text = ""
 
     @classmethod
@@ -43,6 +43,11 @@ class Wait(Message):
     def queued(cls, since: str) -> Wait:
         """A job waits for the site's launcher."""
         return cls(code="busy", detail=since)
+
+    @classmethod
+    def memory_held(cls, run: str) -> Wait:
+        """A job does not fit next to the script of another run."""
+        return cls(code="memory", detail=run)
 
     @classmethod
     def unfit_data(cls, error: str) -> Wait:
@@ -64,6 +69,8 @@ class Wait(Message):
                 return Why.OUTSIDE_HOURS(time=next_start)
             case "busy", queued_since:
                 return Why.QUEUED(time=queued_since) if queued_since else Why.BUSY()
+            case "memory", run:
+                return Why.MEMORY_HELD(run=run)
             case "data", problems:
                 return Why.DATA_UNFIT(problems=problems)
             case "file", error:
@@ -110,7 +117,7 @@ class Availability(Message):
             return _UNAPPROVED[decision]()
 
         wait = self.runs.get(run)
-        if not wait or wait.code == "busy":
+        if not wait or wait.code in ("busy", "memory"):
             wait = self.site or wait  # the site's hours matter more than being busy
         return wait.why if wait else None
 

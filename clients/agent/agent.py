@@ -65,9 +65,10 @@ from .last_rounds import LastRounds
 from .moving import Moving
 from .studies import table_options
 from .task_reports import installed_codes, open_arguments
-from .task_trainer import MakeTrainer, ManagedTrainer, TaskTrainer
+from .task_trainer import MakeTrainer, TaskTrainer
 from .totals_answers import OwnAnswer
-from .trainings import Trainings, has_ended
+from .trainers import ManagedTrainer
+from .trainings import ASK_S, Trainings
 from .work_folders import work_digest
 from .workdir import claim_workdir
 
@@ -79,8 +80,9 @@ APPROVAL_S = 5.0  # between two checks whether an admin has approved the key
 REFUSED_S = 60.0  # after a response that requires human action
 MIN_POLL_PAUSE_S = 0.05  # limits of the pause between two polls, whatever the coordinator asks for
 MAX_POLL_PAUSE_S = 3600.0
+OUTPUT_REQUESTS_S = 15.0  # between two questions whether an admin asks for a script's output
 SWITCH_S = 0.5  # between two checks of the site's stop switch
-IDLE_S = 60.0  # after its last job, a trainer gives its GPU memory back, unless a script waits for its next round
+IDLE_S = 60.0  # after its last job, a trainer gives its memory back, unless a script waits for its next round
 FAREWELL_S = 3.0  # for reporting unfinished work at the end
 
 
@@ -200,7 +202,7 @@ class Agent:
         self._link.abort()
 
     def _enforce_switch_and_hours(self) -> None:
-        """End work soon after a stop or a denial of its code, pause it outside the hours, and free idle GPUs."""
+        """End work soon after a stop or a denial of its code, pause it outside the hours, and free idle trainers."""
         previous_code = None
         while not self._stopped.wait(SWITCH_S):
             with self._conversations_lock:
@@ -227,8 +229,11 @@ class Agent:
                     kept.training.pause()
 
             for task, trainer in self._trainers.items():
-                if wait or self._site.turns.unused_s(task) > self._idle_s(task):
-                    trainer.free_gpu(ends_script=bool(wait) or self._is_launched(task))  # not during a job
+                is_idle = self._site.turns.unused_s(task) > self._idle_s(task)
+                if wait or (is_idle and self._is_launched(task)):
+                    trainer.end_scripts()  # not during a job
+                if wait or is_idle:
+                    trainer.free_memory()
 
     def _idle_s(self, task: str) -> float:
         """Return how long a task's trainer may keep its GPUs or its allocation after a job."""
@@ -236,13 +241,6 @@ class Agent:
 
     def _is_launched(self, task: str) -> bool:
         return bool(self.settings.trainer.launcher) and task not in self.settings.studies
-
-    def _end_scripts_of_ended_runs(self) -> None:
-        """Free the GPUs of scripts that wait for a round which won't come."""
-        for task, trainer in self._trainers.items():
-            is_idle = self._site.turns.unused_s(task) > IDLE_S
-            if is_idle and (run := trainer.paused_run) and has_ended(self._link, run):
-                trainer.free_gpu(ends_script=True)
 
     def _review_last_rounds(self) -> None:
         """Act on `murmur client stop --after-round`. No conversation may start or end meanwhile."""
@@ -258,13 +256,22 @@ class Agent:
                 self._start_conversation(late)
 
     def _keep_asking_about_rounds(self) -> None:
-        ask_about_scripts_at = 0.0
+        ask_about_scripts_at = ask_about_output_at = 0.0
         while not self._stopped.wait(SWITCH_S):
             self._tidy_trainings(lambda: self._trainings.ask_about_rounds(self._link))
             self._tidy_trainings(self._free_disk)
             if time.monotonic() >= ask_about_scripts_at:
-                self._end_scripts_of_ended_runs()
-                ask_about_scripts_at = time.monotonic() + IDLE_S
+                self._site.trainers.review()
+                ask_about_scripts_at = time.monotonic() + ASK_S
+            if time.monotonic() >= ask_about_output_at:
+                self._fetch_output_requests()
+                ask_about_output_at = time.monotonic() + OUTPUT_REQUESTS_S
+
+    def _fetch_output_requests(self) -> None:
+        """Ask only if the site has any script's files, so that other idle sites cost the coordinator nothing."""
+        with suppress(MurmurError):  # polls meet the same error, and log it
+            if self._site.outputs.runs():
+                self._site.outputs.note_requests(self._link.output_requests().runs)
 
     def _free_disk(self) -> None:
         busy_runs = {conversation.assignment.run for conversation, _ in list(self._conversations.values())}

@@ -11,8 +11,9 @@ from murmur.engine.task.local_state import SPARE_BYTES, LocalState
 from murmur.protocol import catch_up, moves, totals_answers
 from murmur.protocol.availability import ROUTE
 from murmur.protocol.data_names import FoundNames
+from murmur.protocol.errors import MurmurError, NotFound
 from murmur.protocol.joining import route
-from murmur.protocol.messages import Progress
+from murmur.protocol.messages import OpenRound, Progress
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.site_code import RanWith
 
@@ -27,6 +28,7 @@ from ..site.privacy_ledger import FILE as LEDGER
 from ..site.privacy_ledger import SiteLedger
 from ..site.record import FILE as RECORD
 from ..site.record import Record
+from ..site.script_outputs import ScriptOutputs
 from ..site.steward import Steward
 from ..site.stop_switch import Switch, refusal
 from ..site.trained_rows import TrainedRows
@@ -36,6 +38,7 @@ from .coordinator_api import Link
 from .model_cache import ModelCache
 from .peer_journal import PeerJournal
 from .studies import SiteStudies
+from .trainers import Trainers
 from .turns import Turns
 from .workdir import recover_workdir
 
@@ -48,8 +51,6 @@ class JobRunner(Protocol):
     def run(self, job: Job, on_progress: Callable[[JobProgress], None]) -> Result: ...
 
     def cancel(self) -> None: ...
-
-    def free_gpu(self, *, ends_script: bool = False) -> None: ...
 
 
 class AgentState:
@@ -64,7 +65,7 @@ class AgentState:
         offers: The part of the record with offered code and the decisions about it.
         kept_code: The part of the record with the code and the options of the site's models.
         trained_rows: The part of the record with the rows that have trained them.
-        last_trainer: The trainer of the last job, which may still hold GPU memory.
+        trainers: Those that share the site's memory, with the scripts that wait in them.
         reported_names: The names in the site's data that the coordinator has, by run.
     """
 
@@ -88,12 +89,13 @@ class AgentState:
         self.offers = SiteOffers(self.record)
         self.kept_code = KeptCode(self.record, self.offers)
         self.trained_rows = TrainedRows(self.record)
+        self.outputs = ScriptOutputs(settings.workdir)
         self.switch = Switch(settings.directory)
         self.studies = SiteStudies(settings)
         self.turns = Turns(settings.studies)
         self.reporter = Reporter(lambda: self.settings.policy, self.switch, self.record, self.turns, self.journal.keys)
-        self.offer_watch = OfferWatch(self.offers, identity, lambda: self.settings, self._may_work)
-        self.last_trainer: JobRunner | None = None
+        self.offer_watch = OfferWatch(self.offers, identity, lambda: self.settings, self._may_check_code)
+        self.trainers = Trainers(lambda run: ask_open_round(self.link, run) if self.link else None)
         self.reported_names: dict[str, FoundNames] = {}
         self.reported_code: dict[str, str] = {}
         self.reported_with: dict[str, RanWith] = {}
@@ -103,8 +105,9 @@ class AgentState:
         self._settings_file = SettingsFile(settings.directory)
         self._settings_lock = threading.RLock()
 
-    def _may_work(self) -> bool:
-        return self.reporter.site_wait() is None
+    def _may_check_code(self) -> bool:
+        """Return False while the site may not work, and while a check could take the memory that a script needs."""
+        return self.reporter.site_wait() is None and not self.trainers.runs_in_turn()
 
     def use_policy(self, policy: SitePolicy) -> None:
         """Apply a policy to further assignments, except for the settings in `POLICY_AT_START`."""
@@ -143,6 +146,16 @@ class AgentState:
         if self.switch.stopped() and not is_always_allowed and describe(request).kind not in {"failure", "token"}:
             raise refusal()
         self.record.outgoing.add(request)
+
+
+def ask_open_round(link: Link, run: str) -> OpenRound | None:
+    """Return the attempt that a run is at, or None if the coordinator does not answer."""
+    try:
+        return link.open_round(run)
+    except NotFound:  # the run was deleted
+        return OpenRound(is_finished=True)
+    except MurmurError:
+        return None
 
 
 def still_working(shown: Progress, counted: Progress) -> Progress:

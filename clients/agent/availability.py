@@ -5,7 +5,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from murmur.protocol.availability import MOST_RUNS, REPEAT_S, ROUTE, Availability, Decision, OpenRuns, Wait
 from murmur.protocol.errors import ContractViolated, MurmurError
@@ -57,7 +57,7 @@ class Reporter:
         self.shutting_down = False
         self.left_runs = frozenset[str]()
         self._data_problem_by_run: dict[str, tuple[Wait, float]] = {}  # each with the time of its last try
-        self._launcher_wait_start_by_run: dict[str, str] = {}
+        self._wait_by_run: dict[str, Wait] = {}
         self._open_runs: frozenset[str] | None = None  # runs that have not ended; None until the coordinator names them
         self._sending = threading.Lock()
         self._last_report: Availability | None = None
@@ -94,14 +94,18 @@ class Reporter:
         """Stop reporting that a run waits for the site's data."""
         self._data_problem_by_run.pop(run, None)
 
-    @contextmanager
-    def queued(self, run: str) -> Generator[None]:
+    def queued(self, run: str) -> AbstractContextManager[None]:
         """Report within the block that a run's job waits for the site's launcher."""
-        self._launcher_wait_start_by_run[run] = local_time_text(self._policy().timezone, time.time())
+        return self.waiting(run, Wait.queued(local_time_text(self._policy().timezone, time.time())))
+
+    @contextmanager
+    def waiting(self, run: str, wait: Wait) -> Generator[None]:
+        """Report within the block why a run's job waits."""
+        self._wait_by_run[run] = wait
         try:
             yield
         finally:
-            self._launcher_wait_start_by_run.pop(run, None)
+            self._wait_by_run.pop(run, None)
 
     def current(self) -> Availability:
         """Return what keeps this site from working, and its decisions about runs if they need approval."""
@@ -111,7 +115,7 @@ class Reporter:
             if time.monotonic() - tried_at < UNFIT_S
         }
         run_waits |= {run: Wait(code="busy") for run in sorted(self._turns.waiting_runs())}
-        run_waits |= {run: Wait.queued(since) for run, since in self._launcher_wait_start_by_run.copy().items()}
+        run_waits |= self._wait_by_run.copy()
         run_waits |= {run: Wait(code="stopped") for run in sorted(self.left_runs)}
 
         decisions: dict[str, Decision] | None = None

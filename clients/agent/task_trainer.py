@@ -6,9 +6,11 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, Protocol
+from itertools import count
+from pathlib import Path
+from typing import Any, NamedTuple
 
-from murmur.engine.task.job import Cancelled, Job, JobProgress, LeftOut, Result
+from murmur.engine.task.job import Cancelled, Job, LeftOut, Result
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.evaluation.question import Question, evaluation_question
 from murmur.protocol.reasons import Why
@@ -17,44 +19,41 @@ from murmur.protocol.run_kinds import RunKind
 
 from ..offers.kept_code import Trained
 from ..settings import TaskEntry
-from .agent_state import AgentState, JobRunner
-from .model_code import Setup, folder_of_kept_code, setup_of_training, setups_for, with_files
+from ..trainer.trainer import script_run_of
+from .agent_state import AgentState
+from .code_copy import folder_of_kept_code, with_files
+from .model_code import Setup, setup_of_training, setups_for
 from .row_selection import RowAgreement, with_selections
-
-OnProgress = Callable[[JobProgress], None]
-
-
-class ManagedTrainer(JobRunner, Protocol):
-    """A trainer that the agent also starts and closes."""
-
-    @property
-    def paused_run(self) -> str | None: ...
-
-    def warm(self) -> None: ...
-
-    def close(self) -> None: ...
-
+from .trainers import ManagedTrainer, OnProgress
 
 MakeTrainer = Callable[[str, TaskEntry], ManagedTrainer]
 
 
+class _Made(NamedTuple):
+    """A trainer, all that it is made from, and the folder for its kept code."""
+
+    trainer: ManagedTrainer
+    key: tuple[object, ...]
+    folder: Path
+
+
 class TaskTrainer:
-    """Has the interface of `Trainer`. It keeps the trainer of its last job, until a job needs other code or options."""
+    """Keeps a trainer for each run whose script waits, and one for other jobs until they need other code or options."""
 
     def __init__(self, task: str, site: AgentState, make_trainer: MakeTrainer) -> None:
         self._task = task
         self._site = site
         self._make_trainer = make_trainer
-        self._lock = threading.Lock()  # for replacing the trainer
+        self._lock = threading.Lock()  # for replacing the trainers
         self._closed = False
 
         entry = site.settings.tasks[task]
         site.kept_code.keep_files(task, entry)  # it may have trained models under an earlier release
-        self._trainer = make_trainer(task, entry)
-        self._made_for = self._key_of(Setup(entry))
+        self._made: tuple[_Made, ...] = ()
+        self._make(Setup(entry))
 
     def run(self, job: Job, on_progress: OnProgress) -> Result:
-        """Run a job. Raises NotAllowed if the site lacks its code, and otherwise as `Trainer.run` does."""
+        """Run a job. Raises NotAllowed if the site lacks its code, and otherwise as `Trainers.run` does."""
         tasks = self._site.settings.tasks
         if self._task not in tasks:  # it was removed while the job waited
             raise NotAllowed(Why.TASK_MISSING(task=self._task)).without_data()
@@ -77,7 +76,8 @@ class TaskTrainer:
         result = RowAgreement(job, self._task, self._site.trained_rows).run(run_job)
         if job.kind != "train":
             return result
-        trained = Trained(result.code, entry.options, job.task_options, result.examples)
+        files = self._site.kept_code.keep_loaded(result.files, job.run, job.round)
+        trained = Trained(result.code, entry.options, job.task_options, result.examples, entry.reference, files)
         self._site.kept_code.note(self._task, job.run, job.round, trained)
         return result
 
@@ -118,42 +118,83 @@ class TaskTrainer:
             file.unlink(missing_ok=True)
 
     def _run_with(self, setup: Setup, job: Job, on_progress: OnProgress) -> Result:
+        job = replace(job, task_options=setup.run_options, task_sha256=setup.offer)
+        result = self._run_on(partial(self._trainer_for, setup, script_run_of(job)), job, on_progress)
+        return replace(result, code=setup.kept_code) if setup.kept_code else result
+
+    def _run_on(self, choose: Callable[[], ManagedTrainer], job: Job, on_progress: OnProgress) -> Result:
+        if self._is_study:
+            return choose().run(job, on_progress)
+        return self._site.trainers.run(job, choose, on_progress)
+
+    @property
+    def _is_study(self) -> bool:
+        """A study's sums need little memory, and run alongside a training."""
+        return self._task in self._site.settings.studies
+
+    def _trainer_for(self, setup: Setup, run: str) -> ManagedTrainer:
+        """Return the trainer for a run's job, and close the others in which no other run's script waits."""
         with self._lock:
             if self._closed:
                 raise Cancelled("the trainer is closed")
-            if (key := self._key_of(setup)) != self._made_for:
-                self._close_trainer()
-                self._trainer = self._make_trainer(self._task, with_files(setup, self._task, self._site))
-                self._made_for = key
-            trainer = self._trainer
+            scripts = [(made, made.trainer.waiting_script) for made in self._made]
+            own = [made for made, script in scripts if script and script.run == run]
+            free = [made for made, script in scripts if script is None]
 
-        result = trainer.run(replace(job, task_options=setup.run_options, task_sha256=setup.offer), on_progress)
-        return replace(result, code=setup.kept_code) if setup.kept_code else result
+            key = self._key_of(setup)
+            chosen = next((made for made in (*own, *free) if made.key == key), None)
+            for made in (*own, *free):
+                if made is not chosen:
+                    self._close(made)
+            return (chosen or self._make(setup)).trainer
+
+    def _make(self, setup: Setup) -> _Made:
+        folders = (folder_of_kept_code(self._site.settings, self._task) / str(number) for number in count())
+        folder = next(folder for folder in folders if all(made.folder != folder for made in self._made))
+        entry = with_files(setup, self._task, self._site, folder)
+        made = _Made(self._make_trainer(setup.open_task or self._task, entry), self._key_of(setup), folder)
+        self._made = (*self._made, made)
+        if not self._is_study:
+            self._site.trainers.add(made.trainer)
+        return made
 
     def _key_of(self, setup: Setup) -> tuple[object, ...]:
         """Return all that a trainer is made from."""
         settings = self._site.settings
-        return setup.entry.reference, setup.entry.options, setup.kept_code, settings.ranks, settings.trainer
+        return (
+            setup.entry.reference,
+            setup.entry.options,
+            setup.kept_code,
+            setup.kept_files,
+            settings.ranks,
+            settings.trainer,
+        )
 
     def warm(self) -> None:
-        self._trainer.warm()
+        for made in self._made:
+            made.trainer.warm()
 
     def cancel(self) -> None:
-        self._trainer.cancel()
+        for made in self._made:
+            made.trainer.cancel()
 
-    @property
-    def paused_run(self) -> str | None:
-        return self._trainer.paused_run
+    def free_memory(self) -> None:
+        for made in self._made:
+            made.trainer.free_memory()
 
-    def free_gpu(self, *, ends_script: bool = False) -> None:
-        self._trainer.free_gpu(ends_script=ends_script)
+    def end_scripts(self) -> None:
+        for made in self._made:
+            made.trainer.end_script()
 
     def close(self) -> None:
         with self._lock:
             self._closed = True
-            self._close_trainer()
+            for made in self._made:
+                self._close(made)
+            shutil.rmtree(folder_of_kept_code(self._site.settings, self._task), ignore_errors=True)
 
-    def _close_trainer(self) -> None:
-        self._made_for = ()
-        self._trainer.close()
-        shutil.rmtree(folder_of_kept_code(self._site.settings, self._task), ignore_errors=True)
+    def _close(self, made: _Made) -> None:
+        self._made = tuple(other for other in self._made if other is not made)
+        self._site.trainers.remove(made.trainer)
+        made.trainer.close()
+        shutil.rmtree(made.folder, ignore_errors=True)

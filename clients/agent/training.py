@@ -11,10 +11,12 @@ from typing import NamedTuple
 from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.privacy.dp.local_training import training_event
+from murmur.protocol.availability import Wait
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import MurmurError
 from murmur.protocol.messages import Kind, Progress
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.preparation import prepared_run
 
 from ..site.policy import refuse_without_noise, withholds_unprotected
 from ..trainer.trainer import TrainerFailed
@@ -22,13 +24,15 @@ from .agent_state import AgentState, JobRunner, coarse_progress, still_working
 from .availability import RETRY_S
 from .failure_report import full_error_text
 from .jobs import make_job
+from .row_selection import with_one_batch_size
+from .trainers import MemoryHeld
 from .work_folders import ResumableWork
 
 log = logging.getLogger(__name__)
 
 MACHINE_SETBACKS = 3  # tries that get no further; machines without a shared folder begin at the first step each time
 
-TURN_S = 0.2  # between two checks whether the site's hours have begun
+TURN_S = 0.2  # between two checks whether the site's hours have begun, or a script has freed its memory
 
 JobEvent = Result | FoundNames | Omitted | Exception
 
@@ -177,8 +181,8 @@ class Training:
     def _run_when_possible(self, trainer: JobRunner, job: Job) -> Result | None:
         """Queue the job and return its result, or None if it is stopped first.
 
-        The job is queued again after a pause outside the site's hours, and after an error in the site's data that
-        its staff can fix. Other errors are raised.
+        The job is queued again after a pause outside the site's hours, after a wait for memory, and after an error in
+        the site's data that its staff can fix. Other errors are raised.
         """
         assignment = self.assignment
         site = self._site
@@ -189,6 +193,8 @@ class Training:
             try:
                 with site.turns.queued(assignment) as is_first:
                     return self._run_in_turn(trainer, job, is_first)
+            except MemoryHeld as held:
+                self._wait_for_memory(held.run)
             except MurmurError as error:
                 if self._ended.is_set():
                     return None
@@ -224,11 +230,6 @@ class Training:
                 self._running_trainer = trainer
                 self._is_paused = False
 
-            if assignment.task not in self._site.settings.studies:  # a study's sums run alongside a training
-                if self._site.last_trainer not in (None, trainer):
-                    self._site.last_trainer.free_gpu(ends_script=True)  # or another task's model would stay there
-                self._site.last_trainer = trainer
-
             self._job_began_at = time.monotonic()
             # The privacy cost depends on the number of examples.
             if self._spends_privacy:
@@ -245,6 +246,7 @@ class Training:
             took_s = round(time.monotonic() - self._job_began_at, 2)
             log.info("training done", extra={"assignment": job.id, "steps": result.steps, "took_s": took_s})
             self._site.reporter.clear_wait(assignment.run)
+            result = with_one_batch_size(assignment, result, self._site.record)
             self.work.keep(result)
             self._site.record.add_measurement(assignment, result)
             return result
@@ -261,6 +263,14 @@ class Training:
             if self._ended.wait(0 if is_behind else TURN_S):
                 return False
             self._show(Progress(phase="waiting"))
+
+    def _wait_for_memory(self, holder: str) -> None:
+        """Wait until the script of the run `holder` has ended or may be ended, or until the job is stopped."""
+        log.info("waiting for memory", extra={"assignment": self.assignment.id, "held_by": holder})
+        self._show(Progress(phase="waiting"))
+        with self._site.reporter.waiting(self.assignment.run, Wait.memory_held(holder)):
+            while holder in self._site.trainers.runs_in_turn() and not self._ended.is_set():
+                self._ended.wait(TURN_S)
 
     def _reserve_privacy(self, examples: int) -> int:
         """Charge a training to the site's ledger and return the charge's number, or raise PrivacyRefusal."""
@@ -315,6 +325,9 @@ class Training:
             self._announce(Omitted.model_validate(progress.omitted))
             return
 
+        if progress.output:
+            self._site.outputs.add(prepared_run(self.assignment.run) or self.assignment.run, progress.output)
+            return
         if progress.waits_at:
             self._warn_if_it_hangs(progress.waits_at)
             return
@@ -327,7 +340,7 @@ class Training:
         self._site.reporter.clear_wait(self.assignment.run)
         if self.assignment.secure is not None:  # exact steps would reveal the number of examples
             step, steps = coarse_progress(step, steps, time.monotonic() - self._job_began_at)
-        self._last_counted = Progress(phase="training", step=step, steps=steps)
+        self._last_counted = Progress(phase="training", step=step, steps=steps, device=progress.device)
         self._show(self._last_counted)
 
     def _warn_if_it_hangs(self, place: str) -> None:

@@ -18,11 +18,11 @@ from pathlib import Path
 from murmur.engine.task.job import Result
 from murmur.engine.task.late_result import late_result
 from murmur.engine.task.local_state import RETENTION_S, SPARE_BYTES
-from murmur.protocol.errors import MurmurError, NotFound, PeerError
+from murmur.protocol.errors import PeerError
 from murmur.protocol.messages import Assignment, OpenRound
 from murmur.protocol.reasons import Why
 
-from .agent_state import AgentState
+from .agent_state import AgentState, ask_open_round
 from .coordinator_api import Link
 from .permission import has_permission
 from .training import Training
@@ -149,7 +149,7 @@ class Trainings:
 
             run = kept.assignment.run
             if run not in answers:
-                answers[run] = _open_round(link, run)
+                answers[run] = ask_open_round(link, run)
             with self._lock:
                 if not kept.users and kept.released_at == released_at:  # otherwise the answer may be outdated
                     self._apply(kept, answers[run])
@@ -242,18 +242,3 @@ class Trainings:
         for kept in reversed(closed[:-1]):
             total_bytes += kept.assignment.model_bytes
             kept.is_unwanted |= total_bytes > SPARE_BYTES
-
-
-def has_ended(link: Link, run: str) -> bool:
-    """Return whether the coordinator says that a run has no further round."""
-    answer = _open_round(link, run)
-    return answer is not None and not answer.round
-
-
-def _open_round(link: Link, run: str) -> OpenRound | None:
-    try:
-        return link.open_round(run)
-    except NotFound:  # the run was deleted
-        return OpenRound(is_finished=True)
-    except MurmurError:
-        return None

@@ -1,8 +1,8 @@
 """Shares a site among runs: one job trains at a time, in the order of arrival.
 
-A run has one job per round at a site, so runs take turns. No job needs another site while it has its turn, so sites
-can't deadlock, in whatever order they serve masked rounds. Each study has a queue of its own: its sums take seconds
-and must not wait for a training of hours.
+A run has one job per round at a site, so the jobs of runs alternate. No job needs another site while it has its turn,
+so sites can't deadlock, in whatever order they serve masked rounds. A job that lacks memory (`trainers.py`) leaves the
+queue. Each study has a queue of its own: its sums take seconds and must not wait for a training of hours.
 """
 
 import threading

@@ -13,9 +13,10 @@ from murmur.protocol.errors import NotAllowed
 from murmur.protocol.offers import Offer
 from murmur.protocol.preparation import first_run_of
 from murmur.protocol.reasons import Why
+from murmur.protocol.run_kinds import RunKind
 
 from ..settings import Settings
-from ..trainer.trainer import Trainer
+from ..trainer.trainer import Trainer, WaitingScript
 from .decisions import SiteOffers
 from .untrusted import CheckedProgress, checked_result, own_error
 from .workplace import Workplace
@@ -47,7 +48,6 @@ class OfferTrainer:
         self._while_queued = while_queued
         self._current: _ConfinedTrainer | None = None
         self._lock = threading.Lock()  # for replacing `_current`
-        self._seen_runs = set[str]()
         self._closed = False
 
     def run(self, job: Job, on_progress: Callable[[JobProgress], None]) -> Result:
@@ -61,12 +61,9 @@ class OfferTrainer:
         with self._lock:
             if self._closed:
                 raise Cancelled("the trainer is closed")
-            run = first_run_of(job.run)
-            is_new_run = run not in self._seen_runs  # it gets the site's current data
-            if is_new_run or self._current is None or not self._current.can_run(job):
+            if self._current is None or not self._current.can_run(job):  # a new run gets the site's current data
                 self._close_current()
-                self._current = _ConfinedTrainer(settings, self._offers.files(job.task_sha256), self._while_queued)
-            self._seen_runs.add(run)
+                self._current = _ConfinedTrainer(settings, self._offers.files(job.task_sha256), job, self._while_queued)
             current = self._current
         return replace(current.run(job, on_progress), needs_comparison=needs_comparison)
 
@@ -78,13 +75,17 @@ class OfferTrainer:
             current.trainer.cancel()
 
     @property
-    def paused_run(self) -> str | None:
+    def waiting_script(self) -> WaitingScript | None:
         current = self._current
-        return current.trainer.paused_run if current else None
+        return current.trainer.waiting_script if current else None
 
-    def free_gpu(self, *, ends_script: bool = False) -> None:
+    def free_memory(self) -> None:
         if current := self._current:
-            current.trainer.free_gpu(ends_script=ends_script)
+            current.trainer.free_memory()
+
+    def end_script(self) -> None:
+        if current := self._current:
+            current.trainer.end_script()
 
     def close(self) -> None:
         with self._lock:
@@ -101,10 +102,11 @@ class _ConfinedTrainer:
     """The processes of one offer, which only see the files of their workplace."""
 
     def __init__(
-        self, settings: Settings, offer: Offer, while_queued: Callable[[str], AbstractContextManager[object]]
+        self, settings: Settings, offer: Offer, job: Job, while_queued: Callable[[str], AbstractContextManager[object]]
     ) -> None:
         self.offer = offer
-        self._workplace = Workplace(settings, offer)
+        self._run = first_run_of(job.run)
+        self._workplace = Workplace(settings, offer, "" if job.run_kind is RunKind.EVALUATION else self._run)
         self._has_data = False
         self._unfinished_digest: str | None = None  # of the work whose checkpoint may be among the outputs
         self.trainer = Trainer(
@@ -116,7 +118,8 @@ class _ConfinedTrainer:
         )
 
     def can_run(self, job: Job) -> bool:
-        return self.offer.sha256 == job.task_sha256 and not self._workplace.has_lost_data
+        is_same_work = (self.offer.sha256, self._run) == (job.task_sha256, first_run_of(job.run))
+        return is_same_work and not self._workplace.has_lost_data
 
     def run(self, job: Job, on_progress: Callable[[JobProgress], None]) -> Result:
         workplace = self._workplace

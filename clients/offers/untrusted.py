@@ -8,6 +8,8 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cache
+from importlib.metadata import distributions
 from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field, StrictBool
@@ -17,12 +19,15 @@ from murmur.engine.task.job import Cancelled, JobProgress, Result
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import MurmurError, NoTrainingData
+from murmur.protocol.messages import Device
 from murmur.protocol.offers import Offer
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipes.profile import TaskReport
 from murmur.protocol.row_sketch import RowSketch
+from murmur.protocol.script_output import MAX_CHARACTERS
 from murmur.protocol.script_warnings import Warn, as_place
 from murmur.protocol.site_errors import SEE_SITE, USUAL_CAUSES
+from murmur.protocol.training_settings import LIBRARIES, NAMES
 
 from ..launcher.launcher import TrainerNotStarted
 from ..trainer.trainer import OutOfMemory, TrainerFailed
@@ -40,6 +45,7 @@ class _Steps(BaseModel):
     model_config = ConfigDict(from_attributes=True)
     step: _Count
     steps: _Count
+    device: Device
 
 
 class _Figures(BaseModel):
@@ -59,6 +65,7 @@ class _Figures(BaseModel):
     known_test_rows: _Count
     may_know_test_rows: StrictBool
     arguments: dict[Annotated[str, Field(max_length=200)], int | float | str] | None = Field(max_length=10_000)
+    settings: dict[str, list[float | str]] = Field(max_length=len(NAMES))
 
 
 class CheckedProgress:
@@ -84,11 +91,14 @@ class CheckedProgress:
             if not self._has_omitted:
                 self._has_omitted = True
                 self._on_progress(replace(checked, omitted=Omitted.model_validate(progress.omitted).model_dump()))
+        elif progress.output:  # it stays at the site
+            self._on_progress(replace(checked, output=str(progress.output)[-MAX_CHARACTERS:]))
         elif progress.waits_at:  # it stays at the site
             self._on_progress(replace(checked, waits_at=ascii(progress.waits_at[:500])))
         else:
             counts = _Steps.model_validate(progress)
-            self._on_progress(replace(checked, step=min(counts.step, counts.steps), steps=counts.steps))
+            step = min(counts.step, counts.steps)
+            self._on_progress(replace(checked, step=step, steps=counts.steps, device=counts.device))
 
 
 def checked_result(result: Result, offer: Offer) -> Result:
@@ -105,7 +115,8 @@ def checked_result(result: Result, offer: Offer) -> Result:
         for each in result.findings
         if each.code in Warn.__members__
     )
-    return Result(update=None, code=offer.code, noise=noise, findings=findings, **texts, **figures)
+    libraries = {name: version for name, version in _installed_libraries().items() if name in result.libraries}
+    return Result(update=None, code=offer.code, noise=noise, findings=findings, libraries=libraries, **texts, **figures)
 
 
 def own_error(error: Exception, offer: Offer) -> MurmurError:
@@ -139,6 +150,12 @@ def own_error(error: Exception, offer: Offer) -> MurmurError:
         return TrainerFailed(kind="offered code", detail=detail, killed=killed, headline=headline, public=place)
     public = "its process was ended" if killed else SEE_SITE
     return TrainerFailed(kind="the trainer", detail=detail, killed=killed, headline=headline, public=public)
+
+
+@cache
+def _installed_libraries() -> dict[str, str]:
+    """Return the agent's versions, because offered code could put data into its own."""
+    return {name: found.version for name in LIBRARIES.values() for found in distributions(name=name)}
 
 
 def _printable(text: object) -> str:

@@ -39,13 +39,15 @@ KINDS = {
     "reveal": ("Unmasking", "key shares that let the coordinator read the sum of all sites, but no single update"),
     "failure": ("Refusal or error", "that this site does not deliver, with the reason that share_errors allows"),
     "error": ("Text of an error", "what your staff read and sent, for the admins and the run's owner"),
+    "output": ("Output of a script", "what your staff read and sent, for the admins and the run's owner"),
     "names": ("Columns and classes", "their number and short hashes of their names, to compare them with other sites"),
     "code": ("Code that ran", "the hash of the task's files and the name of its class"),
     "job": (
         "Arguments and data",
         "a script's numbers and choices, except your own values of closed ones; which run first trained on the same "
         "rows; whether the data has shrunk by half; whether Murmur can compare its rows; "
-        "the epsilon of a script with Opacus",
+        "the epsilon of a script with Opacus; its optimizer's settings, its batch size and the versions of its "
+        "libraries; the names of its settings files and further modules, and which run first had them",
     ),
     "offer": ("Answer to offered code", "its acceptance or denial, missing packages, and the status of its check"),
     "omitted": ("Examples left out or cut", "their numbers, rounded up, for the page of the run"),
@@ -65,7 +67,7 @@ KINDS = {
     "lost_state": ("Lost state", "that this site continues a run without its local state"),
     OTHER: ("Another message", "unknown to this release"),
     "poll": ("Polls for work", "requests for work, with the progress of current work"),
-    "progress": ("Heartbeats", "phase and step of the training"),
+    "progress": ("Heartbeats", "phase, step and device of the training"),
     "question": ("Other requests", "for the next step of a round, or where to resume an upload"),
     "download": ("Downloads", "downloads of models"),
     "token": ("Tokens", "signed requests for an access token"),
@@ -73,6 +75,7 @@ KINDS = {
 }
 MASKING = ("advert", "shares", "agree", "reveal")  # the messages of secure aggregation
 COUNTED = ("poll", "progress", "question", "download", "token", "measurement")  # the others have rows
+_REPORTS = ("error", "output", "names", "code", "job", "omitted", "settings")  # the record has their whole content
 _ASSIGNMENT_PATH = re.compile(r"/v1/assignments/(?P<id>[^/]+)/(?P<action>[a-z]+)(?:/(?P<kind>[a-z]+))?")
 _KIND_BY_PATH = {
     "/v1/poll": "poll",
@@ -143,7 +146,7 @@ def describe(request: httpx.Request) -> Outgoing:
         return _describe_preparation(outgoing, body)
     if action == "POST failure" and body is not None:
         return replace(outgoing, kind="failure", sha256=_sha256(body), said=_fields(body, "code", "detail"))
-    is_report = action in ("POST error", "POST names", "POST code", "POST job", "POST omitted", "POST settings")
+    is_report = action in (f"POST {kind}" for kind in _REPORTS)
     if is_report and match and body is not None:
         return replace(outgoing, kind=match["action"], sha256=_sha256(body), said=_json(body))
     if action == "POST progress":

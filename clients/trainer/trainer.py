@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self
+from typing import Any, Literal, NamedTuple, Self
 
 from murmur.engine.machine.fork_server import start_fork_server
 from murmur.engine.machine.gpus import gpu_count, rank_environment
@@ -31,6 +31,7 @@ from murmur.engine.task.micro_batch_size import MicroBatchSize
 from murmur.engine.task.plan_check import check_plan, check_plan_settings
 from murmur.protocol.errors import MurmurError, OperatorError, from_problem
 from murmur.protocol.preparation import first_run_of, prepared_run
+from murmur.protocol.task_references import names_script
 
 from ..launcher.launcher import Launcher
 from ..launcher.ranks import LauncherRanks
@@ -95,12 +96,28 @@ class OutOfMemory(TrainerFailed):
         super().__init__(rank, kind, f"{detail}\n{self.title}", headline=headline, public=public)
 
 
+class WaitingScript(NamedTuple):
+    """A script that waits for the next round of its run.
+
+    Attributes:
+        peak_bytes: The most main memory that its processes have taken; None if they are not all on this machine.
+    """
+
+    run: str
+    peak_bytes: int | None
+
+
+def script_run_of(job: Job) -> str:
+    """Return the run whose script does a job. That of a training also computes its shared values."""
+    return prepared_run(job.run) or job.run
+
+
 class Trainer:
     """Runs the jobs of one task in separate processes, one at a time. Any thread may call `cancel` and `close`.
 
     Attributes:
         devices: Where each rank computed the last finished job, rank 0 first. Of several machines, only rank 0's.
-        paused_run: The run for whose next round a script waits, if any.
+        waiting_script: The one that the last job has left in the ranks, if any.
     """
 
     def __init__(
@@ -138,7 +155,7 @@ class Trainer:
             raise OperatorError(f"processes = {processes}: a trainer needs at least one")
 
         self.devices: tuple[RankDevice, ...] = ()
-        self.paused_run: str | None = None
+        self.waiting_script: WaitingScript | None = None
         self._workdir = workdir.resolve()
         self._log_file = log_file.resolve() if log_file else None
         self._nodes = nodes
@@ -196,8 +213,13 @@ class Trainer:
                 raise Cancelled(cancellations[0])
             self.devices = tuple(RankDevice(**outcome["device"]) for outcome in outcomes if "device" in outcome)
             result = Result.from_json(outcomes[0]["done"])
-            self.paused_run = (prepared_run(job.run) or job.run) if result.has_paused_script else None
+            self.waiting_script = self._script_after(job, result) if result.has_paused_script else None
             return result
+
+    def _script_after(self, job: Job, result: Result) -> WaitingScript:
+        is_local = self._forks or (self._launcher is not None and not self._launcher.command)
+        peak_bytes = int(result.script_peak_bytes) * self.processes  # the result is the first rank's
+        return WaitingScript(script_run_of(job), peak_bytes if is_local else None)
 
     def _run_within_memory(self, job: Job, on_progress: Callable[[JobProgress], None] | None) -> list[dict[str, Any]]:
         """Return each rank's final message, retrying with smaller micro-batches while memory runs out."""
@@ -260,19 +282,27 @@ class Trainer:
             if group is not None:
                 group.send({"cancel": job.id})
 
-    def free_gpu(self, *, ends_script: bool = False) -> None:
-        """End idle ranks that have GPUs or a launcher's allocation, to free these for other work.
+    def free_memory(self) -> None:
+        """End idle ranks that have GPUs, a launcher's allocation, or a script, unless that waits for its next round."""
+        has_script = names_script(self.reference) and len(self._runs_with_jobs) > 1
+        if self._launcher is not None or gpu_count() > 0 or has_script:
+            self._end_idle_ranks(with_waiting_script=False)
 
-        A script that waits for the next round of its run stays, unless `ends_script`.
-        """
-        if self.paused_run is not None and not ends_script:
+    def end_script(self) -> None:
+        """End the script that waits for its next round, if there is one and no job runs."""
+        self._end_idle_ranks(with_waiting_script=True)
+
+    def _end_idle_ranks(self, *, with_waiting_script: bool) -> None:
+        if not self._busy.acquire(blocking=False):
             return
-        holds_resources = self._launcher is not None or (self._nodes is None and gpu_count() > 0)
-        if holds_resources and self._busy.acquire(blocking=False):
-            try:
+        try:
+            if (self.waiting_script is not None) != with_waiting_script:
+                return
+            self.waiting_script = None
+            if self._nodes is None:  # nothing would start the ranks of torchrun again; their next job ends the script
                 self._end_ranks()
-            finally:
-                self._busy.release()
+        finally:
+            self._busy.release()
 
     def close(self) -> None:
         """End the ranks; a running job ends with Cancelled. Can be called twice, from any thread."""
@@ -357,7 +387,7 @@ class Trainer:
         return self._closed or self._cancelled_at is not None
 
     def _end_ranks(self) -> None:
-        self.paused_run = None
+        self.waiting_script = None
         if self._group is not None:
             self._group.end()
             self._group = None

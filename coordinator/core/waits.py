@@ -19,6 +19,8 @@ from .rounds import State
 # it, if it can't do without it. A busy or queued site is always asked and waited for, so that other work
 # doesn't change a model.
 LATER = frozenset({Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING})
+# A site with one of these reasons starts on its assignment as soon as other work lets it.
+BUSY = frozenset({Why.BUSY, Why.MEMORY_HELD, Why.QUEUED})
 # What a site lacks for a run. The coordinator sees this without a report.
 LACKS = frozenset(
     {
@@ -129,6 +131,6 @@ def _obstacle(attempt: Attempt, site: Site) -> Reason | None:
         return Why.APP_NEEDS_NOISE()
     if custom is not None and not custom.is_among(site.algorithms):
         return Why.UPGRADE_NEEDED(algorithm=custom.text)
-    if reported and reported.code in (Why.BUSY, Why.QUEUED):
+    if reported and reported.code in BUSY:
         return None
     return reported

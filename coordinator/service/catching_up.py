@@ -10,6 +10,7 @@ from murmur.protocol.messages import AnswerKind, Kind, OpenRound
 from murmur.protocol.reasons import Why
 
 from ..core import masked_round
+from ..core.turns import Turn
 from ..core.wakeups import Hub
 from ..store import Store
 
@@ -59,7 +60,8 @@ class CatchingUp:
         recipe = self._store.runs.recipe(run)
         if recipe.task not in self._store.clients.tasks_of(client) or not recipe.cohort.among([client]):
             raise NotFound(Why.NO_RUN(run=run))
-        return self._store.rounds.open_round(run)
+        uses_turn = Turn(self._store, run).is_in_use()
+        return self._store.rounds.open_round(run).model_copy(update={"uses_turn": uses_turn})
 
     def report_lost_state(self, client: str, lost: LostState) -> None:
         """Record that a site continues a run without its local state. Raises NotFound unless it took part."""

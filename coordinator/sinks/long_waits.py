@@ -103,6 +103,8 @@ def _causes(detail: RunDetail) -> Mapping[str, Reason]:
     run = detail.run
     if run.state == "paused":
         return {"": run.why} if run.paused_by in ("", COORDINATOR) else {}
+    if detail.current and detail.current.why.code is Why.RUN_AHEAD and not detail.waits:  # nobody has to act
+        return {}
     if waits := _awaited_sites(detail):
         return {wait.client: wait.why for wait in waits}
     if run.state == "running" and detail.current and waits_for(detail.current):

@@ -28,6 +28,7 @@ from .restores import Restores
 from .rounds import Rounds
 from .run_sites import RunSites
 from .runs import Runs
+from .script_outputs import ScriptOutputs
 from .simulations import Simulations
 from .site_errors import SiteErrors
 from .site_memories import SiteMemories
@@ -38,6 +39,7 @@ from .storage import Storage
 from .studies import Studies
 from .tallies import Tallies
 from .totals_answers import TotalsAnswers
+from .turns import Turns
 
 
 class Store:
@@ -62,12 +64,14 @@ class Store:
         self.sites = Sites(self.db)
         self.totals_answers = TotalsAnswers(self.db)
         self.offers = Offers(self.db)
+        self.script_outputs = ScriptOutputs(self.db)
         self.site_errors = SiteErrors(self.db)
         self.site_memories = SiteMemories(self.db)
         self.restores = Restores(self.db)
         self.events = Events(self.db)
         self.lease = Lease(self.db, holder=secrets.token_hex(8))
         self.rounds = Rounds(self.db, self.lease)
+        self.turns = Turns(self.db)
         self.assignments = Assignments(self.db)
         self.ledger = Ledger(self.db)
         self.runs = Runs(self.db)

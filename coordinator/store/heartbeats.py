@@ -1,7 +1,8 @@
 """Batched writes of heartbeats, because every client sends them regularly and each one is small.
 
 Receiving a heartbeat shows that the client is alive (`heard_at`). More bytes or steps than before, or another phase,
-show that it makes progress (`progress_at`).
+show that it makes progress (`progress_at`). A job that works without taking steps does so too, so only a further one of
+its counted steps sets `step_at`.
 """
 
 from collections.abc import Sequence
@@ -93,6 +94,8 @@ class HeartbeatStore:
 
             gap_s = 0.0 if was_away else transaction.now - row.progress_at
             values |= {
+                "_step_at": transaction.now if _is_further_step(row, beat.progress) else row.step_at,
+                "_device": beat.progress.device or row.device,
                 "_phase": position.phase,
                 "_step": position.step,
                 "_steps": position.steps,
@@ -133,6 +136,7 @@ _ASSIGNMENTS_BY_ID = (
     )
     .add_columns(assignment.c.progress_at, assignment.c.gap_s, assignment.c.reason, assignment.c.phases)
     .add_columns(assignment.c.reason_data, assignment.c.heard_at, attempt.c.closed_at)
+    .add_columns(assignment.c.step_at, assignment.c.device)
     .add_columns(func.coalesce(_PATIENCE_S, Cohort().patience_s).label("patience_s"))
     .join(tables.run, tables.run.c.id == assignment.c.run)
     .join(attempt, same_attempt())
@@ -149,6 +153,8 @@ _RECORD_PROGRESS = _RECORD_ALIVE.values(
     steps=bindparam("_steps"),
     bytes=bindparam("_bytes"),
     gap_s=bindparam("_gap_s"),
+    step_at=bindparam("_step_at"),
+    device=bindparam("_device"),
 )
 _RECORD_NEW_PHASE = _RECORD_PROGRESS.values(phases=bindparam("_phases"))  # started another phase
 _RECORD_TRAINED = (
@@ -171,6 +177,12 @@ def _position_of(progress: Progress) -> _Position:
         return _Position(progress.phase, progress.bytes, progress.steps, 0)
     sent_bytes = progress.bytes if progress.phase == "uploading" else 0
     return _Position(progress.phase, progress.step, progress.steps, sent_bytes)
+
+
+def _is_further_step(row: Any, progress: Progress) -> bool:
+    """Return whether a report has a new step. A job that only shows that it works changes the total, or has none."""
+    is_first = row.phase != "training" or not row.steps
+    return progress.phase == "training" and progress.steps > 0 and (is_first or progress.step != row.step)
 
 
 def _refusal(row: Any, beat: Heartbeat) -> MurmurError | None:

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from murmur.protocol.messages import Device
 from murmur.protocol.system.callables import signature_of
 
 from .trees import change_tensors, map_leaves, map_members, moves_itself, tensors_of
@@ -51,6 +52,11 @@ def widened_on_cpu(value: Any) -> Any:
 def pinned(batch: Any) -> Any:
     """Return a batch in pinned memory, from which a GPU copies while it computes."""
     return map_leaves(batch, _pin)
+
+
+def device_kind(device: torch.device) -> Device:
+    """Return a device as the coordinator learns of it."""
+    return "cpu" if device.type == "cpu" else "gpu"
 
 
 def free_gpu_memory() -> None:

@@ -16,9 +16,10 @@ import numpy as np
 import torch
 
 from murmur.protocol.errors import MurmurError, OperatorError
+from murmur.protocol.messages import Device
 from murmur.protocol.recipes.pace import Pace
 
-from ..compute.watchdog import waiting_for
+from ..compute.watchdog import note_output, waiting_for
 from ..compute.whereabouts import Whereabouts
 from ..machine.fork_server import ForkedProcess
 from ..shared.name_table import Integers
@@ -31,7 +32,7 @@ from .inside.dividing import Plan
 from .inside.main import main
 from .inside.torchrun import VARIABLES, Place
 from .known_loaders import recall_places, remember_places
-from .link import AtCount, AtLoop, Command, LengthPlaces, pace_fields, rebuild_error, receive, send
+from .link import AtCount, AtLoop, Command, LengthPlaces, Seen, pace_fields, rebuild_error, receive, send
 from .preloading import fork_with, script_environment
 from .source import Source
 
@@ -52,18 +53,21 @@ class ScriptProcess:
         totals: The sums that it has got.
         findings: Its warnings so far.
         steps: The optimizer steps of its current training, and how many it expects.
+        device: Where it has computed its last loss.
         whereabouts: Where it was when it last said so.
         round: The last round whose training it has done or restored, or 0.
         has_loaded_weights: Whether its model no longer has the initial weights.
     """
 
-    def __init__(self, command: Command, source: Source) -> None:
+    def __init__(self, command: Command, source: Source, seen: Seen) -> None:
         """Start the script, and wait until it pauses. Raises OperatorError if it fails or ends before."""
+        self._seen = seen
         self.command = command = replace(command, length_places=recall_places(command))
         self._pace = command.pace
         self.totals: list[Integers] = []
         self.findings: list[CheckResult] = []
         self.steps = (0, 0)
+        self.device: Device = ""
         self.whereabouts = Whereabouts()
         self.round = 0
         self.has_loaded_weights = False
@@ -143,8 +147,14 @@ class ScriptProcess:
             if kind == "finding":
                 self.findings.append(CheckResult.from_json(content))
             elif kind == "progress":
-                self.steps = content
+                self.steps, self.device = content
                 report_progress()
+            elif kind == "output":
+                note_output(content)
+            elif kind == "files":
+                self._seen.files = dict(content)
+            elif kind == "settings":
+                self._seen.settings, self._seen.libraries = content
             elif kind == "whereabouts":
                 self.whereabouts = Whereabouts(*content)
 
@@ -178,7 +188,7 @@ class ScriptProcess:
         return Summand(subject, line, numbers.numpy(), contents, lambda: rows)
 
 
-def start_script(command: Command, source: Source) -> ScriptProcess:
+def start_script(command: Command, source: Source, seen: Seen) -> ScriptProcess:
     """Start a script, and again if that shows that it needs torchrun's variables, or which loaders are for training."""
     key = (command.file, command.arguments)
     known = _working_commands.get(key, command)
@@ -186,7 +196,7 @@ def start_script(command: Command, source: Source) -> ScriptProcess:
 
     for _ in range(MAX_STARTS):
         try:
-            process = _start_in_new_folder(command, source)
+            process = _start_in_new_folder(command, source, seen)
         except OperatorError as error:
             if not command.as_torchrun and _lacks_torchrun_variable(error.__cause__):
                 command = replace(command, as_torchrun=True)
@@ -207,12 +217,12 @@ def start_script(command: Command, source: Source) -> ScriptProcess:
     raise OperatorError("the script has other training data each time, so Murmur can't divide it: seed its split")
 
 
-def _start_in_new_folder(command: Command, source: Source) -> ScriptProcess:
+def _start_in_new_folder(command: Command, source: Source, seen: Seen) -> ScriptProcess:
     """Start a script. If it names a folder after the time, and another start has just created that, wait and retry."""
     taken = set[str]()
     while True:
         try:
-            return ScriptProcess(command, source)
+            return ScriptProcess(command, source, seen)
         except OperatorError as error:
             cause = error.__cause__
             if not isinstance(cause, FileExistsError):

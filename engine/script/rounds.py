@@ -30,7 +30,7 @@ from ..task.job import Cancelled, Job
 from ..task.task import report_progress
 from ..training.custom_loop import TrainContext
 from ..training.kept import Kept
-from .link import AtLoop, Command, SecondLoop, Trained
+from .link import AtLoop, Command, SecondLoop, Seen, Trained
 from .process import ScriptProcess, start_script
 from .source import ANY_NAME, Source
 
@@ -57,12 +57,14 @@ class Rounds:
         "_run",
         "command",
         "process",
+        "seen",
         "source",
     )
 
     def __init__(self, command: Command, source: Source) -> None:
         self.command = command
         self.source = source
+        self.seen = Seen()
         self.process: ScriptProcess | None = None
         self._idle_loop: AtLoop | None = None
         self._parsed_arguments: dict[str, Value] | None = None
@@ -76,7 +78,7 @@ class Rounds:
         """Return the current start. If there is none, the new one has these further fields in its command."""
         if self.process is None or not self.process.is_paused:
             self.close()
-            self.process = start_script(replace(self.command, **once), self.source)
+            self.process = start_script(replace(self.command, **once), self.source, self.seen)
         return self.process
 
     @property
@@ -140,7 +142,7 @@ class Rounds:
         if self._prepared_for is job:
             return True
 
-        is_other_run = job.run != self._run  # an agent may take turns between two
+        is_other_run = job.run != self._run  # a script that waits for no round serves any run
         if is_other_run:
             self._run = job.run
             self._ended_after = 0
@@ -187,6 +189,7 @@ class Rounds:
         def report_steps() -> None:
             done, expected = process.steps
             if done > reporter.step:
+                reporter.device = process.device
                 reporter.steps = expected if done <= expected else 2 * done
                 context.report(done, loss=0.0, examples=0)
 
@@ -202,6 +205,7 @@ class Rounds:
         context.round_rows = trained.rows
         context.signals = trained.signals
         context.noise = trained.noise
+        reporter.device = process.device
         reporter.steps = max(1, trained.steps)
         context.report(trained.steps, trained.mean_loss, examples=round(trained.losses / trained.passes))
 

@@ -6,11 +6,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from murmur.protocol.errors import MurmurError, NotAllowed
+from murmur.protocol.messages import Device
 from murmur.protocol.methods import METHODS, Algorithm, Method
 from murmur.protocol.recipes.privacy import Dp
 from murmur.protocol.recipes.timetable import Place, Timetable
 from murmur.protocol.recipes.training import Parallel, Train
 from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.training_settings import Observed
 
 from .check_result import CheckResult
 
@@ -260,6 +262,9 @@ class Result:
         lacks_values: Whether there is no first model, because the code needs further shared values.
         code: The task's code as the trainer loaded it, as in `task_code`; empty if it has no file.
         arguments: The values that argparse has given a script; None if no script has reached its loop.
+        files: The text of each module and settings file that a script has loaded, by its path from the script's folder.
+        settings: Those of its optimizers, and its batch size, once it has trained.
+        libraries: Then also the versions of the main ones that it has imported.
         findings: What the trainer has found out about the task so far. They stay at the site.
         has_paused_script: Whether a script waits for the next round. To end it would cost its start and an epoch.
         script_peak_bytes: The most memory that the script's process has taken, if there is one.
@@ -288,6 +293,9 @@ class Result:
     lacks_values: bool = False
     code: str = ""
     arguments: dict[str, int | float | str] | None = None
+    files: dict[str, str] = field(default_factory=dict[str, str], repr=False)
+    settings: Observed = field(default_factory=Observed)
+    libraries: dict[str, str] = field(default_factory=dict[str, str])
     findings: tuple[CheckResult, ...] = ()
     has_paused_script: bool = False
     script_peak_bytes: int = 0
@@ -353,20 +361,24 @@ class JobProgress:
         steps: The total number of these batches.
         loss: The mean loss per example in this rank's batches since the last report.
         examples_per_s: The speed over all ranks.
+        device: Where these steps are computed.
         names: `FoundNames` as JSON, in one report before the training. That report says nothing about progress.
         omitted: `Omitted` as JSON, with exact numbers, in another such report.
         rank_state: `RankState` as JSON, in the reports of a watchdog. Only the trainer reads these.
         waits_at: Where the ranks are, in a trainer's report that one of them waits. It is no progress.
+        output: What a script has printed. That is no progress either, and stays at the site.
     """
 
     step: int
     steps: int
     loss: float
     examples_per_s: float
+    device: Device = ""
     names: dict[str, Any] | None = None
     omitted: dict[str, int] | None = None
     rank_state: dict[str, Any] | None = None
     waits_at: str = ""
+    output: str = field(default="", repr=False)
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)

@@ -16,11 +16,12 @@ import torch
 from torch import nn
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.messages import TRAIN_LOSS
+from murmur.protocol.messages import TRAIN_LOSS, Device
 from murmur.protocol.metrics import VALIDATION, Totals, on_validation
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.system.callables import signature_of
 
+from ..compute.devices import device_kind
 from ..compute.undo import untraced
 from ..data.sources import example_count
 from ..local.correction import Correction
@@ -132,6 +133,7 @@ class Reporter:
     report: Report
     stop: StopCheck
     deadline: float | None
+    device: Device = ""
     step: int = 0
     loss_sum: float = 0.0
     examples: float = 0.0
@@ -151,7 +153,9 @@ class Reporter:
         is_first_or_last = self.step in (1, self.steps)
         if is_due or is_first_or_last:
             self.last_report_time = monotonic()
-            self.report(JobProgress(step=self.step, steps=self.steps, loss=float(loss), examples_per_s=0.0))
+            self.report(
+                JobProgress(step=self.step, steps=self.steps, loss=float(loss), examples_per_s=0.0, device=self.device)
+            )
 
 
 def run_custom_loop(
@@ -183,6 +187,7 @@ def run_custom_loop(
         report=report if ranks.rank == 0 else None,
         stop=stop if ranks.world == 1 else None,
         deadline=monotonic() + job.train_s if job.train_s else None,
+        device=device_kind(ranks.device),
     )
     if ranks.world > 1:  # as with torchrun; the process group already exists
         variables = {"RANK": ranks.rank, "LOCAL_RANK": ranks.local, "WORLD_SIZE": ranks.world}

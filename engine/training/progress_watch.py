@@ -5,6 +5,9 @@ from time import monotonic
 
 from torch import Tensor
 
+from murmur.protocol.messages import Device
+
+from ..compute.devices import device_kind
 from ..compute.ranks import Ranks, Vote
 from ..task.job import Cancelled, JobProgress
 
@@ -43,6 +46,7 @@ class Watch:
         """Expect `steps` batches. Only rank 0 calls `report`, and only its answer from `stop` counts."""
         self.steps = steps
         self.step = 0
+        self.device: Device = device_kind(ranks.device)
         self.first = 1  # the first batch of this process, which is always reported
         self.report = report if ranks.rank == 0 else None
         self.stop = Vote(ranks, stop or (lambda: False))
@@ -83,7 +87,11 @@ class Watch:
         if elapsed >= REPORT_EVERY_S or self.step in (self.first, self.steps):
             mean_loss = float(self.loss) / (self.count or 1)
             examples_per_s = self.examples / max(elapsed, 1e-9)
-            self.report(JobProgress(step=self.step, steps=self.steps, loss=mean_loss, examples_per_s=examples_per_s))
+            self.report(
+                JobProgress(
+                    step=self.step, steps=self.steps, loss=mean_loss, examples_per_s=examples_per_s, device=self.device
+                )
+            )
             self.reported_at = monotonic()
             self.loss = 0.0
             self.count = 0.0

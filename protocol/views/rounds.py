@@ -26,6 +26,9 @@ class AssignmentView(Explained):
         phases: Its activities with their times; only for a run's newest attempt.
         heard_at: The time of its last heartbeat; only for a run's newest attempt.
         lost_at: When the coordinator stopped waiting for it.
+        step_at: When it last reported a further step; only for a run's newest attempt. With masks, a site only reports
+            each hundredth or thousandth of its steps.
+        device: Where it takes these steps; empty before the first.
         answered: Whether it has answered the current step of secure aggregation; None if no answer is expected.
         size: The bytes of the update that it uploads now; 0 if it uploads none.
     """
@@ -44,6 +47,8 @@ class AssignmentView(Explained):
     lost_at: datetime | None = None
     answered: bool | None = None
     size: int = 0
+    step_at: datetime | None = None
+    device: Literal["", "cpu", "gpu"] = ""
 
     @property
     def lost(self) -> bool:

@@ -15,6 +15,7 @@ from murmur.clients.agent.coordinator_api import Link
 from murmur.clients.agent.trainings import Trainings
 from murmur.clients.identity import Identity
 from murmur.clients.settings import Settings, parse_settings
+from murmur.clients.trainer.trainer import WaitingScript
 from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
 from murmur.protocol.errors import Unavailable
 from murmur.protocol.tensors import DTYPES, read_layout, write_file
@@ -81,12 +82,13 @@ class FakeTrainer:
             job.own_after.write_text(f"{state}{job.round}")
         return Result(update=job.update, examples=examples_of(job.client), steps=5, metrics=metrics, seconds=0.1)
 
-    paused_run = None
+    waiting_script: WaitingScript | None = None
 
-    def free_gpu(self, *, ends_script: bool = False) -> None:
+    def free_memory(self) -> None:
         self.freed += 1
-        if ends_script:
-            self.paused_run = None
+
+    def end_script(self) -> None:
+        self.waiting_script = None
 
     def cancel(self) -> None:
         self.cancelled.set()

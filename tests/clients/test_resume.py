@@ -301,9 +301,11 @@ class Fragile:
             raise self.errors.pop(0)
         return self.trainer.run(job, on_progress)
 
-    paused_run = None
+    waiting_script = None
 
-    def free_gpu(self, *, ends_script: bool = False) -> None: ...
+    def free_memory(self) -> None: ...
+
+    def end_script(self) -> None: ...
 
     def cancel(self) -> None:
         self.trainer.cancel()

@@ -208,16 +208,16 @@ def test_a_waiting_script_keeps_its_gpu_until_the_site_needs_it(tmp_path: Path):
     with ScriptSite(tmp_path, "DEVICE = 'cuda'" + ON_GPU) as site:
         for _ in range(3):
             site.train()
-            site.trainer.free_gpu()
-        assert site.trainer.paused_run == "run"
+            site.trainer.free_memory()
+        assert site.trainer.waiting_script.run == "run"
         site.finish()
-        site.trainer.free_gpu()
+        site.trainer.free_memory()
         assert not site.trainer.pids
     assert [note["epoch"] for note in site.notes("epoch")] == [0, 1, 2]
 
     with ScriptSite(tmp_path, "DEVICE = 'cuda'" + ON_GPU) as site:
         site.train()
-        site.trainer.free_gpu(ends_script=True)
+        site.trainer.end_script()
         assert not site.trainer.pids
 
 

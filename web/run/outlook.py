@@ -30,7 +30,9 @@ _FOR_OWNER = {
 _PASSING = {
     Why.OUTSIDE_HOURS,
     Why.BUSY,
+    Why.MEMORY_HELD,
     Why.QUEUED,
+    Why.RUN_AHEAD,
     Why.CHECKING_CODE,
     Why.CHECKS_AWAITED,
     Why.VALUES_AWAITED,

@@ -139,6 +139,19 @@ def _activity(view: AssignmentView, *, secure: bool, evaluate: bool) -> str:
     return view.phase.capitalize()
 
 
+def pace(view: AssignmentView) -> tuple[str, datetime] | None:
+    """Return a text such as "GPU, last step {span} ago" and the start of that span; None unless the client trains.
+
+    A page keeps counting the span, because a client that hangs causes no update.
+    """
+    if view.state != "working" or view.phase != "training" or not view.phases:
+        return None
+    if view.step_at is None:
+        return _("no step counted in {span}", span="{span}"), view.phases[-1].at
+    last_step = _("last step {span} ago", span="{span}")
+    return f"{view.device.upper()}, {last_step}" if view.device else last_step, view.step_at
+
+
 def in_round(n: int | str, *, is_final_evaluation: bool) -> str:
     """Return the name of round `n` for use inside a sentence."""
     if str(n) == "0":

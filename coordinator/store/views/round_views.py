@@ -24,7 +24,7 @@ _COLUMNS = assignment.c[
     "round", "client", "state", "phase", "step", "steps", "bytes", "reason", "reason_data",
     "offered_at", "progress_at", "group_n",
 ]  # fmt: skip
-_COLUMNS_WITH_TIMES = [*_COLUMNS, *assignment.c["phases", "heard_at", "lost_at"]]
+_COLUMNS_WITH_TIMES = [*_COLUMNS, *assignment.c["phases", "heard_at", "lost_at", "step_at", "device"]]
 # The parts of a simulated round's record that its view shows. Each is NULL if the round has none.
 _SIMULATED_PARTS = ("world", "work", "client_metrics")
 
@@ -214,6 +214,8 @@ def _assignment_view(row: RowMapping, *, is_in_version: bool, live_details: bool
         phases=tuple(Phase(name=name, at=utc(at)) for name, at in row["phases"]) if live_details else (),
         heard_at=utc(row["heard_at"]) if live_details else None,  # the last heartbeat
         lost_at=utc(row["lost_at"]) if live_details else None,  # when the coordinator stopped waiting for it
+        step_at=utc(row["step_at"]) if live_details else None,
+        device=(row["device"] or "") if live_details else "",
     )
 
 

@@ -14,6 +14,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from murmur.protocol.messages import Device
+
+from ...compute.devices import device_kind
 from ...task.task import reporting_progress
 from .channel import Channel
 from .patches import Patch
@@ -40,6 +43,7 @@ class Progress:
         self._max_examples = max_examples
         self._script_thread = (os.getpid(), threading.get_ident())
         self._unscaled_loss: Tensor | None = None
+        self._device: Device = ""
         self.backward_passes = 0
         self.training = 0
         self.unused_gradients = 0
@@ -107,6 +111,7 @@ class Progress:
 
         if not isinstance(loss, Tensor) or loss.numel() != 1:  # activation checkpointing passes other tensors
             return
+        self._device = device_kind(loss.device)
         self.backward_passes += 1
         self.unused_gradients += 1
         self.training += 1
@@ -138,12 +143,14 @@ class Progress:
         self.unused_gradients = 0
         self.training += 1
         self.on_step(optimizer)
+        if self.steps == 1:  # a script that hangs soon after has still shown its device
+            self._next_report = 0.0
         self._report()
 
     def _report(self) -> None:
         if monotonic() >= self._next_report and self.is_in_script_thread:
             self._next_report = monotonic() + REPORT_EVERY_S
-            self._channel.send("progress", (self.steps, self._expected_steps))
+            self._channel.send("progress", ((self.steps, self._expected_steps), self._device))
 
 
 def _examples_so_far(batches: Any) -> int:

@@ -1,6 +1,7 @@
 """The output of runs and versions, for the `run` and `model` commands."""
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +10,7 @@ from rich.console import Console
 from murmur.client import Client
 from murmur.commands.output import USAGE, err, fail, out, plain, print_json, print_table, print_warning
 from murmur.commands.run.other_start import instead_of_waiting
-from murmur.commands.run.watch import describe_run_state, describe_updates
+from murmur.commands.run.watch import describe_pace, describe_run_state, describe_updates
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.memory import WORKER_BYTES, whole_model_need, worker_bytes
 from murmur.protocol.metrics import VALIDATION, parse_metric
@@ -22,10 +23,13 @@ from murmur.protocol.views import PrivacyView, RoundView, RunDetail, RunView, Ve
 from murmur.protocol.views.registry import LineageView
 from murmur.web.run.attention import describe_failure
 from murmur.web.run.late_sites import late_lines
+from murmur.web.run.loaded_code import describe_loaded
 from murmur.web.run.settings import RunSettings
 from murmur.web.run.site_warnings import site_warnings
+from murmur.web.run.summary import shown_clients
 from murmur.web.run.training_data import data_line, describe_data
 from murmur.web.run.wait_log import outlook_lines
+from murmur.web.text import labels
 from murmur.web.text.labels import format_duration, headline, many, size
 from murmur.web.text.reasons import translate_reason
 from murmur.web.text.refusals import client_reason_text
@@ -139,6 +143,7 @@ def show(detail: RunDetail, newest: VersionView | None, data: Path | None = None
         show_privacy(run.privacy)
 
     _show_rounds(detail)
+    _show_sites(detail)
     if detail.rounds and detail.rounds[-1].groups:  # groups of clients that are summed separately
         last_round = detail.rounds[-1]
         rows = ((group.n, group.clients, group.left, translate_reason(group.why)) for group in last_round.groups)
@@ -186,6 +191,25 @@ def _show_rounds(detail: RunDetail) -> None:
         out.print(f"{duration} of simulated time, {downloaded} to the clients, {uploaded} from them")
 
 
+def _show_sites(detail: RunDetail) -> None:
+    """Print how far the sites are in the current round."""
+    run = detail.run
+    current = detail.current
+    if run.over or run.simulation or current is None or not current.assignments:
+        return
+
+    now = datetime.now(UTC)
+    is_evaluation = current.kind == "evaluate"
+    rows: list[tuple[str, str, str]] = []
+    for assignment in shown_clients(current):
+        status, _tone = labels.assignment(assignment, secure=run.recipe.secure.on, evaluate=is_evaluation)
+        rows.append((assignment.client, status, describe_pace(assignment, now)))
+    title = "Sites in the final evaluation" if is_evaluation else f"Sites in round {current.n}"
+    print_table(title, ("site", "status", "pace"), rows)
+    if more := len(current.assignments) - len(rows):
+        out.print(f"and {more} more")
+
+
 def _simulated_round_cells(round_: RoundView) -> tuple[object, ...]:
     """Return a round's end and duration in simulated time, and its numbers of late and of otherwise lost clients."""
     if round_.world is None:
@@ -223,6 +247,8 @@ def show_lineage(lineage: LineageView) -> None:
         out.print(f"first model created by {plain(lineage.creator)}")
     if arguments := RunSettings.of(lineage.run).describe_arguments():
         out.print(f"arguments: {plain(arguments)}", soft_wrap=True)
+    for label, text in describe_loaded(lineage.run) if lineage.version.n else ():
+        out.print(f"{label.lower()}: {plain(text)}", soft_wrap=True)
     if lineage.version.n and (data := describe_data(lineage.run)):
         out.print(f"data of its run: {plain(data)}", soft_wrap=True)
     digests = {"recipe": lineage.recipe, "code": lineage.code_sha256, "round manifest": lineage.manifest}

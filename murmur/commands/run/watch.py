@@ -24,7 +24,7 @@ from murmur.protocol.reasons import SCRIPT_LIMITS
 from murmur.protocol.recipes.auto import DRIFT_WARNING
 from murmur.protocol.recipes.privacy import coarse_tensors
 from murmur.protocol.run_length import describe_progress, expected_rounds, remaining_s
-from murmur.protocol.views import EventView, RoundView, RunDetail, RunView
+from murmur.protocol.views import AssignmentView, EventView, RoundView, RunDetail, RunView
 from murmur.web.run.attention import REASONS_NAMING_STATE, describe_failure, describe_run_state
 from murmur.web.run.summary import describe_preparation
 from murmur.web.run.wait_log import outlook_lines
@@ -333,7 +333,7 @@ def board(detail: RunDetail, now: datetime) -> RenderableType:
         rows.append(plain(run.privacy.text))
     # Round 0 only creates the first model, so it has no table.
     if current and current.n and current.assignments and not run.over:
-        rows.append(_client_table(current, secure=secure))
+        rows.append(_client_table(current, now, secure=secure))
     # A line for each site that is not working, with the reason.
     rows += [f"[yellow]{plain(line)}[/]" for line in outlook_lines(detail, with_cause=False)]
     return Group(*rows)
@@ -385,7 +385,17 @@ def sparkline(values: Sequence[float], width: int = 40) -> str:
     return "".join(SPARKLINE_BARS[height] for height in heights)
 
 
-def _client_table(current: RoundView, *, secure: bool) -> Table:
+def describe_pace(assignment: AssignmentView, now: datetime) -> str:
+    """Return a client's device and the time since its last step; empty unless it trains."""
+    from murmur.web.text import labels
+
+    if pace := labels.pace(assignment):
+        text, since = pace
+        return text.format(span=labels.span((now - since).total_seconds()))
+    return ""
+
+
+def _client_table(current: RoundView, now: datetime, *, secure: bool) -> Table:
     """Return a table of what the round's first clients are doing, with a progress bar for those that are training."""
     from murmur.web.text import labels
 
@@ -397,8 +407,9 @@ def _client_table(current: RoundView, *, secure: bool) -> Table:
         progress: RenderableType = ""
         if assignment.phase == "training" and assignment.steps:
             progress = ProgressBar(total=assignment.steps, completed=assignment.step, width=20)
-        table.add_row(plain(assignment.client), f"[{colour}]{plain(status)}[/]", progress)
+        pace = plain(describe_pace(assignment, now))
+        table.add_row(plain(assignment.client), f"[{colour}]{plain(status)}[/]", progress, pace)
 
     if len(assignments) > MAX_CLIENT_ROWS:
-        table.add_row(f"[dim]and {len(assignments) - MAX_CLIENT_ROWS} more[/]", "", "")
+        table.add_row(f"[dim]and {len(assignments) - MAX_CLIENT_ROWS} more[/]")
     return table

@@ -7,7 +7,7 @@ from pathlib import Path
 from subprocess import Popen
 
 from murmur.protocol.system.children import Children
-from murmur.protocol.system.memory import peak_bytes_of, read_proc_bytes
+from murmur.protocol.system.memory import available_bytes, peak_bytes_of
 from murmur.simulation.search.points import Point, parse_output
 from murmur.simulation.search.sweep import SweepResult
 
@@ -51,7 +51,7 @@ def run_in_processes[P: Point](
             largest_peak_bytes = max([largest_peak_bytes, *measured_bytes])
 
             can_start = waiting and len(running) < jobs
-            if can_start and (not running or _free_bytes() > MEMORY_MARGIN * largest_peak_bytes):
+            if can_start and (not running or available_bytes() > MEMORY_MARGIN * largest_peak_bytes):
                 point = waiting.pop(0)
                 environment = {"OMP_NUM_THREADS": str(threads_per_job)}
                 child = children.start(point.key, *command_of(point), environment=environment, extra_path=extra_path)
@@ -64,8 +64,3 @@ def run_in_processes[P: Point](
                     output = (logs / f"{key}.log").read_text(errors="replace")
                     yield point, parse_output(point, output)
             time.sleep(POLL_INTERVAL_S)
-
-
-def _free_bytes() -> float:
-    """Return the available memory, or infinity if that is unknown."""
-    return read_proc_bytes(Path("/proc/meminfo"), "MemAvailable:") or float("inf")

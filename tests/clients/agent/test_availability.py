@@ -8,19 +8,20 @@ from unittest.mock import Mock
 import pytest
 
 from murmur.clients.agent import agent as agent_module
-from murmur.clients.agent import availability, training
+from murmur.clients.agent import agent_state, availability, training
 from murmur.clients.agent.model_cache import MAX_CACHED_MODELS, ModelCache
 from murmur.clients.agent.turns import Turns
 from murmur.clients.site.record import Record
 from murmur.clients.site.stop_switch import Switch
 from murmur.clients.site.terms import terms_of
-from murmur.clients.trainer.trainer import Trainer, TrainerFailed
+from murmur.clients.trainer.trainer import Trainer, TrainerFailed, WaitingScript
 from murmur.engine.model.files import initial_model
 from murmur.engine.task.task import load_task
 from murmur.protocol.algorithms import CustomAlgorithm, SentTensor
 from murmur.protocol.availability import Availability, OpenRuns, Wait
 from murmur.protocol.encoding import b64
 from murmur.protocol.errors import ContractViolated, OperatorError
+from murmur.protocol.messages import OpenRound
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.tensors import read_layout
 
@@ -30,6 +31,8 @@ from ..running import Running, until
 from ..scripted import A
 
 pytestmark = pytest.mark.slow
+
+IN_TURN = OpenRound(round=2, attempt=1, uses_turn=True)
 
 
 @pytest.fixture
@@ -62,18 +65,38 @@ def test_training_pauses_outside_the_hours_and_frees_the_gpu(site, monkeypatch):
     until(lambda: trainer.freed > freed + 1, "the idle trainer")
 
 
-def test_a_script_keeps_its_gpu_until_its_run_ends(site, monkeypatch):
+def test_an_idle_script_stays_until_its_run_or_the_sites_hours_end(site, monkeypatch):
     running, trainer, coordinator = site
     monkeypatch.setattr(agent_module, "IDLE_S", 0.0)
-    asked, ended_runs = [], set()
-    monkeypatch.setattr(agent_module, "has_ended", lambda _, run: asked.append(run) or run in ended_runs)
-    trainer.paused_run = "run1"
+    monkeypatch.setattr(agent_module, "ASK_S", 0.0)
+    asked, answers = [], {"run1": IN_TURN, "run2": IN_TURN}
+    monkeypatch.setattr(agent_state, "ask_open_round", lambda _, run: asked.append(run) or answers[run])
+    trainer.waiting_script = WaitingScript("run1", 0)
     running.start(coordinator)
     until(lambda: coordinator.counted() and len(asked) > 2 and trainer.freed > 2, "an idle trainer")
-    assert trainer.paused_run == "run1"
+    assert trainer.waiting_script
 
-    ended_runs.add("run1")
-    until(lambda: trainer.paused_run is None, "the end of the script")
+    answers["run1"] = OpenRound()
+    until(lambda: trainer.waiting_script is None, "the end of the run")
+    trainer.waiting_script = WaitingScript("run2", 0)
+    monkeypatch.setattr(availability, "next_start", lambda *_: "Mon 18:00 CET")
+    until(lambda: trainer.waiting_script is None, "the end of the hours")
+
+
+def test_a_job_says_whose_memory_it_waits_for_and_starts_when_that_run_is_paused(site, monkeypatch):
+    running, trainer, coordinator = site
+    monkeypatch.setattr(agent_module, "ASK_S", 0.0)
+    answers = {"large": IN_TURN}
+    monkeypatch.setattr(agent_state, "ask_open_round", lambda _, run: answers[run])
+    trainer.waiting_script = WaitingScript("large", 1 << 60)
+    running.start(coordinator)
+    expected = {"run1": Wait.memory_held("large")}
+    until(lambda: coordinator.reports and coordinator.reports[-1].runs == expected, "the report")
+    assert not trainer.jobs
+
+    answers["large"] = OpenRound(round=2, attempt=1)
+    until(lambda: coordinator.counted() and not coordinator.reports[-1].runs, "the update")
+    assert trainer.waiting_script is None
 
 
 GATED = """

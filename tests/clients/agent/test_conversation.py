@@ -553,13 +553,6 @@ def test_files_of_a_killed_agent_are_deleted(party):
     assert list(updates.iterdir()) == []
 
 
-def test_a_task_frees_the_gpu_when_another_one_trains(double, party):
-    coordinator, before = double(), FakeTrainer()
-    party.site("alpha").last_trainer = before
-    party.talk(coordinator)
-    assert (before.freed, party.trainers["alpha"].freed) == (1, 0)
-
-
 # Late updates
 
 

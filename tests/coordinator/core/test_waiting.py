@@ -126,6 +126,7 @@ def test_a_failure_still_uses_an_attempt(world: World, three: list[Agent]):
     [
         (NIGHT, "outside its hours until Mon 18:00 CET"),
         (Wait(code="busy"), "busy with another run"),
+        (Wait.memory_held("big"), "it lacks the memory for this run until run big ends or is paused"),
         (QUEUED, "waiting for its cluster since Mon 14:05 CET"),
         (Wait(code="file", detail="FileNotFoundError"), "a file there is missing or unreadable: FileNotFoundError"),
         (Wait.unfit_data(Why.CONTRACT_VIOLATED(problems="age: empty")), "its data doesn't fit: age: empty"),

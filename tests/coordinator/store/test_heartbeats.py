@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from murmur.clients.agent.agent_state import still_working
 from murmur.coordinator.core.heartbeat_writer import Heartbeats
 from murmur.coordinator.core.unresponsive_clients import pace_s
 from murmur.coordinator.store import tables
@@ -206,3 +207,23 @@ def test_an_upload_is_shown_with_the_size_of_its_file(world: World, agents: list
         world.conversation.progress(agent.name, agent.assignment.id, 1, Progress(phase=phase, bytes=10))
     assert (part(world, run, "a").bytes, part(world, run, "a").size) == (10, size)
     assert part(world, run, "b").size == 0
+
+
+def test_only_a_further_step_counts_as_the_last_step(world: World, agents: list[Agent]):
+    run = working(world, agents)
+    agent = agents[0]
+
+    def seconds_since_step(progress: Progress) -> float | None:
+        world.now += 2
+        world.store.heartbeats.note([], [Heartbeat(agent.name, agent.assignment.id, None, progress)])
+        step_at = part(world, run, agent.name).step_at
+        return step_at and world.now - step_at.timestamp()
+
+    loading = Progress(phase="training")
+    first = Progress(phase="training", step=0, steps=100, device="gpu")
+    assert seconds_since_step(still_working(loading, loading)) is None
+    assert seconds_since_step(first) == 0
+    assert seconds_since_step(still_working(first, first)) == 2
+    assert seconds_since_step(first) == 4
+    assert seconds_since_step(first.model_copy(update={"step": 1})) == 0
+    assert part(world, run, agent.name).device == "gpu"

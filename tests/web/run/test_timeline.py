@@ -11,6 +11,7 @@ from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.views import AssignmentView, Phase, RoundView
 from murmur.web.charts import gantt
 from murmur.web.run.timeline import RoundTimeline, timeline
+from murmur.web.text.labels import pace
 
 from ..federation import START
 
@@ -145,3 +146,11 @@ def test_a_rounds_page_shows_its_timeline(admin: TestClient) -> None:
     assert f'href="{RUN}/rounds/17"' in admin.get(f"{RUN}/rounds").text
     assert admin.get(f"{RUN}/rounds/99").status_code == 404
     assert admin.get(f"{RUN}/rounds/{1 << 63}").status_code == 404
+
+
+def test_a_training_site_has_its_device_and_the_time_of_its_last_step():
+    training = part("a", "working", ("waiting", 0), ("training", 2), heard=50, phase="training")
+    assert pace(training) == ("no step counted in {span}", at(2))
+    stepped = training.model_copy(update={"step_at": at(7), "device": "gpu"})
+    assert pace(stepped) == ("GPU, last step {span} ago", at(7))
+    assert pace(stepped.model_copy(update={"phase": "uploading"})) is None

@@ -4,7 +4,7 @@ import io
 import warnings
 from collections.abc import Iterator
 from contextlib import nullcontext
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest.mock import Mock
 
@@ -230,6 +230,20 @@ def test_a_simulated_run_shows_its_simulated_time_and_how_to_resume_it(capsys: p
     assert "1 min 30 s of simulated time, 3.0 kB to the clients, 1.0 kB from them" in said
     row = runs._simulated_round_cells(done)  # pyright: ignore[reportPrivateUsage]: the table itself breaks where a terminal is narrow
     assert row == ("1 min 30 s", "1 min 30 s", 1, 1)
+
+
+def test_a_run_names_each_site_of_its_round_with_device_and_last_step(capsys: pytest.CaptureFixture[str]):
+    step_at = datetime.now(UTC) - timedelta(hours=3)
+    training = {"state": "working", "phase": "training", "phases": [{"name": "training", "at": step_at}]}
+    sites = [
+        training | {"client": "bay", "step": 31, "steps": 100, "step_at": step_at, "device": "gpu"},
+        training | {"client": "va"},
+    ]
+    given = {"n": 2, "kind": "train", "attempt": 1, "state": "collecting", "opened_at": AT, "closed_at": None}
+    current = RoundView.model_validate(given | {"assignments": sites})
+    runs.show(RunDetail(run=view("running"), current=current), version(0))
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "bay Training, 31 of 100 GPU, last step 3 h ago va Training no step counted in 3 h" in printed
 
 
 def shown(detail: RunDetail) -> list[str]:
