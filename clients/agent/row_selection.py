@@ -10,11 +10,13 @@ from dataclasses import replace
 
 from murmur.engine.task.job import Cancelled, Job, Result
 from murmur.protocol.errors import OperatorError, PrivacyRefusal
-from murmur.protocol.messages import OF_TRAINING, SIGNALS
+from murmur.protocol.messages import OF_TRAINING, SIGNALS, Assignment
 from murmur.protocol.reasons import Why
 from murmur.protocol.row_hashes import MAX_ROWS, TEST, TRAIN, UNKNOWN, Rows, read_splits, write_splits
 from murmur.protocol.run_kinds import RunKind
+from murmur.protocol.usual_arguments import is_batch_size
 
+from ..site.record import Record
 from ..site.trained_rows import Protection, Selection, TrainedRows
 
 log = logging.getLogger(__name__)
@@ -32,6 +34,30 @@ def with_selections(job: Job, selections: Mapping[str, Selection]) -> Job:
             split: None if each.protection is Protection.WITHHELD else each.digest for split, each in selections.items()
         },
     )
+
+
+def with_one_batch_size(assignment: Assignment, result: Result, record: Record) -> Result:
+    """Return a masked job's result, without test metrics if the site has measured its model with another batch size.
+
+    With 101 rows, the means of batch means for the sizes 100 and 200 would give the last row's value.
+    """
+    if assignment.secure is None or assignment.run_kind is not RunKind.TRAINING:
+        return result
+    earlier_arguments = record.arguments_of_measurements(assignment.model)
+    if all(_batch_sizes(earlier) == _batch_sizes(assignment.args) for earlier in earlier_arguments):
+        return result
+    facts = {"run": assignment.run, "version": assignment.round - 1}
+    log.warning("this model gets no metrics, because the site has measured it with another batch size", extra=facts)
+    return _without_test_metrics(result)
+
+
+def _batch_sizes(arguments: Mapping[str, object]) -> dict[str, object]:
+    return {name: value for name, value in arguments.items() if is_batch_size(name)}
+
+
+def _without_test_metrics(result: Result) -> Result:
+    of_training = {name: total for name, total in result.metrics.items() if name in (*OF_TRAINING, *SIGNALS)}
+    return replace(result, metrics=of_training)
 
 
 class RowAgreement:
@@ -155,8 +181,7 @@ class RowAgreement:
             self._record.give_name(self._selections[TRAIN].digest, job.run)
         if all(selection.protection is not Protection.WITHHELD for selection in self._selections.values()):
             return result
-        of_training = {name: total for name, total in result.metrics.items() if name in (*OF_TRAINING, *SIGNALS)}
-        return replace(result, metrics=of_training)
+        return _without_test_metrics(result)
 
     def _log(self, split: str, selection: Selection) -> None:
         facts = {"run": self._job.run, "split": split, "min_people": self._least(split)}

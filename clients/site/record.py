@@ -229,6 +229,14 @@ class Record:
         with self.file.write(durable=False) as sql:
             sql.execute("INSERT OR REPLACE INTO measured VALUES (?, ?, ?)", (assignment.run, version, figures))
 
+    def arguments_of_measurements(self, model: str) -> list[dict[str, Any]]:
+        """Return the arguments of each run in which the site has measured the model with this SHA-256."""
+        query = (
+            "SELECT DISTINCT about -> 'args' FROM asked JOIN measured USING (run) "
+            "WHERE instr(about, ?1) AND about ->> 'model' = ?1 AND version = (about ->> 'round') - 1"
+        )
+        return [json.loads(arguments or "{}") for (arguments,) in self.file.read(query, model)]
+
     def measurements(self, run: str) -> dict[int, dict[str, Any]]:
         """Return a run's figures on this site's test data, by version."""
         rows = self.file.read("SELECT version, figures FROM measured WHERE run = ?", run)
