@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from urllib.parse import quote
 
-from murmur.protocol import catch_up
+from murmur.protocol import catch_up, script_output
 from murmur.protocol.catch_up import CoordinatorMemory, Forgotten, LostState, PastAssignment, SiteMemory
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.errors import PeerError, Unavailable
@@ -266,6 +266,13 @@ class Link(Transfers):
     def send_error_text(self, assignment: Assignment, error: ErrorText) -> None:
         """Send the text of an error, once, because a person is waiting."""
         self.signed(f"{assignment_path(assignment)}/error", message_json(error), Accepted, tries=1)
+
+    def output_requests(self) -> script_output.OutputRequests:
+        return self.bearer("GET", script_output.ROUTE, script_output.OutputRequests, tries=1)
+
+    def send_output(self, assignment: Assignment, output: script_output.OutputText) -> None:
+        """Send a script's output in an assignment's run, also once."""
+        self.signed(f"{assignment_path(assignment)}/output", message_json(output), Accepted, tries=1)
 
     def progress(self, assignment: Assignment, progress: Progress) -> None:
         """Send a heartbeat. It is tried only once, because the next one has newer data."""

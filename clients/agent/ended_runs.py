@@ -2,7 +2,7 @@
 
     a run that has failed or was stopped   keeps its last two local states, because it may be resumed
     a finished run                         keeps the last one, because it may get further rounds
-    a deleted run                          keeps no state and no model
+    a deleted run                          keeps no state, no model, and neither the output nor the files of its script
 
 The site's record, journal and privacy ledger stay. A run that the coordinator doesn't know is not a deleted one: the
 coordinator may have started with an older database by mistake.
@@ -17,6 +17,7 @@ from murmur.engine.task.local_state import STATES_PER_RUN
 from murmur.protocol.catch_up import Stage
 from murmur.protocol.errors import MurmurError, NotFound
 
+from ..offers.run_folders import delete_run_folder, runs_with_folders
 from .agent_state import AgentState
 from .coordinator_api import Link
 
@@ -81,9 +82,12 @@ class EndedRuns:
     def _delete(self, run: str) -> None:
         site = self._site
         site.local_state.delete(run)
+        site.outputs.delete(run)
+        delete_run_folder(site.settings, run)
         site.models.delete(site.memory.models_by_run(site.models.hashes()).get(run, ()))
         log.info("files of a deleted run removed", extra={"run": run})
 
     def _runs_with_files(self) -> set[str]:
         site = self._site
-        return site.local_state.runs() | site.memory.models_by_run(site.models.hashes()).keys()
+        with_script_files = site.outputs.runs() | runs_with_folders(site.settings)
+        return site.local_state.runs() | with_script_files | site.memory.models_by_run(site.models.hashes()).keys()

@@ -412,7 +412,7 @@ def said_of(message: SentMessage) -> str:
     if message.kind == "failure":
         parts.append(translate_reason(from_json(content["detail"])) or content["code"])
 
-    if message.kind == "error":
+    if message.kind in ("error", "output"):
         parts.append(content["text"])
 
     labelled = {key: content[key] for key in ("request", "name", "version") if key in content}

@@ -39,6 +39,7 @@ from murmur.web.text.language_button import address, choose, language_of
 
 from ..agent.agent_state import AgentState
 from ..offers.decisions import ReceivedOffer
+from ..offers.run_folders import run_folder, runs_with_folders
 from ..settings import load_settings
 from . import page_content, page_errors, totals_question
 from .code_page import review_of, status_of, suggested_arguments
@@ -95,6 +96,7 @@ class _Site:
         self._used_links: set[str] = set()
 
         send_error = self._handler(self.error, form_bytes=page_errors.FORM_BYTES)
+        send_output = self._handler(self.output, form_bytes=page_errors.FORM_BYTES)
         routes = [
             Route("/login", self._handler(self.login, signed_in=False)),
             Route("/", self._handler(self.first)),
@@ -118,6 +120,7 @@ class _Site:
             Route("/stop", self._handler(self.stop), methods=["POST"]),
             Route("/resume", self._handler(self.resume), methods=["POST"]),
             Route("/runs/{run}/errors/{assignment}", send_error, methods=["GET", "POST"]),
+            Route("/runs/{run}/output", send_output, methods=["GET", "POST"]),
             Route("/runs/{run}/{decision}/{terms}", self._handler(self.decide), methods=["POST"]),
             Route("/logout", self._handler(self.logout), methods=["POST"]),
             Route("/language", self._handler(self.choose_language, signed_in=False), methods=["POST"]),
@@ -242,22 +245,30 @@ class _Site:
     def run(self, request: Request) -> Response:
         run = request.path_params["run"]
         live_url = f"/live?run={quote(run, safe='')}"
-        return self._html(request, "site_run.html", b=self._boards.run(run), site=self._site, live=live_url, at=0)
+        settings = self._site.settings
+        folder = run_folder(settings, run) if run in runs_with_folders(settings) else None
+        board = self._boards.run(run)
+        return self._html(request, "site_run.html", b=board, site=self._site, folder=folder, live=live_url, at=0)
 
     def error(self, request: Request) -> Response:
-        """Show the text of an assignment's error for review, or send the reviewed text to the coordinator."""
-        run = request.path_params["run"]
-        entry = page_errors.find_error(self._site.record, run, request.path_params["assignment"])
-        render = partial(self._html, request, "site_error.html", about=entry.about)
+        run, assignment = request.path_params["run"], request.path_params["assignment"]
+        return self._review(request, page_errors.draft_of_error(self._site, run, assignment))
+
+    def output(self, request: Request) -> Response:
+        return self._review(request, page_errors.draft_of_output(self._site, request.path_params["run"]))
+
+    def _review(self, request: Request, draft: page_errors.Draft) -> Response:
+        """Show a text for review, or send the reviewed text to the coordinator."""
+        render = partial(self._html, request, "site_error.html", about=draft.about, kind=draft.kind)
         if request.method != "POST":
-            return render(text=page_errors.proposed_text(entry), problem=None)
+            return render(text=draft.proposed_text(), problem=None)
 
         text = str(from_thread.run(_read_form, request).get("text", ""))
         try:
-            page_errors.send_error(self._site, entry, text)
+            page_errors.send_text(self._site, draft, text)
         except MurmurError as problem:
             return render(status=problem.status, text=text, problem=problem)
-        return RedirectResponse(f"/runs/{quote(run, safe='')}#h-sent", 303)
+        return RedirectResponse(f"/runs/{quote(draft.about.run, safe='')}#h-sent", 303)
 
     def sent(self, request: Request) -> Response:
         """Show one page of the sent messages. An invalid page number shows the first."""

@@ -1,4 +1,4 @@
-"""The routes with which agents report why they are not working."""
+"""The routes with which agents report why they are not working, and send what their staff have read."""
 
 from typing import Annotated
 
@@ -6,6 +6,7 @@ from fastapi import APIRouter, Query, Request
 from fastapi.responses import JSONResponse
 from starlette.concurrency import run_in_threadpool
 
+from murmur.protocol import script_output
 from murmur.protocol.availability import ROUTE, Availability
 from murmur.protocol.messages import Accepted
 from murmur.protocol.site_errors import ErrorText
@@ -28,4 +29,17 @@ async def availability(request: Request, client: Bearer, p: WithParts, n: Report
 def error_text(assignment: str, who: Active, p: WithParts) -> JSONResponse:
     """The text of an error, which the site's staff have chosen to send. Admins and the run's owner see it."""
     p.service.add_site_error(who.client, assignment, parse_message(ErrorText, who.body).text)
+    return message_response(Accepted())
+
+
+@router.get(script_output.ROUTE)
+def output_requests(client: Bearer, p: WithParts) -> JSONResponse:
+    """The runs for which an admin has asked this site for its script's output."""
+    return message_response(script_output.OutputRequests(runs=tuple(p.service.wanted_outputs(client))))
+
+
+@router.post("/v1/assignments/{assignment}/output")
+def output_text(assignment: str, who: Active, p: WithParts) -> JSONResponse:
+    """A script's output in that assignment's run, which the site's staff have chosen to send."""
+    p.service.add_output(who.client, assignment, parse_message(script_output.OutputText, who.body).text)
     return message_response(Accepted())

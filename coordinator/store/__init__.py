@@ -71,7 +71,7 @@ class Store:
         self.events = Events(self.db)
         self.lease = Lease(self.db, holder=secrets.token_hex(8))
         self.rounds = Rounds(self.db, self.lease)
-        self.turns = Turns(self.db)
+        self.turns = Turns(self.db, self.lease)
         self.assignments = Assignments(self.db)
         self.ledger = Ledger(self.db)
         self.runs = Runs(self.db)

@@ -175,6 +175,7 @@ class Deletion:
 
             assignments = select(tables.assignment.c.id).where(tables.assignment.c.run == run_id)
             transaction.execute(delete(tables.site_error).where(tables.site_error.c.assignment.in_(assignments)))
+            transaction.execute(delete(tables.script_output).where(tables.script_output.c.run == run_id))
 
             transaction.execute(delete(tables.preparation).where(tables.preparation.c.run == run_id))
 

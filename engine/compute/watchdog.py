@@ -5,6 +5,7 @@
 
 import os
 import threading
+from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Protocol
@@ -26,6 +27,11 @@ class Delegate(Protocol):
 
 _delegate: Delegate | None = None
 _delegates_collectives = 0  # as of its last answer
+_output = deque[str](maxlen=100)  # what it has printed, until the next report
+
+
+def note_output(text: str) -> None:
+    _output.append(text)
 
 
 @contextmanager
@@ -57,6 +63,7 @@ def watchdog(rank: int, report: Callable[[JobProgress], None] | None) -> Generat
     finally:
         has_ended.set()
         watcher.join()
+        _report_output(report)
 
 
 def _watch(rank: int, thread: int, report: Callable[[JobProgress], None], has_ended: threading.Event) -> None:
@@ -79,3 +86,9 @@ def _watch(rank: int, thread: int, report: Callable[[JobProgress], None], has_en
             collectives=(count_collectives(), seen.collectives if delegate else _delegates_collectives),
         )
         report(JobProgress(step=0, steps=0, loss=0.0, examples_per_s=0.0, rank_state=state._asdict()))
+        _report_output(report)
+
+
+def _report_output(report: Callable[[JobProgress], None]) -> None:
+    while _output:
+        report(JobProgress(step=0, steps=0, loss=0.0, examples_per_s=0.0, output=_output.popleft()))

@@ -53,6 +53,7 @@ def downgrade_to_0_3_0(transaction: Transaction) -> None:
     transaction.execute(text("ALTER TABLE attempt DROP COLUMN late"))
     transaction.execute(text("ALTER TABLE run DROP COLUMN provenance"))
     transaction.execute(text("DROP TABLE preparation"))
+    transaction.execute(text("DROP TABLE script_output"))
     transaction.execute(text("ALTER TABLE run DROP COLUMN counted"))
     transaction.execute(text('ALTER TABLE "round" DROP COLUMN resting'))
     transaction.execute(text("ALTER TABLE attempt DROP COLUMN resting"))

@@ -135,6 +135,7 @@ class Pages:
         add("/runs/{id}/stop", self.stop, steer, "POST")
         add("/runs/{id}/pause", self.pause, steer, "POST")
         add("/runs/{id}/resume", self.resume, steer, "POST")
+        add("/runs/{id}/output", self.ask_for_output, steer, "POST")
         add("/runs/{id}/prune", self.prune, Right.DELETE, "POST")
         add("/runs/{id}/delete", self.delete, Right.DELETE, "POST")
 
@@ -351,7 +352,13 @@ class Pages:
         return live_page(page, "run.html")
 
     def run_sites(self, request: Request, id: str) -> Response:
-        return self._read_live_page(request, "run-sites", "run_sites.html", id)
+        may_ask = is_allowed(self.console, request.state.account, Right.STEER, id=id)
+        outputs = self.console.script_outputs(id) if may_ask else []
+        return self._read_live_page(request, "run-sites", "run_sites.html", id, outputs=outputs)
+
+    def ask_for_output(self, request: Request, id: str, site: Text = "") -> Response:
+        self.console.ask_for_output(id, site, request.state.account.name)
+        return RedirectResponse(f"/runs/{quote(id, safe='')}/sites#h-output", 303)
 
     def rounds(self, request: Request, id: str, page: PageNumber = 1) -> Response:
         if page > 1:  # only the first page is live

@@ -47,6 +47,7 @@ AUDITED = (
     "notification removed",
     "client described",
     "run described",
+    "output requested",
     "code offered",
     "code accepted",
     "code denied",

@@ -24,7 +24,8 @@ KEPT_CHARACTERS = 2000  # of a script's output, to explain why it has exited
 class Interpreter:
     """The arguments, the module `__main__` and the output of a script."""
 
-    def __init__(self, command: Command, stack: ExitStack) -> None:
+    def __init__(self, command: Command, stack: ExitStack, on_output: Callable[[str], None]) -> None:
+        self._on_output = on_output
         self._file = command.file
         self._output = ""
         self._main = sys.modules["__main__"] = ModuleType("__main__")
@@ -43,6 +44,7 @@ class Interpreter:
             stack.enter_context(Patch.START_METHOD.replaced_by(_force_start_method, module))
 
     def run(self) -> None:
+        self._on_output(f"\n== {self._file.name} starts ==\n")
         code = compile(self._file.read_bytes(), self._file, "exec", dont_inherit=True)
         exec(code, vars(self._main))
 
@@ -62,6 +64,7 @@ class Interpreter:
 
     def _note_output(self, text: str) -> None:
         self._output = (self._output + text)[-KEPT_CHARACTERS:]
+        self._on_output(text)
 
 
 def exit_with_children() -> NoReturn:

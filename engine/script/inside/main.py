@@ -59,7 +59,7 @@ def main(
         execution.requests = Requests(execution, source.words).serve()
         execution.receive()  # the request to start
         try:
-            interpreter = Interpreter(command, stack)
+            interpreter = Interpreter(command, stack, channel.note_output)
             if source.project is not None:
                 sys.path.append(str(source.project))
             if command.folder is not None and "__file__" in source.words:

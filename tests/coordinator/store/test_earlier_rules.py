@@ -21,6 +21,7 @@ def upgrade_from_0_7_0(world: World) -> None:
     with world.store.db.write() as transaction:
         transaction.execute(text("UPDATE alembic_version SET version_num = '0037'"))
         transaction.execute(text("ALTER TABLE attempt DROP COLUMN widening"))
+        transaction.execute(text("DROP TABLE script_output"))
     world.restart()
 
 
