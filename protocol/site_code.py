@@ -3,15 +3,21 @@
 Code is named as "SHA256:Class". A recipe's `task_sha256` is the start of such a name.
 """
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import Field, field_validator
 
 from .arguments import MAX_ARGUMENTS, UsedArguments
 from .messages import Message
 from .script_warnings import MAX_WARNINGS, PLACE, Warn
+from .training_settings import LIBRARIES, NAMES
 
 SHORT_DIGITS = 12  # of a hash that people read
+MAX_LISTED_FILES = 200
+UNUSUAL_CHARACTERS = r"[^A-Za-z0-9_./+#:-]"  # in the name of a file, which pages and cards show
+
+_Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_./+#:-]{1,200}$")]
+_Value = Annotated[str, Field(pattern=r"^[A-Za-z0-9_./+#:-]{0,210}$")]
 
 
 class RanCode(Message):
@@ -49,22 +55,32 @@ class RanWith(Message):
         arguments: The numbers and choices of its script.
         has_shrunk: Whether its training data has less than half the examples that it had recently.
         is_unprotected: Whether it can't compare all of its rows with those of earlier runs, although the run has masks.
-        training_data: The name of its training rows; empty without masks, or if it can't read them. See `name_of_data`.
+        training_data: The name of its training rows; empty without masks, or if they are unread. See `name_after_run`.
+        is_first_data: Whether its earlier runs of the task have failed, so that it can't tell if these rows are new.
         test_rows: Whether an evaluation has left out training patients, or can't tell if it has any.
         warnings: Those about its script so far.
+        settings: Those that have taken effect, as in `shown_settings`.
+        libraries: The versions of the main ones.
+        files: The name of the content of each file that a script has loaded, unless the hash of its code covers that.
+        modules: The short hash of each module among these. A settings file has none, because it may hold a password.
     """
 
     arguments: UsedArguments = Field(default={}, max_length=MAX_ARGUMENTS)
     has_shrunk: bool = False
     is_unprotected: bool = False
     training_data: str = Field(default="", pattern=r"^[A-Za-z0-9_.:#-]{0,210}$")
+    is_first_data: bool = False
     test_rows: Literal["", "left_out", "unknown"] = ""
     epsilon: ScriptEpsilon | None = None
     warnings: tuple[ScriptWarning, ...] = Field(default=(), max_length=MAX_WARNINGS)
+    settings: dict[_Name, _Value] = Field(default={}, max_length=len(NAMES))
+    libraries: dict[_Name, _Value] = Field(default={}, max_length=len(LIBRARIES))
+    files: dict[_Name, _Value] = Field(default={}, max_length=MAX_LISTED_FILES)
+    modules: dict[_Name, _Value] = Field(default={}, max_length=MAX_LISTED_FILES)
 
 
-def name_of_data(first_run: str, number: int) -> str:
-    """Name a set of rows after the first run that has trained on it. `number` counts that run's sets from 1."""
+def name_after_run(first_run: str, number: int) -> str:
+    """Name a set of rows, or a file's content, after the first run that had it. Later ones of that run get a number."""
     return first_run if number == 1 else f"{first_run}#{number}"
 
 

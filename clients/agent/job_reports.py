@@ -17,6 +17,7 @@ from ..site.policy import require_pinned_code, withholds_unprotected
 from ..site.script_noise import epsilon_to_report
 from .agent_state import AgentState
 from .coordinator_api import Link
+from .loaded_code import describe_loaded
 from .permission import arguments_for
 
 log = logging.getLogger(__name__)
@@ -40,7 +41,7 @@ class JobReports:
         self._site.reported_code[run] = code
 
     def report_job(self, result: Result) -> None:
-        """Tell the coordinator a training's arguments, its data's name and whether that has shrunk, if that is news."""
+        """Report a training's arguments, settings and files, and the facts about its data, if that is news."""
         assignment = self._assignment
         run = assignment.run
         if assignment.run_kind is RunKind.EVALUATION:
@@ -60,13 +61,18 @@ class JobReports:
         epsilon = earlier.epsilon
         if result.noise:
             epsilon = epsilon_to_report(self._site.ledger.of_run(run), self._site.settings.policy.delta)
+        loaded = earlier.model_dump(include={"settings", "libraries", "files", "modules"})
+        if result.libraries and assignment.kind is Kind.TRAIN:
+            loaded = describe_loaded(assignment, result, self._site)
         ran_with = RanWith(
             epsilon=epsilon,
             arguments=arguments,
             has_shrunk=has_shrunk,
             is_unprotected=is_unprotected,
             training_data=training_data,
+            is_first_data=self._site.trained_rows.has_only_failed_before(run, assignment.task),
             warnings=self._warnings(earlier, result),
+            **loaded,
         )
         if ran_with == earlier:
             return

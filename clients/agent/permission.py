@@ -5,6 +5,7 @@ from murmur.privacy.sum_history import SUMMED_BEFORE
 from murmur.protocol.errors import NotAllowed, PrivacyRefusal
 from murmur.protocol.messages import Assignment
 from murmur.protocol.reasons import Why
+from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.shared_values import sums_by_column
 
 from ..offers.trainer import require_accepted
@@ -45,7 +46,7 @@ def require_permission(assignment: Assignment, site: AgentState) -> None:
         may_add_noise=entry is not None and may_add_noise(entry, site.offers, assignment.task_sha256),
     )
     if assignment.task in settings.open_tasks:
-        require_accepted(site.offers, settings, assignment.task, assignment.task_sha256)
+        require_accepted_code(assignment, site)
     elif assignment.task_sha256:
         require_pinned_code(assignment, code_digest(settings.tasks[assignment.task].reference))
     if assignment.args:
@@ -56,6 +57,12 @@ def require_permission(assignment: Assignment, site: AgentState) -> None:
     site.studies.check(assignment)
     if settings.policy.ask and site.record.consent(assignment) == "denied":
         raise PrivacyRefusal("policy_ask", Why.RUN_DENIED(run=assignment.run))
+
+
+def require_accepted_code(assignment: Assignment, site: AgentState) -> None:
+    """Raise NotAllowed unless an open task has accepted the run's offer. A model from before may need none."""
+    if assignment.task_sha256 or assignment.run_kind is not RunKind.EVALUATION:
+        require_accepted(site.offers, site.settings, assignment.task, assignment.task_sha256)
 
 
 def _knows_summed_columns(assignment: Assignment, site: AgentState) -> bool:

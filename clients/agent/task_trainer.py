@@ -151,8 +151,8 @@ class TaskTrainer:
     def _make(self, setup: Setup) -> _Made:
         folders = (folder_of_kept_code(self._site.settings, self._task) / str(number) for number in count())
         folder = next(folder for folder in folders if all(made.folder != folder for made in self._made))
-        entry = with_files(setup, self._task, self._site, folder)
-        made = _Made(self._make_trainer(setup.open_task or self._task, entry), self._key_of(setup), folder)
+        task = setup.other_task or self._task
+        made = _Made(self._make_trainer(task, with_files(setup, task, self._site, folder)), self._key_of(setup), folder)
         self._made = (*self._made, made)
         if not self._is_study:
             self._site.trainers.add(made.trainer)

@@ -110,9 +110,16 @@ CREATE TABLE IF NOT EXISTS trained (    -- how this site has trained a run, from
     round INTEGER NOT NULL,
     task TEXT NOT NULL,
     code TEXT NOT NULL,
-    options TEXT NOT NULL,              -- JSON: those of the site, and those of the run
+    options TEXT NOT NULL,              -- JSON: those of the site and of the run; its reference; its loaded files
     examples INTEGER NOT NULL,
     PRIMARY KEY (run, round)
+) STRICT;
+CREATE TABLE IF NOT EXISTS loaded_file ( -- a module or settings file with which a script has trained
+    name TEXT NOT NULL,                 -- its path from the script's folder
+    digest TEXT NOT NULL,
+    first_use TEXT NOT NULL,            -- what the coordinator knows this content as
+    content BLOB NOT NULL,
+    PRIMARY KEY (name, digest)
 ) STRICT;
 CREATE TABLE IF NOT EXISTS row_set (    -- rows that this site's runs have used: see `clients.site.trained_rows`
     digest TEXT PRIMARY KEY,

@@ -6,7 +6,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple
 
 from murmur.protocol.row_hashes import TRAIN, Rows
-from murmur.protocol.site_code import name_of_data
+from murmur.protocol.site_code import name_after_run
 
 from .record import Record
 
@@ -85,7 +85,15 @@ class TrainedRows:
         """Return the name of a run's newest training rows; "" if they have none."""
         query = "SELECT first_run, number FROM data_name WHERE digest = ?"
         names = self._file.read(query, self.selections_of(run).get(TRAIN, Selection()).digest)
-        return name_of_data(*names[0]) if names else ""
+        return name_after_run(*names[0]) if names else ""
+
+    def has_only_failed_before(self, run: str, task: str) -> bool:
+        """Return whether an earlier run of the task has failed here, and none has given its rows a name."""
+        failed = "SELECT 1 FROM asked WHERE state = 'failed' AND run NOT LIKE ?1 || '%' AND about ->> 'task' = ?2"
+        named = "SELECT 1 FROM data_name JOIN used_rows USING (digest) WHERE first_run != ?1 AND task = ?2"
+        return not self._file.read(f"{named} LIMIT 1", run, task) and bool(
+            self._file.read(f"{failed} LIMIT 1", run, task)
+        )
 
     def of_size(self, sizes: range, split: str, task: str | None = None) -> list[Rows]:
         """Return the protected sets with such a number of rows, the newest first.

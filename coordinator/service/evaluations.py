@@ -68,15 +68,16 @@ def plan(store: Store, blobs: Blobs, request: Request) -> tuple[Recipe, str]:
     recipe = _inherited_settings(store, task, task_origin, real_origin)
     offer = store.offers.find(recipe.get("task_sha256", ""))
     open_sites = [site for site in question.cohort if info_by_site[site].get("code", {}).get(task) == OPEN]
-    if open_sites and not offer:  # with one, the sites have kept the code, and a site without it is waited for
+    # Whoever names another task has asked for its code. The result still says if that differs.
+    names_other_task = origin is not None and task_origin is None
+    needs_training_code = not request.any_code and not names_other_task
+    has_kept_code = offer or (needs_training_code and real_origin and real_origin.site_code)
+    if open_sites and not has_kept_code:  # otherwise, a site without that code is waited for
         raise OperatorError(
             f"the task {task} only runs offered code at {', '.join(open_sites)}, and {name} was not trained with an "
             f"offer: start a run from it with --init and --offer, and evaluate that run's version 0"
         )
 
-    # Whoever names another task has asked for its code. The result still says if that differs.
-    names_other_task = origin is not None and task_origin is None
-    needs_training_code = not request.any_code and not names_other_task
     versions = (origin, other_origin) if request.against else (origin,)
     question = question.model_copy(update={"runs": tuple(_runs_behind(store, version) for version in versions)})
     if needs_training_code:

@@ -1,15 +1,15 @@
 """The arguments and the data with which a run's sites have trained, as a part of the run's facts."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from murmur.protocol.arguments import UNSET, is_same_value
 from murmur.protocol.reasons import Why
 from murmur.protocol.script_warnings import MAX_WARNINGS
-from murmur.protocol.site_code import RanWith, ScriptEpsilon
+from murmur.protocol.site_code import MAX_LISTED_FILES, RanWith, ScriptEpsilon
 from murmur.protocol.views import PrivacyView
 
-from .run_facts import RunFacts
+from .run_facts import RunFacts, SitesByValue
 
 BySite = dict[str, dict[str, Any]]
 
@@ -30,7 +30,14 @@ def facts_from_report(facts: RunFacts, site: str, report: RanWith, of_run: Colle
     if report.training_data:
         sites_by_data[report.training_data] = sorted({*sites_by_data.get(report.training_data, ()), site})
     epsilons = facts.get("epsilons", {}) | ({site: report.epsilon.model_dump()} if report.epsilon else {})
+    known_settings = facts.get("training_settings", {})
+    has_settings = _count_entries(known_settings, site) > 0  # a later stage may have another optimizer at all sites
     return RunFacts(
+        training_settings=known_settings if has_settings else _with_values(known_settings, site, report.settings),
+        libraries=_with_values(facts.get("libraries", {}), site, report.libraries),
+        files=_with_values(facts.get("files", {}), site, report.files),
+        modules=_with_values(facts.get("modules", {}), site, report.modules),
+        first_data=sorted({*facts.get("first_data", ()), *([site] if report.is_first_data else [])}),
         warnings=_with_warnings(facts.get("warnings", []), site, report),
         epsilons=epsilons,
         arguments=_grouped(by_site),
@@ -61,6 +68,8 @@ def argument_fields(facts: RunFacts) -> dict[str, Any]:
         "script_warnings": facts.get("warnings", ()),
         "training_data": facts.get("training_data", {}),
         "data_first_used": facts.get("data_first_used", {}),
+        "first_data": facts.get("first_data", ()),
+        **{name: facts.get(name, {}) for name in ("training_settings", "libraries", "files", "modules")},
     }
 
 
@@ -88,6 +97,21 @@ def _with_warnings(known: list[dict[str, Any]], site: str, report: RanWith) -> l
         if sum(site in sites for sites in sites_by_warning.values()) < MAX_WARNINGS:
             sites_by_warning.setdefault((warning.code, warning.place), set()).add(site)
     return [{"code": code, "place": place, "sites": sorted(sites)} for (code, place), sites in sites_by_warning.items()]
+
+
+def _with_values(known: SitesByValue, site: str, values: Mapping[str, str]) -> SitesByValue:
+    """Add a site to each of its values, and leave it at its earlier ones. It can't add them without end."""
+    if _count_entries(known, site) > 2 * MAX_LISTED_FILES:
+        return known
+    changed = {**known}
+    for name, value in values.items():
+        by_value = known.get(name, {})
+        changed[name] = by_value | {value: sorted({*by_value.get(value, ()), site})}
+    return changed
+
+
+def _count_entries(known: SitesByValue, site: str) -> int:
+    return sum(site in sites for by_value in known.values() for sites in by_value.values())
 
 
 def _by_site(facts: RunFacts) -> BySite:

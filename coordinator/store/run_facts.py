@@ -7,6 +7,8 @@ from sqlalchemy import select, update
 from .sql.database import Transaction
 from .tables import run
 
+SitesByValue = dict[str, dict[str, list[str]]]  # by name, and then by value
+
 
 class RunFacts(TypedDict, total=False):
     """Those without a comment are as in `RunView`. Keys of a `dict` are sites, unless a comment says otherwise."""
@@ -22,6 +24,12 @@ class RunFacts(TypedDict, total=False):
     arguments: list[dict[str, Any]]  # each set of "values" with the "sites" that use it
     changed_arguments: dict[str, list[str]]  # by argument, the sites that have changed it during the run
 
+    # What a script has loaded and trained with.
+    training_settings: SitesByValue
+    libraries: SitesByValue
+    files: SitesByValue
+    modules: SitesByValue
+
     # The sites' data and state.
     names: list[dict[str, Any]]  # each `FoundNames` as "found", with the "sites" that have it
     omitted: dict[str, dict[str, int]]  # each site's `Omitted`
@@ -32,6 +40,7 @@ class RunFacts(TypedDict, total=False):
     epsilons: dict[str, dict[str, Any]]  # each site's `ScriptEpsilon`
     training_data: dict[str, list[str]]  # by the data's name
     data_first_used: dict[str, str]  # likewise
+    first_data: list[str]
     test_rows: dict[str, str]  # that of `RanWith`, in an evaluation
     lost_state: dict[str, int]
 

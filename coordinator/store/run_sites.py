@@ -266,7 +266,8 @@ def _compare_code(
     codes = {name: code for name, code in connection.execute(query)}
     open_sites = [name for name, code in codes.items() if code == OPEN]
     codes = {name: code for name, code in codes.items() if code != OPEN}
-    without_offer = offer_waits(connection, pinned_code, open_sites)
+    has_kept_code = not pinned_code and evaluation_question(recipe.strategy)  # from before the task was opened
+    without_offer = {} if has_kept_code else offer_waits(connection, pinned_code, open_sites)
     for other_offer in compared_offers(recipe.strategy):  # a site that has joined later lacks an old model's code
         without_offer = offer_waits(connection, other_offer, open_sites) | without_offer
     if codes and is_offer(connection, pinned_code):

@@ -86,7 +86,7 @@ class TaskRunner:
         self._task.end_if_idle()
         has_ended = job.kind == "evaluate" and not job.holds_end and not result.has_other_rows
         is_paused = bool(prepared_run(job.run)) or (not has_ended and job.run_kind is RunKind.TRAINING)
-        result = replace(result, arguments=self._task.parsed_arguments())
+        result = self._task.with_observations(result)
         return replace(result, has_paused_script=is_paused, script_peak_bytes=self._task.peak_bytes())
 
     def _run(self, job: Job, report: Callable[[JobProgress], None] | None, stop: Callable[[], bool] | None) -> Result:

@@ -19,6 +19,7 @@ from murmur.protocol.metrics import Totals
 from murmur.protocol.reasons import to_json
 from murmur.protocol.recipes.pace import Pace
 from murmur.protocol.row_hashes import Rows
+from murmur.protocol.training_settings import Observed
 
 from ..compute.devices import CPU
 from ..compute.raw_bytes import raw_bytes
@@ -64,6 +65,7 @@ class Command:
 
     Attributes:
         expected: The values that its parser must find among the `arguments`, by name.
+        overrides: The same for the values that its configuration must have.
         folder: Where it runs; None for the current folder.
         share: The part of its training data that it gets; None for all.
         left_out: By split, the places of the rows that it does without. Training rows count within that part.
@@ -84,11 +86,13 @@ class Command:
         waits_for_count: Whether it pauses when it needs that length, because the sites have yet to count.
         extension: The rounds of a run that has begun, and the epochs of each. The script may have fewer epochs.
         use: As an earlier start has found it.
+        copies: The file that it reads instead of each of these, because an old model was trained with that.
     """
 
     file: Path
     arguments: tuple[str, ...]
     expected: dict[str, Value] = field(default_factory=dict[str, Value])
+    overrides: dict[str, Value] = field(default_factory=dict[str, Value])
     folder: Path | None = None
     share: Share | None = None
     left_out: dict[str, tuple[int, ...]] = field(default_factory=dict[str, tuple[int, ...]])
@@ -109,11 +113,21 @@ class Command:
     waits_for_count: bool = False
     extension: tuple[int, int] | None = None
     use: LoopUse | None = None
+    copies: dict[str, str] = field(default_factory=dict[str, str])
 
     @property
     def has_part(self) -> bool:
         """Whether it trains on only some of its training rows."""
         return self.share is not None or "train" in self.left_out
+
+
+@dataclass(slots=True)
+class Seen:
+    """What a script's newest start has loaded and trained with, also if it has failed or ended. See `Result`."""
+
+    files: dict[str, str] = field(default_factory=dict[str, str])
+    settings: Observed = field(default_factory=Observed)
+    libraries: dict[str, str] = field(default_factory=dict[str, str])
 
 
 class SecondLoop(OperatorError):

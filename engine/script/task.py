@@ -1,15 +1,16 @@
 """A training script as a task."""
 
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from torch import nn
 
-from murmur.protocol.arguments import Value
+from murmur.protocol.arguments import is_key
 from murmur.protocol.data_names import Numbering
 from murmur.protocol.errors import ValuesMissing
 from murmur.protocol.evaluation.predictions import Predictions
@@ -23,13 +24,13 @@ from murmur.protocol.recipes.training import Train
 from murmur.protocol.row_hashes import Rows
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.system.memory import peak_bytes_of
-from murmur.protocol.task_references import ARGS_OPTION, FOLDER_OPTION
+from murmur.protocol.task_references import ARGS_OPTION, COPIES_OPTION, FOLDER_OPTION
 from murmur.protocol.tensors import Layout
 
 from ..shared.name_table import Integers
 from ..shared.summands import NO_HISTORY, History, Summand
 from ..task.check_result import CheckResult
-from ..task.job import LeftOut
+from ..task.job import LeftOut, Result
 from ..task.script_arguments import command_words, declarations_of
 from ..task_share import Share
 from ..training.custom_loop import TrainContext
@@ -64,11 +65,15 @@ class Script:
         path = Path(file).expanduser().resolve()
         declarations = declarations_of(str(path))
         of_run = options.get(ARGS_OPTION, {})
+        words = command_words(options | {"args": args}, declarations)
+        overrides = {name: value for name, value in of_run.items() if is_key(declarations.flag_for(name, words))}
         command = Command(
             file=path,
-            arguments=tuple(command_words(options | {"args": args}, declarations)),
-            expected={name: value for name, value in of_run.items() if name in declarations.by_name},
+            arguments=tuple(words),
+            expected={name: value for name, value in of_run.items() if name in declarations.by_name.keys() - overrides},
+            overrides=overrides,
             folder=Path(options[FOLDER_OPTION]).resolve() if FOLDER_OPTION in options else None,
+            copies={**options.get(COPIES_OPTION, {})},
         )
         self._rounds = Rounds(command, read_script(path))
 
@@ -155,9 +160,14 @@ class Script:
         process = self._rounds.process
         return process is not None and process.is_paused and isinstance(process.state, AtLoop)
 
-    def parsed_arguments(self) -> dict[str, Value] | None:
-        """Return the values that argparse has given the script's newest start; None if it has not reached its loop."""
-        return self._rounds.parsed_arguments
+    def loaded_files(self) -> tuple[Path, ...]:
+        """Return the modules and settings files that its newest start has loaded from its project."""
+        folder = self._rounds.command.file.parent
+        return tuple(Path(os.path.normpath(folder / name)) for name in self._rounds.seen.files)
+
+    def with_observations(self, result: Result) -> Result:
+        """Add what its newest start has parsed, loaded and trained with to a job's result."""
+        return replace(result, arguments=self._rounds.parsed_arguments, **asdict(self._rounds.seen))
 
     def continue_for(self, rounds: int, per_round: int) -> None:
         """Let a run that has begun have more epochs than the script. A trainer must know that when it starts."""
@@ -291,7 +301,7 @@ class Script:
         if process is None or not process.can_continue(given, totals, min_people, history):
             self.close()
             command = replace(self._rounds.command, values=given, min_people=min_people, history=history)
-            process = self._rounds.process = start_script(command, self._rounds.source)
+            process = self._rounds.process = start_script(command, self._rounds.source, self._rounds.seen)
 
         while isinstance(process.state, Summand) and len(process.totals) < len(totals):
             process.give_total(totals[len(process.totals)])

@@ -18,6 +18,8 @@ from .rounds import RoundView
 
 OVER = ("finished", "failed", "stopped")  # final states of a run; paused is not one
 
+SitesByValue = dict[str, dict[str, tuple[str, ...]]]  # by name, and then by value
+
 
 class MetricPoint(View):
     """A metric of one version over all clients that reported it.
@@ -173,6 +175,12 @@ class RunView(Explained):
         shrunk: The sites whose training data has less than half the examples that it had recently.
         training_data: The sites that have trained on each set of rows, by its name: the first run that used it.
         data_first_used: The day on which that run started, in UTC, by the same name.
+        first_data: The sites whose earlier runs have all failed, so that their rows need not be new.
+        training_settings: The sites that have begun with each value of an optimizer's setting or the batch size.
+        libraries: The same for the version of each main library.
+        files: The same for each settings file and each module that `code` doesn't cover. Its value is the first run
+            in which the site had this content.
+        modules: The same for the hash of each such module.
         other_names: The sites whose data has other columns or classes than that of most sites.
         lost_state: The sites that continued without their local state, each with the round that had made it.
         left_out: The sites whose task has left out examples, each with their number, rounded up.
@@ -215,6 +223,11 @@ class RunView(Explained):
     script_warnings: tuple[SiteWarning, ...] = ()
     training_data: dict[str, tuple[str, ...]] = {}
     data_first_used: dict[str, date] = {}
+    first_data: tuple[str, ...] = ()
+    training_settings: SitesByValue = {}
+    libraries: SitesByValue = {}
+    files: SitesByValue = {}
+    modules: SitesByValue = {}
     other_names: tuple[NameDifference, ...] = ()
     lost_state: dict[str, int] = {}
     left_out: dict[str, int] = {}

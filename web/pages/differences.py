@@ -1,18 +1,20 @@
-"""What differs between runs: only settings that took effect, a script's arguments, the code and the data."""
+"""What differs between runs: only settings that took effect, a script's arguments, the code, its files and the data."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from murmur.protocol.site_code import short_hash
 from murmur.protocol.views import RunView
 
+from ..run.loaded_code import library_texts, setting_texts
 from ..run.settings import RunSettings
-from ..run.training_data import data_by_site
+from ..run.training_data import by_site
 from ..text.refusals import names
 from . import recipe_form
 
 CODE = "code"
 DATA_AT = "prepared data at "
+FILE = "file "
 
 
 def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> dict[str, list[str]]:
@@ -31,6 +33,11 @@ def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> d
         if len(known) > 1:
             texts[key] = values
 
+    of_arguments = [*texts.values()]
+    for key, values in _differing_texts([*map(setting_texts, runs)]).items():
+        if values not in of_arguments:
+            texts[key] = values
+
     for key, values in recipe_form.differing_texts([run.recipe for run in runs]).items():
         pairs = zip(all_settings, values, strict=True)
         texts[key] = [settings.text(key) if settings.is_ignored(key) else value for settings, value in pairs]
@@ -40,19 +47,31 @@ def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> d
         texts.pop("task_sha256", None)
         texts[CODE] = hashes
 
-    texts |= _differing_data(runs)
+    for name in sorted({name for run in runs for name in run.files}):
+        texts |= _differing_at_sites(f"{FILE}{name} at ", [by_site(run.files.get(name, {})) for run in runs])
+    texts |= _differing_texts([*map(library_texts, runs)], only_if_known=True)
+    texts |= _differing_at_sites(DATA_AT, [by_site(run.training_data) for run in runs])
     return {key: values for key, values in texts.items() if len({*values}) > 1}
 
 
-def _differing_data(runs: Sequence[RunView]) -> dict[str, list[str]]:
-    """Return a row for each group of sites whose data differs in the same way."""
-    data = [*map(data_by_site, runs)]
+def _differing_texts(of_runs: Sequence[Mapping[str, str]], *, only_if_known: bool = False) -> dict[str, list[str]]:
+    """Return those that differ among the runs that have reported any, or `only_if_known`, this one."""
+    texts: dict[str, list[str]] = {}
+    for key in dict.fromkeys(key for of_run in of_runs for key in of_run):
+        known = {of_run.get(key) for of_run in of_runs if key in of_run or (of_run and not only_if_known)}
+        if len(known) > 1:
+            texts[key] = [of_run.get(key, "") for of_run in of_runs]
+    return texts
+
+
+def _differing_at_sites(label: str, first_uses: Sequence[Mapping[str, str]]) -> dict[str, list[str]]:
+    """Return a row for each group of sites whose data or file differs in the same way."""
     sites_by_row = defaultdict[tuple[str, ...], list[str]](list)
-    for site in sorted({site for of_run in data for site in of_run}):
-        data_names = [of_run.get(site, "") for of_run in data]
-        if len({*data_names} - {""}) > 1:
-            sites_by_row[tuple(name and f"since {name}" for name in data_names)].append(site)
-    return {f"{DATA_AT}{names(sites)}": [*row] for row, sites in sites_by_row.items()}
+    for site in sorted({site for of_run in first_uses for site in of_run}):
+        of_site = [of_run.get(site, "") for of_run in first_uses]
+        if len({*of_site} - {""}) > 1:
+            sites_by_row[tuple(name and f"since {name}" for name in of_site)].append(site)
+    return {f"{label}{names(sites)}": [*row] for row, sites in sites_by_row.items()}
 
 
 def _awaits_arguments(run: RunView) -> bool:

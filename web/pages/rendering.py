@@ -22,6 +22,7 @@ from ..console import Console
 from ..run import attention, summary
 from ..run.fairness import fairness
 from ..run.late_sites import late_lines
+from ..run.loaded_code import describe_loaded
 from ..run.outlook import outlook
 from ..run.participation import participation_table
 from ..run.settings import RunSettings
@@ -131,6 +132,7 @@ def environment() -> Environment:
         late_lines=late_lines,
         data_line=data_line,
         describe_data=describe_data,
+        describe_loaded=describe_loaded,
         outlook=outlook,
         client_reason_text=client_reason_text,
         wait_lines=wait_lines,

@@ -19,6 +19,7 @@ from ..paper.parts import Figure
 from ..text import labels
 from ..text.language import ENGLISH, use_language
 from ..text.reasons import translate_reason
+from .loaded_code import describe_loaded
 from .model_use import use_section
 from .settings import RunSettings
 
@@ -154,6 +155,9 @@ def _lineage_section(lineage: LineageView) -> Iterator[str]:
         ]
         if arguments := RunSettings.of(lineage.run).describe_arguments():
             rows.append(("arguments", arguments))
+        with use_language(ENGLISH):
+            loaded = describe_loaded(lineage.run, lambda sites: labels.many(len(sites), "site"))
+        rows += [(label.lower(), text) for label, text in loaded]
         if data := _describe_training_data(lineage):
             rows.append(("data of the run", data))
         if lineage.origin:
@@ -174,7 +178,9 @@ def _describe_training_data(lineage: LineageView) -> str:
     """Return the runs that first trained on the same rows. A card names no site."""
     parts: list[str] = []
     for name, sites in lineage.run.training_data.items():
-        source = "new in this run" if first_run_with(name) == lineage.run.id else f"as in the run `{name}`"
+        source = f"as in the run `{name}`"
+        if first_run_with(name) == lineage.run.id:
+            source = "new in this run" if {*sites}.isdisjoint(lineage.run.first_data) else "first used in this run"
         if first_used := lineage.run.data_first_used.get(name):
             source += f" ({first_used})"
         parts.append(f"{source} at {labels.many(len(sites), 'site')}")

@@ -14,6 +14,7 @@ from ..text.refusals import names
 from .argument_warnings import argument_warnings
 from .attention import majority_warning, overfitting_warning
 from .late_sites import slow_site_warnings
+from .loaded_code import loaded_code_warnings
 from .settings import RunSettings
 from .training_data import data_warnings
 
@@ -124,6 +125,7 @@ def omitted_warnings(run: RunView) -> Iterator[str]:
 def code_warnings(run: RunView) -> Iterator[str]:
     """Yield what the author of the code should know as soon as the sites have noticed it."""
     yield from map(_name_warning, run.other_names)
+    yield from loaded_code_warnings(run)
     for warning in run.script_warnings:
         if warning.code in Warn.__members__:  # another release may have had it
             wording = Warn[warning.code].value

@@ -1,7 +1,7 @@
 """Says which data a run has trained on. A site names its data after the first run that used exactly these rows."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from murmur.protocol.site_code import first_run_with
 from murmur.protocol.views import RunView
@@ -35,7 +35,10 @@ def describe_data(run: RunView) -> str:
 
 def _describe_part(run: RunView, name: str, sites: Sequence[str]) -> str:
     if first_run_with(name) == run.id:
-        return _("new at {clients}", clients=names(sites))
+        with_new = [site for site in sites if site not in run.first_data]
+        with_first = [site for site in sites if site in run.first_data]
+        parts = ((_("new at {clients}"), with_new), (_("first used at {clients}"), with_first))
+        return "; ".join(text.format(clients=names(of_text)) for text, of_text in parts if of_text)
     if first_used := run.data_first_used.get(name):
         return _("as in run {run} of {date} at {clients}", run=name, date=first_used.isoformat(), clients=names(sites))
     return _("as in run {run} at {clients}", run=name, clients=names(sites))
@@ -48,10 +51,10 @@ def data_warnings(run: RunView) -> Iterator[str]:
         yield _("The training data at {clients} has changed during the run.", clients=names(changed))
 
 
-def data_by_site(run: RunView) -> dict[str, str]:
-    """Return the name of each site's data, or all names if it has changed during the run."""
+def by_site(sites_by_name: Mapping[str, Sequence[str]]) -> dict[str, str]:
+    """Return the name of each site's data or file, or all names if it has changed during the run."""
     texts: dict[str, str] = {}
-    for name, sites in run.training_data.items():
+    for name, sites in sites_by_name.items():
         for site in sites:
             texts[site] = f"{texts[site]}, {name}" if site in texts else name
     return texts

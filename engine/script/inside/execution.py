@@ -1,6 +1,7 @@
 """A running script, which pauses for the engine's requests where `course.py` says."""
 
 import math
+import sys
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -18,6 +19,7 @@ from murmur.protocol.recipes.own_settings import extended_length
 from murmur.protocol.script_warnings import Warn
 from murmur.protocol.site_errors import UNKNOWN_NAMES
 from murmur.protocol.system.forks import run_exit_handlers
+from murmur.protocol.training_settings import BATCH_SIZE, LIBRARIES
 
 from ...shared.call_site import place_of
 from ...shared.name_table import Integers
@@ -34,6 +36,7 @@ from .first_weights import FirstWeights
 from .frames import current_instruction, is_leaving_loop, script_frames
 from .interpreter import exit_with_children
 from .late_steps import LateSteps
+from .loaded_files import LoadedFiles, read_copies
 from .loader_classes import with_other_workers
 from .long_epochs import LongEpochs
 from .long_loaders import LongLoaders, TrainingLoader
@@ -41,6 +44,7 @@ from .loop_schedule import LoopSchedule
 from .masked_batches import MaskedBatches
 from .model_tensors import ModelTensors, as_module
 from .numberings import Numberings
+from .optimizer_settings import OptimizerSettings
 from .own_model import OwnModel
 from .own_processes import OwnProcesses
 from .parsed_arguments import ParsedArguments
@@ -100,7 +104,10 @@ class Execution:
         self.loops = TrainingLoops(self.course, self.progress, on_end=self._end_loader, on_step=self.end_step)
         plan = None if command.plan is None else Plan.from_tuple(command.plan)
         self.at_loop = ExitStack()
-        self.arguments = ParsedArguments(until=self.at_loop)
+        self.arguments = ParsedArguments(source.words, until=self.at_loop)
+        read_copies(command.copies, stack)
+        self._loaded = LoadedFiles(command, until=self.at_loop)
+        self._optimizers = OptimizerSettings(stack)
         self.long_loaders.watch(command.length_places.places, self._lengthen_known, until=self.at_loop)
         self.first_weights = FirstWeights()
         if command.compares_weights:
@@ -222,7 +229,15 @@ class Execution:
 
     def answer(self, content: object) -> None:
         self._processes.require_first()
+        self._send_loaded_files()
         self._channel.answer(content)
+
+    def send_settings(self, batch_size: int) -> None:
+        """Tell the engine what it has trained with. A batch size of 0 is unknown."""
+        settings = self._optimizers.values | ({BATCH_SIZE: [batch_size]} if batch_size else {})
+        modules = {name: sys.modules.get(module) for module, name in LIBRARIES.items()}
+        versions = {name: str(module.__version__) for name, module in modules.items() if hasattr(module, "__version__")}
+        self._channel.send("settings", (settings, versions))
 
     def receive(self) -> tuple[str, Any]:
         """Return the engine's next request, or exit. A `finally` of the script doesn't run, because it may save."""
@@ -244,8 +259,14 @@ class Execution:
             self._explain_other_lengths(error)
         run_exit_handlers()
         with suppress(OSError):
+            self._send_loaded_files()
+            self._channel.send_news()
             self._channel.send("error", describe_error(error))
         exit_with_children()
+
+    def _send_loaded_files(self) -> None:
+        if files := self._loaded.take_news():
+            self._channel.send("files", [*files.items()])
 
     def _explain_other_lengths(self, error: BaseException) -> None:
         if self.command.left_out:
@@ -276,6 +297,7 @@ class Execution:
         self.values.complete()
         self.at_loop.close()
         self.arguments.require(self.command.expected)
+        self.arguments.require_overrides(self.command.overrides, self.findings)
         self.loop = loop
         self.loop_place = next(map(place_of, script_frames()), "")
         self._calls_synchronize |= loop.synchronizes
@@ -299,6 +321,7 @@ class Execution:
 
     def _note_step(self, optimizer: Optimizer) -> None:
         self.tensors.modes.note_step(optimizer)
+        self._optimizers.note_step(optimizer)
         if self.progress.steps > self.most_steps and not self.is_ending:
             self.fail(OperatorError(Why.ENDLESS_ROUND()).without_data())
         if self.loop.frame is None:  # a trainer says itself when it has trained

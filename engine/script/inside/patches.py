@@ -19,6 +19,8 @@ TESTED = {
     "scikit-learn": "1.10",
     "opacus": "1.6",
     "pandas": "3.1",
+    "hydra-core": "1.4",
+    "omegaconf": "2.4",
 }
 _BATCH_NORM = "torch.nn.modules.batchnorm._BatchNorm"
 
@@ -61,10 +63,16 @@ class Patch(Enum):
     COPY = Target("torch.nn.Module", "__getstate__", "always", "the same for a copy")
     LOAD = Target("torch.nn.Module", "load_state_dict", "always", "warns when such a checkpoint is loaded")
     SCHEDULER = Target("scheduler", "step", "always", "stretches a schedule that is for one pass")
-    OPEN = Target("builtins", "open", "in a trial", "keeps it from replacing a saved scaler", "python")
+    OPEN = Target("builtins", "open", "in a trial", "keeps a saved scaler, and reads an old model's files", "python")
+    MODULE_CODE = Target(
+        "importlib.machinery.SourceFileLoader", "get_code", "for an old model", "imports its own modules", "python"
+    )
+    NEW_GROUP = Target("torch.optim.Optimizer", "add_param_group", "always", "gives the optimizer's settings")
     PARSE_ARGUMENTS = Target(
         "argparse.ArgumentParser", "parse_known_args", "before the loop", "gives the arguments' values", "python"
     )
+    COMPOSE = Target("hydra._internal.hydra.Hydra", "compose_config", "before the loop", "the same", "hydra-core")
+    MERGE = Target("omegaconf.OmegaConf", "merge", "before the loop", "the same", "omegaconf")
     NEW_LOADER = Target("torch.utils.data.DataLoader", "__init__", "with a part of the data", "gives it these rows")
     BATCHES = Target("torch.utils.data.BatchSampler", "__iter__", "always", "fills and shuffles a masked round's")
     POISSON_BATCHES = Target("sampler", "__iter__", "with Opacus", "gives the real rate of sampling", "opacus")

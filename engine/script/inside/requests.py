@@ -262,6 +262,7 @@ class Requests:
         signals = drift_totals(job, script.progress.first_loss(), mean_loss)
         if steps > 0 and not script.progress.has_had_rate:
             signals[ZERO_RATE] = (1.0, 1.0)
+        script.send_settings(known_batch_size(parts_of(script.loop.data)[0]))
         cost = self._private.take_cost() if self._private else None
         noise = cost.to_json() if cost else None
         return Trained(steps, mean_loss, losses, passes, outcome.effective_steps, unsent, rows, signals, noise)

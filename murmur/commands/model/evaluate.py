@@ -1,6 +1,6 @@
 """`murmur model evaluate`: measures a model at the sites."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from murmur.commands.output import err, exit_on_error, out, plain, print_json, p
 if TYPE_CHECKING:
     from murmur.client import Client
     from murmur.protocol.evaluation.results import Evaluation
+    from murmur.protocol.views import RunView
     from murmur.web.paper.parts import Section
 
 
@@ -69,6 +70,8 @@ def evaluate(
         section = evaluation_section(evaluation)
         if not json_ and (difference := _describe_difference(client, evaluation)):
             section = replace(section, notes=[*section.notes, difference])
+        if not json_ and not any_code:
+            section = replace(section, warnings=[*section.warnings, *_sites_without_files(client, evaluation)])
         for part in section.parts:
             if figures and isinstance(part, Figure):
                 figures.mkdir(parents=True, exist_ok=True)
@@ -113,19 +116,35 @@ def _evaluate(client: Client, start: Callable[[], str], replaceable: set[str]) -
     return client.evaluation(run)
 
 
+def _runs_of_models(client: Client, evaluation: Evaluation) -> list[RunView]:
+    from murmur.protocol.errors import NotFound
+
+    versions = (evaluation.name, evaluation.against_name)
+    run_ids = dict.fromkeys(version.partition("@")[0] for version in versions if "@" in version)
+    try:
+        return [client.run(run_id, rounds=0).run for run_id in run_ids]
+    except NotFound:  # a file with such a name
+        return []
+
+
+def _sites_without_files(client: Client, evaluation: Evaluation) -> Iterator[str]:
+    """Yield a warning for each model whose settings files and further modules some of the sites have never had."""
+    for run in _runs_of_models(client, evaluation):
+        with_files = {site for by_use in run.files.values() for sites in by_use.values() for site in sites}
+        if with_files and (others := sorted({*evaluation.cohort} - with_files)):
+            yield (
+                f"{run.id} was not trained at {', '.join(others)}, so it was measured there with the present "
+                f"{', '.join(sorted(run.files)[:3])}. Check that these files are as they were for that run."
+            )
+
+
 def _describe_difference(client: Client, evaluation: Evaluation) -> str:
     """Return in what the trainings of two compared models differ; "" unless they are versions of two runs."""
-    from murmur.protocol.errors import NotFound
     from murmur.web.pages.differences import differences_between
     from murmur.web.pages.run_labels import NOTES, SEED
 
-    versions = (evaluation.name, evaluation.against_name)
-    run_ids = [version.partition("@")[0] for version in versions if "@" in version]
-    if len({*run_ids}) < 2:
-        return ""
-    try:
-        runs = [client.run(run_id, rounds=0).run for run_id in run_ids]
-    except NotFound:  # a file with such a name
+    runs = _runs_of_models(client, evaluation)
+    if len(runs) < 2:
         return ""
 
     if keys := [key for key in differences_between(runs) if key not in (*NOTES, SEED)]:
@@ -134,7 +153,7 @@ def _describe_difference(client: Client, evaluation: Evaluation) -> str:
         return ""
 
     same = "The two runs had the same code, settings and training rows."
-    rounds = {version.partition("@")[2] for version in versions}
+    rounds = {version.partition("@")[2] for version in (evaluation.name, evaluation.against_name)}
     if len(rounds) > 1:
         return f"{same} The models are from different rounds, and their seeds or first weights may differ."
     return f"{same} Only their seeds or first weights differ."

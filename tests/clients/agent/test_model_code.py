@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from murmur.clients.agent.agent_state import AgentState
-from murmur.clients.agent.current_paths import with_current_paths
+from murmur.clients.agent.current_paths import text_with_current_paths, with_current_paths
 from murmur.clients.agent.model_code import Setup, setups_for
 from murmur.clients.offers.kept_code import Trained
 from murmur.clients.settings import TaskEntry, parse_settings
@@ -26,12 +26,32 @@ from ...scripts import write
         ("--files a.csv b.csv", "--files a.csv", "--files a.csv", "--files a.csv"),
         ("fit /d/all --lr 1", "fit --lr 2 /d/agreed", "fit /d/agreed --lr 1", "fit /d/agreed --lr 1"),
         ("--base org/small", "--base org/large", "--base org/small", "--base org/small"),
+        ("--config a.yaml --data a.csv", "--config b.yaml --data b.csv", *["--config a.yaml --data b.csv"] * 2),
+        ("opt.name=sgd data.file=/d/a", "opt.name=adam data.file=/d/b", *["opt.name=sgd data.file=/d/b"] * 2),
     ],
 )
 def test_a_script_gets_todays_paths(kept: str, today: str, with_same_code: str, with_other_code: str):
     entry = TaskEntry(reference="/code/train.py", options={"args": today})
     for has_same_code, expected in ((True, with_same_code), (False, with_other_code)):
         assert own_words(with_current_paths({"args": kept}, entry, has_same_code=has_same_code)) == expected.split()
+
+
+@pytest.mark.parametrize(
+    "layout",
+    [
+        "data:\n  file: {file}  # rows\n  password: {password}\nscale: {scale}\n_target_: {target}\nbase: {base}",
+        '[data]\nfile = "{file}"\npassword = "{password}"\nscale = {scale}\nmodel = "{target}"\nbase = "{base}"',
+        '{{"file": "{file}", "password": "{password}", "scale": {scale}, "model": "{target}", "base": "{base}"}}',
+    ],
+)
+@pytest.mark.parametrize("file", ["b.csv", "/data/2026 all", "${root}/b", "s3://rows/b"])
+def test_a_settings_file_gets_only_todays_paths_and_credentials(layout: str, file: str, tmp_path: Path):
+    (tmp_path / "b.csv").touch()
+    file = file if '"' in layout else file.replace(" ", "_")
+    of_model = {"scale": 1, "target": "models.Small", "base": "org/small"}
+    kept = layout.format(file="a.csv", password="old", **of_model)
+    today = layout.format(file=file, password="new", scale=255, target="models.Large", base="org/large")
+    assert text_with_current_paths(kept, today, [tmp_path]) == layout.format(file=file, password="new", **of_model)
 
 
 def test_a_task_gets_todays_paths():
