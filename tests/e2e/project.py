@@ -49,6 +49,9 @@ for epoch in murmur.epochs(range(args.epochs), model, loader, test=(x[:40], y[:4
 """
 WIDER = SCRIPT.replace("Linear(2, 4), torch.nn.Linear(4, 2)", "Linear(2, 8), torch.nn.Linear(8, 2)")
 NAMES = ("a", "b", "c")
+# It only ends a test that hangs. Three checks of offered code import torch a dozen times, which can take two minutes
+# while other tests share the cores.
+HANG_S = 600
 
 
 class Project:
@@ -98,7 +101,7 @@ class Project:
         return self.finished(self.newest().id)
 
     def finished(self, run: str) -> RunView:
-        watched = self.admin("run", "watch", run, "--timeout", "100")
+        watched = self.admin("run", "watch", run, "--timeout", str(HANG_S))
         assert watched.code == 0, watched.out + watched.err
         return self.client.run(run).run
 
