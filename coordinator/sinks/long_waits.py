@@ -7,7 +7,7 @@ from murmur.protocol.reasons import Reason, Why
 from murmur.protocol.system.delivery import Email, Notice, addresses_in
 from murmur.protocol.views import RunDetail, SiteWait
 from murmur.protocol.views.notifications import TOPICS, NotificationView, QueuedMessage, RunWait
-from murmur.web.run.summary import waits_for
+from murmur.web.run.summary import only_awaits_turn, waits_for
 from murmur.web.text import labels, refusals
 from murmur.web.text.events import COORDINATOR
 from murmur.web.text.language import _, use_language
@@ -103,11 +103,9 @@ def _causes(detail: RunDetail) -> Mapping[str, Reason]:
     run = detail.run
     if run.state == "paused":
         return {"": run.why} if run.paused_by in ("", COORDINATOR) else {}
-    if detail.current and detail.current.why.code is Why.RUN_AHEAD and not detail.waits:  # nobody has to act
-        return {}
     if waits := _awaited_sites(detail):
         return {wait.client: wait.why for wait in waits}
-    if run.state == "running" and detail.current and waits_for(detail.current):
+    if run.state == "running" and detail.current and waits_for(detail.current) and not only_awaits_turn(detail):
         return {"": detail.current.why}
     return {}
 

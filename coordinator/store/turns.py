@@ -10,6 +10,7 @@ from murmur.protocol.recipes.inputs import InputKind
 
 from ..core.rounds import State
 from .attempts import Key, in_attempt
+from .leases import Lease
 from .sql.database import Database
 from .tables import assignment, attempt, run
 
@@ -34,10 +35,11 @@ class OpenRun:
 
 
 class Turns:
-    """The open runs and their turns."""
+    """The open runs and their turns. Only the leader may change these; any other process gets LeaseLost."""
 
-    def __init__(self, db: Database) -> None:
+    def __init__(self, db: Database, lease: Lease) -> None:
         self._db = db
+        self._lease = lease
 
     def open_runs(self) -> dict[str, OpenRun]:
         """Return the open runs by id, in the order in which their attempts were opened."""
@@ -63,11 +65,13 @@ class Turns:
         """Give a run its turn. These runs lose theirs, and so do ended ones, which may be resumed."""
         loses_turn = or_(run.c.id.in_(instead_of), run.c.state != "running")
         with self._db.write() as transaction:
+            self._lease.check(transaction)
             transaction.execute(update(run).where(run.c.turn_at.is_not(None), loses_turn).values(turn_at=None))
             transaction.execute(update(run).where(run.c.id == run_id).values(turn_at=transaction.now))
 
     def revoke(self, run_id: str) -> None:
         with self._db.write() as transaction:
+            self._lease.check(transaction)
             transaction.execute(update(run).where(run.c.id == run_id).values(turn_at=None))
 
 

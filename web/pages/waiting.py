@@ -60,7 +60,7 @@ def _held_runs(running: Sequence[RunDetail]) -> Iterator[Waiting]:
             sites = refusals.names([wait.client for wait in detail.waits])
             text = _("The run {run} waits for {sites}", run=run.name, sites=sites)
             yield Waiting(text=text, address=address, reasons=brief_wait_lines(detail.waits))
-        elif reason := summary.waits_for(detail.current):
+        elif (reason := summary.waits_for(detail.current)) and not summary.only_awaits_turn(detail):
             yield Waiting(text=_("The run {run} waits for sites", run=run.name), address=address, reasons=[reason])
 
 

@@ -183,6 +183,11 @@ def waits_for(round: RoundView | None) -> str:
     return translate_reason(round.why) if round and round.state in ("selecting", "collecting", "revealing") else ""
 
 
+def only_awaits_turn(detail: RunDetail) -> bool:
+    """Return whether a run waits for nothing but the end of another, so that nobody has to act."""
+    return detail.current is not None and detail.current.why.code is Why.RUN_AHEAD and not detail.waits
+
+
 def absent(round: RoundView) -> list[str]:
     """Return lines about the selected clients that did not contribute and their reasons, for a row of a table."""
     return refusals.absence_lines(

@@ -12,6 +12,7 @@ from murmur.protocol.recipes.profile import TaskProfile
 from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.run_kinds import EVALUATION
 from murmur.web.run.outlook import outlook
+from murmur.web.run.summary import only_awaits_turn
 
 from ..harness import PLAIN, SQLITE_IN_CI, Agent, World, plain_round, service
 
@@ -69,6 +70,7 @@ def test_a_later_script_waits_for_all_rounds_of_the_first_and_says_so(world: Wor
     first, second = start(world), start(world)
     ahead = outlook(service(world).run(second))
     assert (ahead.cause, ahead.who) == (Why.RUN_AHEAD(run=first), "")
+    assert [only_awaits_turn(service(world).run(run)) for run in (first, second)] == [False, True]
 
     trained = []
     while not world.store.runs.view(second).over:
