@@ -421,6 +421,9 @@ def said_of(message: SentMessage) -> str:
     parts += [f"{_(key)} {value}" for key, value in labelled.items()]
 
     metrics = content.get("metrics") or {}
+    if isinstance(metrics, list):  # the site that creates a first model only names them
+        parts.append(", ".join(metrics))
+        metrics = {}
     totals = with_names({name: (total["sum"], total["count"]) for name, total in metrics.items()})
     for name, (total, count) in sorted(totals.items()):
         parts.append(f"{name} {total:.4g} / {count:g}")
