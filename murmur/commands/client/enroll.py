@@ -9,7 +9,7 @@ import typer
 
 from murmur.clients.agent.enrolment import enrol
 from murmur.clients.agent.first_start import enrol_once
-from murmur.clients.settings import TaskEntry, change_settings, load_settings, with_tasks
+from murmur.clients.settings import BY_KEY, TaskEntry, change_settings, load_settings, with_tasks
 from murmur.commands.client.arguments import with_open_arguments
 from murmur.commands.options import parse_values
 from murmur.commands.output import out, plain
@@ -18,7 +18,7 @@ from murmur.protocol.studies import STUDY
 from murmur.protocol.system import environment
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.system.folders import require_writable
-from murmur.protocol.task_references import BUILT_IN, FLOWER, names_code, split_reference
+from murmur.protocol.task_references import BUILT_IN, FLOWER, OFFERS, names_code, split_reference
 from murmur.protocol.totals_answers import Answer
 
 
@@ -163,7 +163,10 @@ def install_open_task(directory: Path, name: str, data: Path | None, study: str)
             KeptCode(record, SiteOffers(record)).keep_files(name, settings.tasks[name])
         out.print(f"{plain(name)} runs only offered code from now on. Its earlier models keep theirs.")
     source = str(data.absolute()) if data else STUDY + study
-    change_settings(directory, ("tasks", name), {"offers": source}, without=("reference", "flower"))
+    if name in settings.tasks:  # in place, because a new key would follow the commented defaults below the table
+        change_settings(directory, ("tasks", name), {"reference": OFFERS + source}, without=BY_KEY)
+    else:
+        change_settings(directory, ("tasks", name), {"offers": source})
 
 
 def study_from_variables(directory: Path) -> None:

@@ -27,6 +27,7 @@ from murmur.protocol.tensors import copy_with_values
 
 # How a script fails on a machine without its data, as an error's headline and argparse say it.
 _MISSING_FILE = re.compile(r"FileNotFoundError: [^'`]*'(.+?)'")
+_MISSING_TABLE = re.compile(r"FileNotFoundError: (\S+) not found")  # of NumPy
 _MISSING_ARGUMENTS = re.compile(r"the following arguments are required: ([\w-]+(?:, [\w-]+)*)")
 
 
@@ -173,7 +174,8 @@ def first_model_if_possible(
 
 def explain_preparation_at_sites(code: str, error: OperatorError) -> None:
     """Say why a script doesn't run here. Its error is of interest only if the cause is not the usual one."""
-    missing = _MISSING_FILE.search(error.detail) or _MISSING_ARGUMENTS.search(error.detail)
+    matches = (pattern.search(error.detail) for pattern in (_MISSING_FILE, _MISSING_TABLE, _MISSING_ARGUMENTS))
+    missing = next(filter(None, matches), None)
     _announce_preparation_at_sites(code, f"lacks {missing[1]}" if missing else "doesn't run")
     if not missing:
         err.print(f"[dim]{plain(error.detail)}[/]", soft_wrap=True)

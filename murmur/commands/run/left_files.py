@@ -15,6 +15,7 @@ _SUFFIXES = (*SETTINGS_SUFFIXES, ".json")
 _PROJECT_FILES = (
     *(".*", "__pycache__", "*.egg-info", "*.ipynb", "*.lock", "*.log", "*.md", "*.rst"),
     "murmur-data",  # a coordinator's keys and database
+    "outputs",  # Hydra's, also from the start that has found the offer's files
     *("LICEN[CS]E*", "README*", "Dockerfile", "Makefile", "pyproject.toml", "requirements*.txt"),
 )
 

@@ -8,6 +8,7 @@ import pytest
 from murmur.clients.agent import ended_runs
 from murmur.clients.agent.agent_state import AgentState
 from murmur.clients.agent.ended_runs import EndedRuns
+from murmur.clients.offers.run_folders import create_run_folder
 from murmur.protocol.catch_up import Stage
 from murmur.protocol.errors import MurmurError, NotFound, Unavailable, from_problem
 from murmur.protocol.messages import Assignment, Kind, OpenRound
@@ -111,3 +112,12 @@ def test_a_freed_state_counts_as_lost_after_a_restore(site: AgentState) -> None:
     hear(site, {"a": OpenRound(is_finished=True)})
     assert site.local_state.lost_before("a", 3)
     assert site.local_state.lost_before("a", 5) is None
+
+
+def test_the_files_of_an_offered_script_stay_until_its_run_is_deleted(site: AgentState) -> None:
+    checkpoint = create_run_folder(site.settings, "a") / "final.pt"
+    checkpoint.touch()
+    hear(site, {"a": OpenRound(is_finished=True)})
+    assert checkpoint.exists()
+    hear(site, {"a": DELETED})
+    assert not checkpoint.parent.exists()

@@ -150,7 +150,7 @@ def test_a_scripts_offer_has_the_files_that_it_has_loaded_but_no_data(offers):
 
 def test_an_author_without_data_offers_the_same_files(offers):
     write_project(Path())
-    assert "The sites will prepare the run" in offer_script().err
+    assert "The sites will prepare the run, because train.py lacks data/rows.csv here." in offer_script().err
     assert [*offers[0].files] == OF_HYDRA
 
 
