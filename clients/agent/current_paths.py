@@ -8,16 +8,13 @@ from typing import Any, cast
 
 from murmur.engine.task.script_arguments import declarations_of, own_words, with_own_words
 from murmur.protocol.arguments import is_flag
-from murmur.protocol.project_files import may_be_code, names_settings, settings_among
 from murmur.protocol.task_references import OFFERS, names_script, split_reference
 
 from ..settings import TaskEntry
+from .current_settings import is_of_site, is_settings_file
 
 POSITIONAL = ""  # stands for the flag of a path that has none
-# In YAML, TOML, INI or JSON:
-_SETTING = re.compile(r"""(?P<key>[\w.-]+)["']?[ \t]*[:=][ \t]*(?P<value>"[^"\n]*"|'[^'\n]*'|[^\s#"'\[{][^\s#]*)""")
 _OVERRIDE = re.compile(r"(?P<key>\+{0,2}[\w.@-]+=)(?P<value>.*)")
-_OF_ACCESS = re.compile(r"(^|[_.-])(host|port|user(name)?|password|secret|token|api_?key)$", re.IGNORECASE)
 
 
 def with_current_paths(kept: Mapping[str, Any], entry: TaskEntry, *, has_same_code: bool) -> dict[str, Any]:
@@ -41,42 +38,6 @@ def with_current_paths(kept: Mapping[str, Any], entry: TaskEntry, *, has_same_co
     return {name: paths.get(name, value) for name, value in kept.items()}
 
 
-def text_with_current_paths(kept: str, current: str, folders: Sequence[Path]) -> str:
-    """Return a model's settings file with the paths and the credentials that this file has today.
-
-    If "data: a.csv, scale: 1" has become "data: b.csv, scale: 2", it is "data: b.csv, scale: 1".
-
-    Args:
-        folders: Those in which a relative path may be.
-    """
-    kept_keys = [setting["key"] for setting in _SETTING.finditer(kept)]
-    values: dict[str, list[str]] = {}
-    for setting in _SETTING.finditer(current):
-        values.setdefault(setting["key"], []).append(setting["value"])
-    in_order = {key: iter(of_key) for key, of_key in values.items() if len(of_key) == kept_keys.count(key)}
-
-    def update(setting: re.Match[str]) -> str:
-        key, value = setting.group("key", "value")
-        current_value = next(in_order[key]) if key in in_order else value
-        is_of_site = _OF_ACCESS.search(key) or _is_place_of_data(current_value.strip("\"'"), folders)
-        return setting[0].removesuffix(value) + (current_value if is_of_site else value)
-
-    return _SETTING.sub(update, kept)
-
-
-def _is_place_of_data(value: str, folders: Sequence[Path]) -> bool:
-    """Return whether a value is a path or an address. A class such as "models.Small" is not, nor is "org/base"."""
-    if _is_settings_file(value):
-        return False
-    if "://" in value or ("/" in value and value.startswith(("/", ".", "~", "$"))):
-        return True
-    return ("/" in value or "." in value) and any(os.path.exists(folder / value) for folder in folders)
-
-
-def _is_settings_file(word: str, flag: str = "") -> bool:
-    return may_be_code(word) and (names_settings(flag) or bool(settings_among([word])))
-
-
 def _with_current_words(kept: Sequence[str], current: Sequence[str], folder: Path, *, has_same_code: bool) -> list[str]:
     kept_paths, other_words = _take_paths(kept, folder)
     paths, _ = _take_paths(current, folder)
@@ -98,10 +59,10 @@ def _take_paths(words: Sequence[str], folder: Path) -> tuple[dict[str, list[str]
     flag = POSITIONAL
     for word in _with_values_apart(words, folder):
         override = None if word.startswith("-") else _OVERRIDE.fullmatch(word)
-        if override and _is_place_of_data(override["value"], (folder, Path())):
+        if override and is_of_site(override["key"].strip("+="), [override["value"]], (folder, Path())):
             paths[override["key"]] = [override["value"]]
             continue
-        if override or not _has_path(word, folder) or _is_settings_file(word, flag):
+        if override or not _has_path(word, folder) or is_settings_file(word, flag):
             other_words.append(word)
             flag = word if is_flag(word) else POSITIONAL
             continue

@@ -8,7 +8,7 @@ from murmur.engine.task.job import Result
 from murmur.engine.task.task_code import code_files
 from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.messages import Assignment
-from murmur.protocol.project_files import is_module
+from murmur.protocol.project_files import is_module, names_settings
 from murmur.protocol.site_code import MAX_LISTED_FILES, UNUSUAL_CHARACTERS, short_hash
 from murmur.protocol.training_settings import LIBRARIES, shown_settings
 
@@ -44,6 +44,8 @@ def describe_loaded(assignment: Assignment, result: Result, site: AgentState) ->
 
 
 def _shown_name(name: str) -> str:
-    """Return a file's path within the project. Of one that lies elsewhere, the folders are the site's business."""
+    """Return a file's path within the project. Other folders, and long numbers, might name a patient."""
     path = PurePosixPath(name)
-    return re.sub(UNUSUAL_CHARACTERS, "_", path.name if path.parts.count("..") > 1 else name)[-200:]
+    is_of_project = path.parts.count("..") <= 1 and (is_module(name) or names_settings(str(path.parent)))
+    shown = re.sub(r"\d{4,}", "#", name if is_of_project else path.name)
+    return re.sub(UNUSUAL_CHARACTERS, "_", shown)[-200:]

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from murmur.engine.task.job import Job
+from murmur.engine.task.script_arguments import declarations_of
 from murmur.engine.task.task_code import task_code
 from murmur.protocol.errors import NotAllowed
 from murmur.protocol.evaluation.question import Question, Training
@@ -20,7 +21,8 @@ from ..offers.kept_code import Trained
 from ..settings import TaskEntry
 from ..site.arguments import SiteArguments
 from .agent_state import AgentState
-from .current_paths import text_with_current_paths, with_current_paths
+from .current_paths import with_current_paths
+from .current_settings import text_with_current_paths
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +108,9 @@ def _former_entry(trained: Trained, kept: ReceivedOffer | None, evaluated: TaskE
     reference = trained.reference or (site.offers.files(kept.sha256).reference if kept else evaluated.reference)
     options = evaluated.options
     if evaluated.reference.startswith(OFFERS):
-        options = {"data": evaluated.reference.removeprefix(OFFERS)} | options
+        options = options | {
+            declarations_of(reference).data_argument or "data": evaluated.reference.removeprefix(OFFERS)
+        }
     entry = evaluated.model_copy(update={"reference": reference, "options": options})
     return entry.model_copy(update={"options": with_current_paths(trained.options, entry, has_same_code=False)})
 
@@ -123,7 +127,7 @@ def _with_code_of(trained: Trained, setup: Setup, site: AgentState, *, has_same_
             current = (folder / name).read_bytes()
         if current is not None and not is_module(name):
             kept_text, current_text = (text.decode(errors="surrogateescape") for text in (content, current))
-            text = text_with_current_paths(kept_text, current_text, (Path(), folder, (folder / name).parent))
+            text = text_with_current_paths(name, kept_text, current_text, (Path(), folder, (folder / name).parent))
             content = text.encode(errors="surrogateescape")
         kept_files[name] = content
         has_same_files &= content == current

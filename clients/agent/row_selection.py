@@ -5,6 +5,7 @@ the job again. It records the others once the trainer has found just these.
 """
 
 import logging
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -14,7 +15,7 @@ from murmur.protocol.messages import OF_TRAINING, SIGNALS, Assignment
 from murmur.protocol.reasons import Why
 from murmur.protocol.row_hashes import MAX_ROWS, TEST, TRAIN, UNKNOWN, Rows, read_splits, write_splits
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.usual_arguments import is_batch_size
+from murmur.protocol.training_settings import BATCH_SIZE
 
 from ..site.record import Record
 from ..site.trained_rows import Protection, Selection, TrainedRows
@@ -23,6 +24,7 @@ log = logging.getLogger(__name__)
 
 MAX_LOOKS = 6  # after which the rows count as different each time
 NEARBY_GROUPS = 20  # of `min_rows`; no selection comes close to a set that is smaller by more
+_OF_BATCH = re.compile(r"batch|(^|[_.])bs$", re.IGNORECASE)
 
 
 def with_selections(job: Job, selections: Mapping[str, Selection]) -> Job:
@@ -41,18 +43,24 @@ def with_one_batch_size(assignment: Assignment, result: Result, record: Record) 
 
     With 101 rows, the means of batch means for the sizes 100 and 200 would give the last row's value.
     """
-    if assignment.secure is None or assignment.run_kind is not RunKind.TRAINING:
+    is_script = result.arguments is not None
+    if (
+        not is_script
+        or assignment.secure is None
+        or assignment.run_kind is not RunKind.TRAINING
+        or not assignment.round
+    ):
         return result
-    earlier_arguments = record.arguments_of_measurements(assignment.model)
-    if all(_batch_sizes(earlier) == _batch_sizes(assignment.args) for earlier in earlier_arguments):
+    arguments = {**assignment.args, **(result.arguments or {})}
+    batch_sizes = {name: str(value) for name, value in arguments.items() if _OF_BATCH.search(name)}
+    if of_loader := result.settings.get(BATCH_SIZE):  # it may be written into the script
+        batch_sizes["loader"] = str(of_loader[0]).removesuffix(".0")
+    first = record.first_batch_sizes(assignment.model, batch_sizes)
+    if all(first[name] == batch_sizes[name] for name in first.keys() & batch_sizes.keys()):
         return result
     facts = {"run": assignment.run, "version": assignment.round - 1}
     log.warning("this model gets no metrics, because the site has measured it with another batch size", extra=facts)
     return _without_test_metrics(result)
-
-
-def _batch_sizes(arguments: Mapping[str, object]) -> dict[str, object]:
-    return {name: value for name, value in arguments.items() if is_batch_size(name)}
 
 
 def _without_test_metrics(result: Result) -> Result:

@@ -16,6 +16,7 @@ from murmur.protocol.arguments import (
     name_of,
 )
 from murmur.protocol.errors import NotAllowed
+from murmur.protocol.project_files import SETTINGS_SUFFIXES
 from murmur.protocol.recipes.site_arguments import how_to_open, why_not_open
 from murmur.protocol.studies import MIN_PEOPLE
 from murmur.protocol.system.declared_arguments import (
@@ -23,6 +24,7 @@ from murmur.protocol.system.declared_arguments import (
     Declarations,
     declarations_in_offer,
     has_extension,
+    names_data,
 )
 from murmur.protocol.task_references import OFFERS, names_script
 from murmur.protocol.usual_arguments import is_usual, why_unusual
@@ -77,7 +79,8 @@ class SiteArguments:
         spellings = [name, *map(name_of, declared.flags if declared else ())]
         is_abbreviated = any(spelling.startswith(own) for own in unknown for spelling in spellings)
         is_own = self._may_be_own_override(name) if self._is_override(name) else is_abbreviated
-        return is_usual(name) and name not in self.own and not is_own
+        is_wide = declared and self._is_override(name) and name not in self.declarations.narrow_keys
+        return is_usual(name) and name not in self.own and not is_own and not is_wide
 
     def with_listed(self, names: Collection[str]) -> SiteArguments:
         return replace(self, listed=(*self.listed, *names))
@@ -121,13 +124,19 @@ class SiteArguments:
         """Return whether the site may have set a key in another way.
 
         For "optimizer.lr", that is `optimizer=sgd`, `model.lr=0.1`, which may be `${optimizer.lr}`, or its own file.
+        That may be `+site=berlin` or `experiment=ours` too.
         """
         last_part = name.rpartition(".")[2]
-        for own in self.own:
+        for own, value in self.own.items():
             is_nested = name.startswith(f"{own}.") or own.startswith(f"{name}.")
-            if is_nested or own.rpartition(".")[2] == last_part or own in _OWN_CONFIG:
+            if is_nested or own.rpartition(".")[2] == last_part or self._chooses_file(own, value):
                 return True
         return False
+
+    def _chooses_file(self, name: str, value: Value) -> bool:
+        is_word = isinstance(value, str) and is_value(value) and not has_extension(value) and not names_data(name)
+        may_be_group = is_word and bool(self.declarations.settings_files) and name not in self.declarations.narrow_keys
+        return name in _OWN_CONFIG or may_be_group or str(value).endswith(SETTINGS_SUFFIXES)
 
     def _is_listed(self, name: str, parsed: Mapping[str, Value]) -> bool:
         """Return whether a run's record has a declared argument. YAML files are a site's own, unlike its source."""

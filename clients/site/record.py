@@ -5,7 +5,7 @@ The record has no models or data, only hashes, sizes and readable content.
 
 import json
 import sqlite3
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -229,13 +229,13 @@ class Record:
         with self.file.write(durable=False) as sql:
             sql.execute("INSERT OR REPLACE INTO measured VALUES (?, ?, ?)", (assignment.run, version, figures))
 
-    def arguments_of_measurements(self, model: str) -> list[dict[str, Any]]:
-        """Return the arguments of each run in which the site has measured the model with this SHA-256."""
-        query = (
-            "SELECT DISTINCT about -> 'args' FROM asked JOIN measured USING (run) "
-            "WHERE instr(about, ?1) AND about ->> 'model' = ?1 AND version = (about ->> 'round') - 1"
-        )
-        return [json.loads(arguments or "{}") for (arguments,) in self.file.read(query, model)]
+    def first_batch_sizes(self, model: str, batch_sizes: Mapping[str, object]) -> dict[str, object]:
+        """Return those with which the site has first measured the model with this SHA-256. They may be these."""
+        with self.file.write(durable=False) as sql:
+            sql.execute("INSERT OR IGNORE INTO measured_with VALUES (?, ?)", (model, json.dumps(batch_sizes)))
+            return json.loads(
+                sql.execute("SELECT batch_sizes FROM measured_with WHERE model = ?", (model,)).fetchone()[0]
+            )
 
     def measurements(self, run: str) -> dict[int, dict[str, Any]]:
         """Return a run's figures on this site's test data, by version."""

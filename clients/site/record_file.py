@@ -59,6 +59,10 @@ CREATE TABLE IF NOT EXISTS measured (   -- a version on this site's test data
     figures TEXT NOT NULL,              -- JSON: means by metric, or the scores of an evaluation
     PRIMARY KEY (run, version)
 ) STRICT;
+CREATE TABLE IF NOT EXISTS measured_with ( -- see `clients.agent.row_selection.with_one_batch_size`
+    model TEXT PRIMARY KEY,
+    batch_sizes TEXT NOT NULL           -- JSON: by the name of a script's argument or setting
+) STRICT;
 CREATE TABLE IF NOT EXISTS why_data (   -- of the `why` in asked, if that has a code
     why TEXT PRIMARY KEY,
     data TEXT NOT NULL                  -- JSON: protocol.reasons.Reason.data

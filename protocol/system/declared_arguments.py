@@ -68,6 +68,7 @@ class Declarations(NamedTuple):
         uses_argparse: Whether all its flags are among `flags`.
         settings_files: The YAML files that have its overrides' keys, by their paths from its folder.
         data_keys: Those keys that name its data, with their values.
+        narrow_keys: Those that change nothing else: single values, and groups that are not wide.
     """
 
     by_name: dict[str, Declared]
@@ -76,6 +77,7 @@ class Declarations(NamedTuple):
     uses_argparse: bool = False
     settings_files: tuple[str, ...] = ()
     data_keys: Mapping[str, str] = {}
+    narrow_keys: frozenset[str] = frozenset()
 
     @property
     def data_argument(self) -> str:
@@ -95,7 +97,9 @@ class Declarations(NamedTuple):
         flag_names = {*map(name_of, self.flags)}
         overrides = [declared for declared in overrides if declared.argument.name not in flag_names]
         paths = {key: text for key, text in composed.values.items() if names_data(key)}
+        narrow_groups = (key for key, group in composed.groups.items() if not group.is_wide)
         return self._replace(
+            narrow_keys=frozenset(map(name_of, (*composed.values, *narrow_groups))),
             by_name=_by_name(chain(self.by_name.values(), overrides)),
             settings_files=tuple(composed.files),
             data_keys={key: text for key, text in paths.items() if not _REFERENCE.fullmatch(text)},

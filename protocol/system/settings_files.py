@@ -20,16 +20,22 @@ MAX_NODES = 5000  # of a file. With aliases, a short one can have billions.
 MAX_DEPTH = 10
 
 _PACKAGE = re.compile(r"^#\s*@package\s+(\S+)", re.MULTILINE)
+_WIDE = re.compile(r"@package\s+(?!_group_)|_global_|\b(\w*batch_?size|batch|bs)\s*:", re.IGNORECASE)
 
 # Returns the texts of a folder's YAML files by name. The folder's path starts at that of the script.
 ReadFolder = Callable[[str], Mapping[str, str]]
 
 
 class Group(NamedTuple):
-    """A folder of which Hydra takes one file, as in `optimizer=adam`."""
+    """A folder of which Hydra takes one file, as in `optimizer=adam`.
+
+    Attributes:
+        is_wide: Whether one of them may set keys outside the group, or a batch size.
+    """
 
     options: tuple[str, ...]
     default: str
+    is_wide: bool
 
 
 @dataclass(slots=True)
@@ -119,7 +125,8 @@ class _Composer:
             return
         if not group:
             options = sorted(name.removesuffix(".yaml") for name in self._texts_in(key) if name.endswith(".yaml"))
-            self._composed.groups[key] = Group(tuple(options), option.removesuffix(".yaml"))
+            is_wide = any(map(_WIDE.search, self._texts_in(key).values()))
+            self._composed.groups[key] = Group(tuple(options), option.removesuffix(".yaml"), is_wide)
         self._add_entry(key, option, group, package)
 
     def _add_entry(self, key: str, option: str, group: str, package: str) -> None:

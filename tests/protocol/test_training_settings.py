@@ -13,6 +13,8 @@ from murmur.protocol.training_settings import shown_settings
         ("conf/model.json hparams.json splits.json", "conf/model.json hparams.json"),
         ("config.yaml p/1.yaml p/2.yaml p/3.yaml p/4.yaml p/5.yaml", "config.yaml"),
         (" ".join(f"../configs/{n}/default.yaml" for n in range(6)),) * 2,
+        ("../data/P0012345/params.json conf/data/a.yaml", "conf/data/a.yaml"),
+        (" ".join(["config.json", *(f"scans/{n}/acq_params.json" for n in range(5))]), "config.json"),
         ("given.json other.json", "given.json"),
     ],
 )

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from murmur.protocol.project_files import is_module, may_be_code, names_settings, settings_among
+from murmur.protocol.project_files import is_module, may_be_code, names_settings, settings_among, without_secrets
 
 from ..link import Command
 from .patches import Patch
@@ -71,7 +71,8 @@ class LoadedFiles:
 
         with suppress(OSError):  # the script's own call reports it
             if os.path.isfile(path) and os.path.getsize(path) <= MAX_FILE_BYTES:
-                texts[self._name_of(path)] = Path(path).read_bytes().decode(errors="surrogateescape")
+                text = Path(path).read_bytes().decode(errors="surrogateescape")
+                texts[self._name_of(path)] = text if is_module(path) else without_secrets(text)
                 self._has_news = True
 
     def _is_of_project(self, path: Path) -> bool:

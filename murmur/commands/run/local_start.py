@@ -11,14 +11,14 @@ from murmur.engine.task.script_arguments import declarations_of, own_words
 from murmur.engine.task.task_code import code_files
 from murmur.offering import task_file
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.project_files import SETTINGS_SUFFIXES, is_module, names_settings
+from murmur.protocol.project_files import DATA_FOLDERS, SETTINGS_SUFFIXES, is_module, names_settings, without_secrets
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.studies import MIN_PEOPLE
 from murmur.protocol.system.settings_files import YAML_SUFFIXES, leaves_of, parse_yaml
 from murmur.protocol.task_references import with_arguments
 
 MAX_SETTINGS = 200  # values in a file whose name doesn't say that it has settings
-_DATA_FOLDERS = ("data", "dataset", "datasets")
+_IDENTIFIER = re.compile(r"[A-Za-z][_-]?\d{3}|^\d{4,}[1-9]$")
 _TARGET = re.compile(r"""\b(?:_target_|class_path)["']?\s*:\s*["']?(\w+(?:\.\w+)+)""")
 # No data causes these. Hydra reports a class that it can't import as another error.
 _BROKEN = re.compile(
@@ -90,14 +90,29 @@ def _paths_in(words: Sequence[str]) -> list[Path]:
 
 
 def _may_be_data(file: Path, folders: set[Path], sample: Sequence[Path]) -> bool:
-    """Return whether a file that seems to have settings is with the data, or has rows. `--include` still adds it."""
-    data_folders = [folder / name for folder in folders for name in _DATA_FOLDERS]
+    """Return whether a file that seems to have settings is with the data, or has rows, people or a password.
+
+    `--include` still adds it.
+    """
+    data_folders = [folder / name for folder in folders for name in DATA_FOLDERS]
     if any(map(file.is_relative_to, (*sample, *data_folders))):
         return True
-    names = (os.path.relpath(file, folder) for folder in folders)
-    if file.suffix in YAML_SUFFIXES and names_settings(min(names, key=len)):
+    text = file.read_text(errors="replace")
+    if without_secrets(text) != text:
+        return True
+    if file.suffix not in (".json", *YAML_SUFFIXES):
         return False
-    return file.suffix in (".json", *YAML_SUFFIXES) and _has_rows(parse_yaml(file.read_text(errors="replace")))
+    names = (os.path.relpath(file, folder) for folder in folders)
+    is_named_settings = file.suffix in YAML_SUFFIXES and names_settings(min(names, key=len))
+    return _lists_people(parse_yaml(text)) or (not is_named_settings and _has_rows(parse_yaml(text)))
+
+
+def _lists_people(content: Any, depth: int = 3) -> bool:
+    """Return whether there is a list such as [P001, P017, ...]. The sizes of layers have no letter, and few digits."""
+    if isinstance(content, dict):
+        return depth > 0 and any(_lists_people(inner, depth - 1) for inner in content.values())
+    entries = content if isinstance(content, list) else ()
+    return sum(isinstance(entry, str) and bool(_IDENTIFIER.search(entry)) for entry in entries) >= MIN_PEOPLE
 
 
 def _has_rows(content: Any) -> bool:

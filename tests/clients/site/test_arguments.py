@@ -20,7 +20,7 @@ from murmur.protocol.usual_arguments import is_usual
 
 from ...bubblewrap import needs_bubblewrap
 from ...command import murmur
-from ...hydra_project import write_project
+from ...hydra_project import FILES, write_project
 from ...scripts import write
 
 SCRIPT = """
@@ -163,11 +163,29 @@ def test_a_site_opens_the_usual_keys_of_a_hydra_project(site: Path):
 
 
 @pytest.mark.parametrize(
-    "own", ["optimizer.lr=1", "++optimizer.lr=1", "~optimizer.lr", "optimizer=adam", "model.lr=1", "-cn ours"]
+    "own",
+    [
+        "optimizer.lr=1",
+        "++optimizer.lr=1",
+        "~optimizer.lr",
+        "optimizer=adam",
+        "model.lr=1",
+        "-cn ours",
+        "+site=berlin",
+        "extra=ours.yaml",
+    ],
 )
 def test_a_sites_own_override_stays_its_own_in_any_spelling(own: str, tmp_path: Path):
     entry = TaskEntry(reference=str(write_project(tmp_path)), options={"args": own}, open_args=("optimizer.lr",))
     assert SiteArguments.of("t", entry).open_names == []
+
+
+@pytest.mark.parametrize("text", ["# @package _global_\noptimizer: {lr: 1}", "width: 8\nbatch_size: 2"])
+def test_a_group_that_may_set_other_keys_or_a_batch_size_is_not_usual(text: str, tmp_path: Path):
+    script = str(write_project(tmp_path, FILES | {"conf/model/large.yaml": text}))
+    entry = TaskEntry(reference=script, options={"args": "data.path=rows"}, open_args=("model", "optimizer.lr"))
+    assert SiteArguments.of("t", entry).open_names == ["optimizer.lr"]
+    assert SiteArguments.of("t", entry.model_copy(update={"options": {"args": "model=large"}})).open_names == []
 
 
 def test_a_closed_value_of_a_sites_settings_file_is_not_reported(tmp_path: Path):

@@ -131,7 +131,10 @@ def test_an_export_recognizes_code_with_included_files(offers):
 
 
 OF_HYDRA = ["conf/config.yaml", "conf/model/small.yaml", "conf/optimizer/sgd.yaml", "nets/small.py", "train.py"]
-READS_MORE = 'for name in ("data/config.yaml", "ward.yaml", "scale.yaml"):\n    open(name).close()\n'
+READS_MORE = """
+for name in ("data/config.yaml", "ward.yaml", "scale.yaml", "db.toml", "conf/omit.yaml"):
+    open(name).close()
+"""
 WARD = "".join(f"patient{number}: {{age: 70}}\n" for number in range(5))
 
 
@@ -141,6 +144,7 @@ def offer_script(*words: str, script: str = "train.py"):
 
 def test_a_scripts_offer_has_the_files_that_it_has_loaded_but_no_data(offers):
     others = {"data/rows.csv": ROWS, "data/config.yaml": "rows: 20", "ward.yaml": WARD, "scale.yaml": "mean: 1"}
+    others |= {"db.toml": 'password = "x"', "conf/omit.yaml": "ids: [P001, P017, P023, P101, P250]"}
     write_project(Path(), FILES | others | {"train.py": READS_MORE + TRAIN})
     done = offer_script()
     assert done.code == 0 and "The sites will prepare" not in done.err
