@@ -3,6 +3,7 @@
 import logging
 import os
 import shutil
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -33,12 +34,18 @@ def create_run_folder(settings: Settings, run: str) -> Path:
     return folder
 
 
-def tidy_run_folder(folder: Path, workplace: Path) -> None:
-    """Remove the links that lead into a workplace, to a script's code and data."""
+def tidy_run_folder(folder: Path, targets: Collection[Path]) -> None:
+    """Remove the links that lead into these folders, to a script's code and data."""
     with suppress(OSError):  # the run may have been deleted
         for path in folder.iterdir():
-            if path.is_symlink() and path.readlink().is_relative_to(workplace):
+            if path.is_symlink() and any(map(path.readlink().is_relative_to, targets)):
                 path.unlink()
+
+
+def has_other_files(folder: Path, names: Collection[str]) -> bool:
+    """Return whether a script has saved anything beside its own files. Links are not followed."""
+    files = (parent / name for parent, _, found in folder.walk() if parent.name != "__pycache__" for name in found)
+    return any(file.relative_to(folder).as_posix() not in names for file in files)
 
 
 def runs_with_folders(settings: Settings) -> set[str]:

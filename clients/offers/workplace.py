@@ -1,17 +1,18 @@
 """The folder in which one accepted offer runs, and the sandbox around it.
 
-code/   the offer's files                            read-only
+code/   the files of an offered class                read-only
 in/     a job's model and state, a study's table     read-only
-run/    the current folder, with links into code/    untrusted
+run/    the current folder, with links to the code   untrusted
 out/    what the trainer writes                      untrusted
 
 A script that trains has its run's folder instead of run/. That stays until the run is deleted (`run_folders.py`).
+A script's files are within its current folder, because many projects write their logs beside their code.
 """
 
 import os
 import shutil
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from tempfile import mkdtemp
@@ -27,7 +28,7 @@ from ..launcher.launcher import Launcher
 from ..launcher.sandbox import Sandbox
 from ..settings import Settings, TaskEntry
 from .hub_models import hub_cache, named_model_paths
-from .run_folders import create_run_folder, tidy_run_folder
+from .run_folders import create_run_folder, has_other_files, tidy_run_folder
 
 FOLDER = "offers"  # in the agent's work folder
 DATA_OPTION = "data"  # the argument with which an offered class gets its path
@@ -58,11 +59,15 @@ def remove_workplaces(settings: Settings) -> None:
 
 def write_files(offer: Offer, folder: Path) -> str:
     """Write an offer's files into a folder, and return the reference of its task there."""
-    for name, text in offer.files.items():
+    write_texts(offer.files, folder)
+    return str(folder / offer.reference)
+
+
+def write_texts(texts: Mapping[str, str], folder: Path) -> None:
+    for name, text in texts.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(text.encode())
-    return str(folder / offer.reference)
 
 
 def _link(link: Path, target: Path) -> None:
@@ -110,11 +115,12 @@ class Workplace:
         self._folder = Path(mkdtemp(dir=root))
         self.inputs = self._folder / "in"
         self.outputs = self._folder / "out"
-        self._code = self._folder / "code"
         is_script = names_script(offer.reference)
         self._current_folder = create_run_folder(settings, run) if run and is_script else self._folder / "run"
         for folder in (self.inputs, self.outputs, self._current_folder):
             folder.mkdir(exist_ok=True)
+        self._offer = offer
+        self._code = Path(mkdtemp(prefix="code-", dir=self._current_folder)) if is_script else self._folder / "code"
 
         source = settings.open_tasks[offer.task]
         self._study = source.removeprefix(STUDY) if source.startswith(STUDY) else ""
@@ -165,7 +171,8 @@ class Workplace:
     def launcher(self, while_queued: Callable[[str], AbstractContextManager[object]] = nullcontext) -> Launcher:
         """Return what starts the offer's processes: the site's launcher, if any, and then the sandbox."""
         start = self._settings.trainer
-        readable = [str(self._code), str(self.inputs), str(self._data), *self._model_paths]
+        # Not a script's folder, which it may have replaced by a link.
+        readable = [str(self._folder / "code"), str(self.inputs), str(self._data), *self._model_paths]
         writable = [str(self.outputs), str(self._current_folder)]
         return Launcher(
             command=start.launcher,
@@ -213,5 +220,8 @@ class Workplace:
 
     def close(self) -> None:
         """Delete the folder. What a script has saved in its run's folder stays."""
-        tidy_run_folder(self._current_folder, self._folder)
+        for folder in (self._current_folder, self._code):
+            tidy_run_folder(folder, (self._folder, self._code))
+        if not has_other_files(self._code, self._offer.files):
+            shutil.rmtree(self._code, ignore_errors=True)
         shutil.rmtree(self._folder, ignore_errors=True)

@@ -14,8 +14,9 @@ from murmur.protocol.library import library_of
 from murmur.protocol.library_files import library_files
 from murmur.protocol.offers import Offer
 from murmur.protocol.site_code import short_hash
+from murmur.protocol.system.run_code import files_of
 from murmur.protocol.tensors import read_layout
-from murmur.protocol.views import VersionView
+from murmur.protocol.views import RunView, VersionView
 
 from ..console import Console
 
@@ -35,8 +36,9 @@ def download_version(console: Console, version: VersionView) -> Response:
     return _zip_response(name, library_files(file, console.card(version.run, version.n)))
 
 
-def download_code(offer: Offer) -> Response:
-    files = {name: iter([text.encode()]) for name, text in offer.files.items()}
+def download_code(offer: Offer, run: RunView | None) -> Response:
+    texts = files_of(offer, run) if run else offer.files
+    files = {name: iter([text.encode()]) for name, text in texts.items()}
     return _zip_response(f"code-{short_hash(offer.sha256)}", files)
 
 

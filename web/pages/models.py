@@ -207,8 +207,8 @@ class Registry:
         """The files of offered or uploaded code."""
         return self._html(request, "code.html", offer=self._find_offer(sha256))
 
-    def download_code(self, sha256: str) -> Response:
-        return download_code(self._find_offer(sha256))
+    def download_code(self, sha256: str, run: str = "") -> Response:
+        return download_code(self._find_offer(sha256), self._console.run(run, rounds=1).run if run else None)
 
     def _find_offer(self, sha256: str) -> Offer:
         offer = self._console.offered_code(sha256) if DIGEST.fullmatch(sha256) else None

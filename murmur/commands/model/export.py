@@ -85,7 +85,7 @@ def export(
     with exit_on_error(), open_version(version, task, parse_values(option), recipe, data) as tuned:
         if hf is not None:
             _export_folder(tuned, hf, license_, merged, data, json_)
-            return deliver_code(tuned.offer, hf, is_quiet=json_)
+            return deliver_code(tuned.code, hf, is_quiet=json_)
 
         assert to is not None
         if onnx:
@@ -95,13 +95,13 @@ def export(
             fail("--onnx needs --task, because a version has only weights", USAGE)
         if onnx:
             _export_onnx(tuned.name, tuned.file, to, tuned.reference, tuned.options, json_)
-            return deliver_code(tuned.offer, to, is_quiet=json_)
+            return deliver_code(tuned.code, to, is_quiet=json_)
 
         exported = compress(
             tuned.file, to, prune=prune, int8=int8, bf16=bf16, task=task, options=tuned.options, version_name=tuned.name
         )
         _print_export(exported, json_)
-        deliver_code(tuned.offer, to, is_quiet=json_)
+        deliver_code(tuned.code, to, is_quiet=json_)
 
 
 def _export_folder(

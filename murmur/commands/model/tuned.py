@@ -15,7 +15,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.files import file_sha256
 
 if TYPE_CHECKING:
-    from murmur.protocol.offers import Offer
+    from murmur.commands.model.offered_code import OfferedCode
     from murmur.protocol.recipes.inputs import InputKind
     from murmur.protocol.views.registry import LineageView
 
@@ -35,7 +35,7 @@ class OpenedVersion:
         reference: The task's built-in name or "file.py:Class"; empty if it is unknown.
         options: The task's options, including those of the recipe.
         lineage: The version's origin; None if it was given as a file.
-        offer: The offered code that has trained it, if any.
+        code: The offered code that has trained it, if any.
     """
 
     name: str
@@ -43,7 +43,7 @@ class OpenedVersion:
     reference: str
     options: dict[str, Any]
     lineage: LineageView | None
-    offer: Offer | None = None
+    code: OfferedCode | None = None
 
     @property
     def sha256(self) -> str:
@@ -105,7 +105,7 @@ def open_version(
 
     with tempfile.TemporaryDirectory() as folder:
         file = Path(version)
-        lineage = offer = None
+        lineage = code = None
         run_recipe = load_recipe(recipe) if recipe else None
         if not file.is_file():
             with connected(data) as client:
@@ -113,7 +113,7 @@ def open_version(
                 file = Path(folder) / "model.safetensors"
                 client.pull(stored_version.sha256, file)
                 lineage = client.lineage(stored_version.run, stored_version.n)
-                offer = offered_code_of(client, lineage)
+                code = offered_code_of(client, lineage)
             run_recipe = lineage.run.recipe
             version = f"{stored_version.run}@{stored_version.n}"
 
@@ -127,7 +127,7 @@ def open_version(
         if run_recipe:
             task = task or built_in(run_recipe)  # empty unless the recipe has a built-in task and a [model] table
             options = options | run_recipe.task_options
-        yield OpenedVersion(name=version, file=file, reference=task, options=options, lineage=lineage, offer=offer)
+        yield OpenedVersion(name=version, file=file, reference=task, options=options, lineage=lineage, code=code)
 
 
 def _has_other_code(reference: str, lineage: LineageView) -> bool:

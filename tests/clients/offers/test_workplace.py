@@ -68,6 +68,12 @@ def test_a_scripts_files_stay_until_its_run_is_deleted(tmp_path: Path):
         killed.close()
         assert (run_folder(settings, "t-1") / "conf/config.yaml").is_file()
     assert [path.name for path in run_folder(settings, "t-1").iterdir()] == ["final.pt"]
+
+    with closing(Workplace(settings, offer_of(FILES), "t-1")) as workplace:
+        log = Path(workplace.entry.reference).with_name("train.log")
+        assert any(map(log.is_relative_to, workplace.launcher().sandbox.writable))
+        log.touch()
+    assert log.is_file() and log.is_relative_to(run_folder(settings, "t-1"))
     assert runs_with_folders(settings) == {"t-1"}
 
     Workplace(settings, offer_of(FILES), "t-1")
