@@ -2,6 +2,7 @@
 
 import logging
 from pathlib import Path
+from typing import Any
 
 from murmur.engine.task.job import Result
 from murmur.protocol.catch_up import LostState
@@ -61,7 +62,7 @@ class JobReports:
         epsilon = earlier.epsilon
         if result.noise:
             epsilon = epsilon_to_report(self._site.ledger.of_run(run), self._site.settings.policy.delta)
-        loaded = earlier.model_dump(include={"settings", "libraries", "files", "modules"})
+        loaded: dict[str, Any] = earlier.model_dump(include={"settings", "libraries", "files", "modules"})
         if result.libraries and assignment.kind is Kind.TRAIN and not self._withholds_unprotected:
             loaded = describe_loaded(assignment, result, self._site)
         ran_with = RanWith(

@@ -1,7 +1,6 @@
 """What the coordinator learns of the files that a script has loaded, and of the settings that have taken effect."""
 
 import re
-from collections.abc import Iterable
 from pathlib import PurePosixPath
 
 from murmur.engine.task.job import Result
@@ -22,8 +21,11 @@ def describe_loaded(assignment: Assignment, result: Result, site: AgentState) ->
     """Return the fields of `RanWith` for a script's training, from `settings` on. No text of a file is among them."""
     entry = site.settings.tasks[assignment.task]
     is_offer = assignment.task in site.settings.open_tasks
-    texts: Iterable[str] = (site.offers.files(assignment.task_sha256).files if is_offer else result.files).values()
-    versions = {name: _VERSION.match(result.libraries.get(name, "")) for name in LIBRARIES.values()}
+    texts = (site.offers.files(assignment.task_sha256).files if is_offer else result.files).values()
+    words = {"torch", *re.findall(r"\w+", " ".join(texts))}  # one library may import many others
+    versions = {
+        name: _VERSION.match(result.libraries.get(name, "")) for module, name in LIBRARIES.items() if module in words
+    }
 
     hashed = code_files(entry.reference)
     names = [name for name in sorted(result.files, key=is_module) if folder_of(entry) / name not in hashed]

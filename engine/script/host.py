@@ -13,6 +13,7 @@ if TYPE_CHECKING:  # imports torch
 
     from .inside.long_epochs import LongEpochs
     from .inside.long_loaders import LongLoaders
+    from .link import Command
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -49,6 +50,7 @@ class Loop:
 class Host(Protocol):
     """What runs a script for Murmur."""
 
+    command: Command
     findings: Report
     long_epochs: LongEpochs
     long_loaders: LongLoaders

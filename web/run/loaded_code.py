@@ -92,7 +92,7 @@ def _describe_values(sites_by_value: Mapping[str, Sequence[str]], name_sites: Na
 
 
 def _at_sites(sites_by_value: Mapping[str, Sequence[str]], name_sites: NameSites) -> str:
-    by_first_site = sorted(sites_by_value.items(), key=lambda pair: pair[1])
+    by_first_site = sorted(sites_by_value.items(), key=lambda pair: [*pair[1]])
     return "; ".join(
         _("{value} at {clients}", value=value, clients=name_sites(sites)) for value, sites in by_first_site
     )

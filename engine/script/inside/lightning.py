@@ -102,6 +102,7 @@ class _Rounds:
             self._min_epochs = trainer.min_epochs or 0
             if self._host.long_loaders.is_used:
                 self._follow_schedule(trainer, module)
+            self._validate_after_short_pass(trainer)
             self._numbers = self._host.enter(self._describe(trainer, module))
         if self._counts_steps:
             return
@@ -137,6 +138,12 @@ class _Rounds:
     def on_train_end(self, *_: object) -> None:
         self._host.leave()
         self._numbers = None  # another `fit` is a second loop
+
+    def _validate_after_short_pass(self, trainer: Trainer) -> None:
+        """A check ends each pass early. Callbacks such as `EarlyStopping` still need a validation after it."""
+        if max_examples := self._host.command.max_examples:
+            batch_size = batch_size_of(parts_of(trainer.train_dataloader)[0])
+            trainer.val_check_batch = min(trainer.val_check_batch or math.inf, math.ceil(max_examples / batch_size))
 
     def _follow_schedule(self, trainer: Trainer, module: LightningModule) -> None:
         """Take the schedulers that move with each step. With manual optimization, only the script knows which do."""

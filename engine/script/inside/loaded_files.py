@@ -32,6 +32,7 @@ class LoadedFiles:
     def __init__(self, command: Command, until: ExitStack) -> None:
         self._folder = command.file.parent
         self._roots = _roots_of(self._folder, command.folder or Path.cwd())
+        self._installed = [_STANDARD, *filter(self._has_packages, map(Path, sys.path))]
         self._flags = _flags_by_path(command.arguments, command.folder or Path.cwd())
         self._seen = set[str]()
         self._modules: dict[str, str] = {}
@@ -79,9 +80,15 @@ class LoadedFiles:
         if str(path) in self._flags:
             return True
         parts = [part for part in Path(self._name_of(str(path))).parts if part != ".."]
-        if any(part.startswith(".") or part in _NOT_OF_PROJECT for part in parts) or path.is_relative_to(_STANDARD):
+        if any(part.startswith(".") or part in _NOT_OF_PROJECT for part in parts) or any(
+            map(path.is_relative_to, self._installed)
+        ):
             return False
         return any(map(path.is_relative_to, self._roots)) and str(path) not in _files_of_murmur()
+
+    def _has_packages(self, folder: Path) -> bool:
+        """Return whether pip has filled a folder of the import path, as with `--target`."""
+        return folder.is_absolute() and not self._folder.is_relative_to(folder) and any(folder.glob("*.dist-info"))
 
     def _name_of(self, path: str) -> str:
         return Path(os.path.relpath(path, self._folder)).as_posix()

@@ -15,12 +15,14 @@ from murmur.protocol.views import PrivacyView
 from ..harness import PLAIN, World, service
 
 FIRST_POWER_OF_CHOICE = "a22f0086f6f4ed94095299ca34717a8ebdffa9c4f6a3ef7855e23ed607387a91"
+LATER_COLUMNS = (("attempt", "widening"), ("run", "turn_at"), ("assignment", "step_at"), ("assignment", "device"))
 
 
 def upgrade_from_0_7_0(world: World) -> None:
     with world.store.db.write() as transaction:
         transaction.execute(text("UPDATE alembic_version SET version_num = '0037'"))
-        transaction.execute(text("ALTER TABLE attempt DROP COLUMN widening"))
+        for table, column in LATER_COLUMNS:
+            transaction.execute(text(f"ALTER TABLE {table} DROP COLUMN {column}"))
         transaction.execute(text("DROP TABLE script_output"))
     world.restart()
 
