@@ -20,6 +20,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.omitted import Omitted
+from murmur.protocol.partitions import RANDOM, Partitioning
 
 from .compute.devices import default_device
 from .compute.randomness import seeded
@@ -38,6 +39,7 @@ log = logging.getLogger(__name__)
 Rows = NDArray[np.int64]
 _SEED = 0  # the same at all sites, so that their shares don't overlap
 _SAMPLED_ROWS = 16  # of each split, to compare two creations of a task
+ONLY_SCRIPTS = "a partition divides the data of one script: for a task or arrays, use murmur.simulation.partitioning"
 _REMEDY = "give each site its own data instead"
 
 
@@ -46,6 +48,7 @@ class Share(NamedTuple):
 
     place: int
     sites: int
+    partitioning: Partitioning = RANDOM  # only a script has another
 
     def has(self, people: int) -> NDArray[np.bool_]:
         """Return for each of so many people or examples whether it is at this site."""
@@ -63,7 +66,7 @@ class Share(NamedTuple):
             )
 
 
-def create_share(create: Callable[[], Task], share: str) -> Task:
+def create_share(create: Callable[[], Task], share: str, partition: str = "") -> Task:
     """Create a task whose `data`, `labels`, `groups` and `sampling_weights` have only one site's share.
 
     Each split is divided at random into shares of nearly equal size. If the task has `groups`, people are divided
@@ -72,6 +75,7 @@ def create_share(create: Callable[[], Task], share: str) -> Task:
     Args:
         create: A function that creates the whole task.
         share: The site's number and the number of sites, such as "2/4".
+        partition: For a script, another way than at random, such as "dirichlet:0.3".
 
     Raises:
         OperatorError: The task's data can't be divided. Streams and too few examples are refused when they are read.
@@ -80,11 +84,13 @@ def create_share(create: Callable[[], Task], share: str) -> Task:
     if not numbers or not 1 <= int(numbers[1]) <= int(numbers[2]):
         raise OperatorError(f'{share!r} is not a share of the data: write it like "2/4"')
 
-    site = Share(place=int(numbers[1]) - 1, sites=int(numbers[2]))
+    site = Share(place=int(numbers[1]) - 1, sites=int(numbers[2]), partitioning=Partitioning.parse(partition or "iid"))
     task = _create_whole(create)
     if is_script(task):
         task.take_share(*site)
         return task
+    if site.partitioning != RANDOM:
+        raise OperatorError(ONLY_SCRIPTS)
     if kind_of(task) is TaskKind.CUSTOM_LOOP and site.place == 0:
         log.warning("only the examples of data(split) are divided: the task's own loop must read no others")
 

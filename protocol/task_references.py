@@ -6,6 +6,7 @@ from typing import Any
 GROUP = "murmur.tasks"  # the group of entry points, and the package of the built-in tasks
 BUILT_IN = ("chat", "images", "texts", "volumes")  # modules of murmur.tasks, each with a class of that name
 SHARE_OPTION = "murmur_share"  # an option of any task: with "2/4", it has the second of four shares of its data
+PARTITION_OPTION = "murmur_partition"  # an option of a script whose data is divided, such as "dirichlet:0.3"
 FOLDER_OPTION = "murmur_folder"  # an option of a script: the folder in which it runs
 CACHE_OPTION = "murmur_cache"  # an option of any task, which a site sets: the folder for its prepared data
 ARGS_OPTION = "murmur_args"  # an option of a script: the arguments that its run sets, by name

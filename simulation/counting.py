@@ -24,9 +24,11 @@ def count_for(recipe: Recipe, federation: Federation) -> ExampleCount | None:
     count = ExampleCount(examples=sum(_weights(recipe, federation)), salt="")
 
     # All start now, or a later one would resume from a checkpoint of an earlier one.
-    for script in filter(is_script, map(federation.task, recipe.cohort.among(federation.ids))):
-        script.use_pace(Pace(pooled_examples=count.examples, rounds_per_epoch=recipe.rounds_per_epoch))
-        script.loop()
+    for client in recipe.cohort.among(federation.ids):
+        if is_script(script := federation.task(client)) and not federation.restarts_scripts:
+            script.use_pace(Pace(pooled_examples=count.examples, rounds_per_epoch=recipe.rounds_per_epoch))
+            script.loop()
+            federation.let_rest(client)
     return count
 
 

@@ -45,6 +45,7 @@ def sample_clients(federation: Federation) -> list[object]:
     for position in _evenly_spaced(len(federation), SAMPLED_CLIENTS):
         client = federation.ids[position]
         samples += [sample_data(client, federation.task(client), split) for split in ("train", "test")]
+        federation.let_rest(client)
     return samples
 
 

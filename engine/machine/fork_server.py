@@ -21,7 +21,7 @@ import threading
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from multiprocessing.connection import Connection, wait
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from murmur.protocol.system.forks import importing_for_forks, use_plain_streams
 
@@ -203,8 +203,33 @@ def serve(descriptor: int, modules: Sequence[str] = ()) -> NoReturn:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of the terminal
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     _preload(modules)
-    _Server(socket.socket(fileno=descriptor)).run()
-    os._exit(0)  # unloading torch would only take time
+    request = wait_for_fork(descriptor)
+    if request is None:
+        os._exit(0)  # unloading torch would only take time
+    use_fork_server(ForkServer.inherited(request.channel))  # a rank forks its script from there
+    _run_and_exit(lambda: _run_requested_function(request))
+
+
+class Request(NamedTuple):
+    """The file descriptors of a new process. `channel` is the socket to its server."""
+
+    link: int
+    stdout: int
+    stderr: int
+    channel: int
+
+    def take_over(self) -> Connection:
+        """Make the requester's output this process's own, and return the link to the requester."""
+        for descriptor, standard_stream in ((self.stdout, 1), (self.stderr, 2)):
+            os.dup2(descriptor, standard_stream)
+            os.close(descriptor)
+        os.set_inheritable(self.link, False)
+        return Connection(self.link)
+
+
+def wait_for_fork(descriptor: int) -> Request | None:
+    """Fork for each request on this socket, and return in that new process. Return None once all have closed it."""
+    return _Server(socket.socket(fileno=descriptor)).run()
 
 
 class _Server:
@@ -216,7 +241,7 @@ class _Server:
         self._orphans = set[int]()
         self._wakeup, self._wakeup_writer = socket.socketpair()  # gets a byte when a process ends
 
-    def run(self) -> None:
+    def run(self) -> Request | None:
         self._wakeup_writer.setblocking(False)
         signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)  # without a handler, the signal wakes nothing
@@ -232,21 +257,23 @@ class _Server:
             if self._requests in ready:
                 request, descriptors, _, _ = socket.recv_fds(self._requests, 1, _DESCRIPTORS)
                 if not request:
-                    return
-                self._fork(*descriptors)
+                    return None
+                *of_process, status = descriptors
+                if self._fork(Request(*of_process), status) == 0:
+                    return Request(*of_process)
 
-    def _fork(self, link: int, stdout: int, stderr: int, channel: int, status: int) -> None:
+    def _fork(self, request: Request, status: int) -> int:
         pid = os.fork()
         if pid == 0:
             os.close(status)
             self._release()
-            use_fork_server(ForkServer.inherited(channel))  # a rank forks its script from there
-            _run_and_exit(lambda: _run_requested_function(link, stdout, stderr))
+            return pid
 
-        for descriptor in (link, stdout, stderr, channel):
+        for descriptor in request:
             os.close(descriptor)
         self._status_socket_by_pid[pid] = status
         _write_number(status, pid)
+        return pid
 
     def _end_orphan(self, pid: int) -> None:
         """A script can't end itself while a long call keeps the interpreter's lock, and would hold its GPU."""
@@ -272,14 +299,9 @@ class _Server:
             os.close(status)
 
 
-def _run_requested_function(link_descriptor: int, stdout: int, stderr: int) -> None:
+def _run_requested_function(request: Request) -> None:
     """Take over the requester's output, import path, arguments and folder, and run the function that it sends."""
-    for descriptor, standard_stream in ((stdout, 1), (stderr, 2)):
-        os.dup2(descriptor, standard_stream)
-        os.close(descriptor)
-    os.set_inheritable(link_descriptor, False)
-
-    link = Connection(link_descriptor)
+    link = request.take_over()
     sys.path[:], sys.argv[:], folder = link.recv()
     os.chdir(folder)
     link.recv()(link)

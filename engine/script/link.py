@@ -3,7 +3,7 @@
 import builtins
 import json
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from traceback import FrameSummary
@@ -28,6 +28,7 @@ from ..shared.summands import NO_HISTORY, History
 from ..task.error_text import frames_of, public_text
 from ..task.loader_errors import ORIGINAL, LoaderError, loader_error
 from ..task_share import Share
+from .shared_start import SharedStart
 
 MAX_NUMBERS = 1_000_000  # that are read from a loop's iterator, which may be endless
 
@@ -86,6 +87,7 @@ class Command:
         waits_for_count: Whether it pauses when it needs that length, because the sites have yet to count.
         extension: The rounds of a run that has begun, and the epochs of each. The script may have fewer epochs.
         use: As an earlier start has found it.
+        shared_start: That of the script's other shares in a simulation, if any.
         copies: The file that it reads instead of each of these, because an old model was trained with that.
     """
 
@@ -114,11 +116,19 @@ class Command:
     extension: tuple[int, int] | None = None
     use: LoopUse | None = None
     copies: dict[str, str] = field(default_factory=dict[str, str])
+    shared_start: SharedStart | None = field(default=None, compare=False)
 
     @property
     def has_part(self) -> bool:
         """Whether it trains on only some of its training rows."""
         return self.share is not None or "train" in self.left_out
+
+    @property
+    def until_division(self) -> Command:
+        """This command without what a fork of a `SharedStart` can still change."""
+        share = self.share and self.share._replace(place=0)
+        values = self.values or None  # a script that has got none calls `murmur.shared` nowhere
+        return replace(self, share=share, values=values, pace=None, use=None, extension=None)
 
 
 @dataclass(slots=True)
@@ -149,6 +159,7 @@ class AtLoop(NamedTuple):
         length: The number of its epochs or steps.
         numberings: Each `Numbering` as JSON.
         measures: Whether it has a function or test data for measuring a shared model.
+        has_common_test: Whether all shares of its data measure a model alike.
         traits: The other fields of its `OwnLoop`.
         is_idle: Whether it has no DDP, and this is not the site's first process.
         plan: Where it has its training data.
@@ -167,6 +178,7 @@ class AtLoop(NamedTuple):
     numberings: tuple[str, ...]
     measures: bool
     has_evaluate: bool
+    has_common_test: bool
     traits: dict[str, Any]
     is_idle: bool
     plan: tuple[Any, ...] | None

@@ -5,7 +5,8 @@ import signal
 import time
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import wait
@@ -42,6 +43,10 @@ EXIT_S = 10.0  # for a paused script's exit handlers, which delete its temporary
 MAX_STARTS = 5
 MAX_TAKEN_FOLDERS = 100  # in each second, one of the sites on a machine gets a new name
 
+_COMPUTING = ("measure", "train")  # the requests in which a script writes none of its files, or few
+
+# With this, a simulation lets its other clients go on meanwhile.
+while_it_computes = ContextVar[Callable[[], AbstractContextManager[object]]]("while_it_computes", default=nullcontext)
 _working_commands: dict[tuple[Path, tuple[str, ...]], Command] = {}  # so that other clients start a script only once
 
 
@@ -73,10 +78,14 @@ class ScriptProcess:
         self.has_loaded_weights = False
 
         _require_same_code(command)
-        run = partial(main, command, source, Place.current(command.gpu), script_environment(), torch.get_num_threads())
+        run = partial(main, command, source, Place.current(command.gpu), script_environment(), _threads_for(command))
         with open(os.devnull, "wb") as nowhere:
             output = {} if command.shows_output else {"stdout": nowhere.fileno(), "stderr": nowhere.fileno()}
-            self._process = fork_with(source.large_imports, run, **output)
+            start_anew = partial(fork_with, source.large_imports, run, **output)
+            shared = command.shared_start
+            self._process = (
+                shared.start(command, command.until_division, start_anew, **output) if shared else start_anew()
+            )
         self._owner = os.getpid()
         self.close = weakref.finalize(self, _end, self._process, self._owner)
         self.state = self._continue_set_up("start")
@@ -128,7 +137,7 @@ class ScriptProcess:
         try:
             with suppress(OSError):  # its last message says why it has ended
                 send(self._process.link, request, arguments)
-            with waiting_for(self):
+            with waiting_for(self), while_it_computes.get()() if request in _COMPUTING else nullcontext():
                 return self._wait_for_answer(while_waiting)
         except BaseException:
             with suppress(ProcessLookupError):
@@ -234,6 +243,12 @@ def _start_in_new_folder(command: Command, source: Source, seen: Seen) -> Script
                 ) from None
             taken.add(cause.filename)
         time.sleep(1 - time.time() % 1)  # until the next second
+
+
+def _threads_for(command: Command) -> int:
+    """Return a script's part of the cores, which simulated clients use at the same time."""
+    clients = command.share.sites if command.share and command.shared_start else 1
+    return max(1, torch.get_num_threads() // clients)
 
 
 def _require_same_code(command: Command) -> None:

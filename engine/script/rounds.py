@@ -112,11 +112,22 @@ class Rounds:
         if not loop.is_idle:
             self._prepare(context)
             if loop.measures:
-                totals = self._ask("measure", context)
+                totals = self._measure(context)
             if not loop.has_evaluate:
                 totals |= self._reported
         _wait_for_ranks(context)
         return totals
+
+    def _measure(self, context: TrainContext) -> Totals:
+        """Return the model's metrics. Simulated clients with the same test data only measure it once."""
+        shared = self.command.shared_start
+        if shared is None or not self.loop.has_common_test:
+            return self._ask("measure", context)
+        job = _job_of(context)
+        version = (job.model, job.model.stat().st_mtime_ns, job.round)
+        if shared.measured is None or shared.measured[0] != version:
+            shared.measured = version, self._ask("measure", context)
+        return Totals(shared.measured[1])
 
     def train(self, context: TrainContext) -> None:
         if not self.loop.is_idle:

@@ -16,6 +16,7 @@ from murmur.protocol.errors import ValuesMissing
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.metrics import Totals
 from murmur.protocol.open_metrics import LOCAL_PREFIX, OPEN_METRICS
+from murmur.protocol.partitions import RANDOM, Partitioning
 from murmur.protocol.recipes.model_use import ModelUse
 from murmur.protocol.recipes.own_settings import extended_length, fit_loop
 from murmur.protocol.recipes.pace import Pace
@@ -38,6 +39,7 @@ from .link import MAX_NUMBERS, AtCount, AtLoop, Command, rows_as_message, rows_f
 from .metrics import metric_name
 from .process import start_script
 from .rounds import Rounds
+from .shared_start import SharedStart
 from .source import ANY_NAME, read_script
 from .trial import try_loop
 from .weights import sent_tensors, weights_from
@@ -179,8 +181,12 @@ class Script:
                 self.close()
         self._change(extension=(rounds, per_round))
 
-    def take_share(self, place: int, sites: int) -> None:
-        self._change(share=Share(place, sites))
+    def take_share(self, place: int, sites: int, partitioning: Partitioning = RANDOM) -> None:
+        self._change(share=Share(place, sites, partitioning))
+
+    def share_start(self, start: SharedStart) -> None:
+        """Let the script load its data only once for all the shares that have this object."""
+        self._change(shared_start=start)
 
     def leave_out(self, left_out: LeftOut) -> None:
         self._change(left_out=dict(left_out))

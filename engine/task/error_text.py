@@ -8,6 +8,7 @@ import linecache
 import sys
 import traceback
 from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path
 
 from murmur.protocol.errors import MurmurError, without_markers
@@ -174,5 +175,6 @@ def is_task_file(path: Path) -> bool:
     return path.suffix == ".py" and not _is_murmur_file(path)
 
 
+@lru_cache(maxsize=1024)  # a script asks for each frame of each answer
 def _is_murmur_file(path: Path) -> bool:
     return bool(_ALL_FOLDERS & set(path.resolve().parents))

@@ -10,11 +10,18 @@ from typing import Any
 from murmur.protocol.arguments import is_key, name_of, override_for, words_for
 from murmur.protocol.system.declared_arguments import NO_DECLARATIONS, Declarations, declarations_in
 from murmur.protocol.system.settings_files import MAX_CHARACTERS, YAML_SUFFIXES
-from murmur.protocol.task_references import ARGS_OPTION, CACHE_OPTION, COPIES_OPTION, FOLDER_OPTION, SHARE_OPTION
+from murmur.protocol.task_references import (
+    ARGS_OPTION,
+    CACHE_OPTION,
+    COPIES_OPTION,
+    FOLDER_OPTION,
+    PARTITION_OPTION,
+    SHARE_OPTION,
+)
 
 from .task_code import code_files
 
-_NOT_FLAGS = ("args", ARGS_OPTION, CACHE_OPTION, COPIES_OPTION, FOLDER_OPTION, SHARE_OPTION)
+_NOT_FLAGS = ("args", ARGS_OPTION, CACHE_OPTION, COPIES_OPTION, FOLDER_OPTION, PARTITION_OPTION, SHARE_OPTION)
 
 
 def declarations_of(reference: str) -> Declarations:

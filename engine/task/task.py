@@ -27,6 +27,7 @@ from murmur.protocol.task_references import (
     FLOWER,
     GROUP,
     OFFERS,
+    PARTITION_OPTION,
     SHARE_OPTION,
     names_code,
     names_script,
@@ -148,8 +149,9 @@ def load_task(reference: str, options: Mapping[str, Any], shared: Mapping[str, A
     """
     if SHARE_OPTION in options:
         create_share = find("murmur.engine.task_share:create_share")  # it needs the engine, which needs this module
-        own_options = {name: value for name, value in options.items() if name != SHARE_OPTION}
-        return create_share(partial(load_task, reference, own_options, shared), str(options[SHARE_OPTION]))
+        own_options = {name: value for name, value in options.items() if name not in (SHARE_OPTION, PARTITION_OPTION)}
+        create = partial(load_task, reference, own_options, shared)
+        return create_share(create, str(options[SHARE_OPTION]), options.get(PARTITION_OPTION, ""))
 
     target = find(reference)
     check_shared(target, shared or {})

@@ -49,7 +49,7 @@ SECTIONS: dict[str, dict[str, str]] = {
 # The same for the options of a command that has many. `--help` shows the section "Options" first.
 OPTION_SECTIONS: dict[str, dict[str, str]] = {
     "simulate": {
-        "Options": "--sites --each --strategy --rounds --recipe --set --option --baselines --out",
+        "Options": "--sites --partition --each --strategy --rounds --recipe --set --option --baselines --out",
         "Training": "--cohort --seed --init --secure --plain",
         "Central test": "--test-clients --test-task --test-every --test-metric --test-target --patience",
         "Simulated time": "--world --plot",

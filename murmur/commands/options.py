@@ -25,6 +25,12 @@ Sites = Annotated[
     int | None,
     typer.Option("--sites", "--clients", min=1, help="number of simulated clients \\[default: the code's own, or 10]"),
 ]
+PartitionName = Annotated[
+    str,
+    typer.Option(
+        "--partition", help="how a script's data is divided: iid, dirichlet:0.5, shards:2, quantity:1 or feature"
+    ),
+]
 Rounds = Annotated[int | None, typer.Option("--rounds", min=0, help="number of rounds, like --set rounds=N")]
 StrategyName = Annotated[
     str,

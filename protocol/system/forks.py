@@ -56,7 +56,7 @@ class ForkedChild:
         self.stdin, child_end = socket.socketpair()
         os.register_at_fork(after_in_child=self.stdin.close)  # no fork may keep the child alive after this process
 
-        _flush_streams()  # or the child would print the buffers again
+        flush_streams()  # or the child would print the buffers again
         self.pid = os.fork()
         if self.pid == 0:
             _run_child(main, child_end)
@@ -122,10 +122,10 @@ def wait_for_threads() -> None:
 
 def run_exit_handlers() -> None:
     atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]: `os._exit` skips them
-    _flush_streams()
+    flush_streams()
 
 
-def _flush_streams() -> None:
+def flush_streams() -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):  # a script may have closed or replaced it
             stream.flush()

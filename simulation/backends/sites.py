@@ -6,7 +6,10 @@ Without `take_turns`, this is the reference with which every faster way is compa
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+
+import torch
 
 from murmur.engine.checks.checklist import claims_known_of, loss_checks_of
 from murmur.engine.compute.snapshot import Snapshot, mutable_parts
@@ -27,6 +30,7 @@ from ..federation import Federation
 from .base import CohortJob
 from .common import Common
 from .jobs import make_job
+from .script_threads import Stop, in_parallel
 
 
 @dataclass(kw_only=True)
@@ -38,7 +42,7 @@ class _Site:
 
 
 class Sites:
-    """Runs the jobs of a federation's clients, one after the other."""
+    """Runs the jobs of a federation's clients, one after the other. Those of one script share the cores."""
 
     def __init__(
         self,
@@ -72,16 +76,28 @@ class Sites:
 
     def each(self, work: CohortJob) -> Iterator[tuple[str, Result]]:
         """Run the cohort's jobs, and yield each client's result. The next job overwrites the file of its update."""
+        workers = min(torch.get_num_threads(), len(work.cohort)) if self._federation.shared_start else 1
+        if workers > 1:
+            with task_imports(self._federation.task(work.cohort[0])):
+                yield from in_parallel(partial(self._run_client, work), work.cohort, workers, self._update_path)
+            return
         for index, client in enumerate(work.cohort):
-            self._on_client(index)
-            state_file = self._local_state.before(client, work.assignment.round)
-            job = make_job(client, work, self._update_path, self._federation.algorithm, state_file)
-            with blame_client(client, work.assignment):
-                result = self._run(self._federation.task(client), job)
+            yield client, self._run_client(work, index, self._update_path)
 
-            if job.own_after.exists():
-                self._local_state.adopt(client, work.assignment.round, job.own_after)
-            yield client, result
+    def _run_client(self, work: CohortJob, index: int, update: Path, stop: Stop | None = None) -> Result:
+        self._on_client(index)
+        client = work.cohort[index]
+        state_file = self._local_state.before(client, work.assignment.round)
+        job = make_job(client, work, update, self._federation.algorithm, state_file)
+        with blame_client(client, work.assignment):
+            result = self._run(self._federation.task(client), job, stop)
+
+        if job.own_after.exists():
+            self._local_state.adopt(client, work.assignment.round, job.own_after)
+        if self._federation.let_rest(client):
+            self._sites.pop(client).session.release_model()
+            self._common.forget(client)
+        return result
 
     def close(self) -> None:
         with suppress(RuntimeError):  # an error may have left the GPU unusable, and must not be hidden
@@ -89,13 +105,13 @@ class Sites:
                 session.release_model()
         self._sites.clear()
 
-    def _run(self, task: Task, job: Job) -> Result:
+    def _run(self, task: Task, job: Job, stop: Stop | None) -> Result:
         if job.client not in self._sites:
             self._sites[job.client] = self._create_site(job.client, task)
         site = self._sites[job.client]
 
         with self._visiting(site, task, job) if kind_of(task).has_module else nullcontext():
-            return run_job(task, job, session=site.session)
+            return run_job(task, job, session=site.session, stop=stop)
 
     def _create_site(self, client: str, task: Task) -> _Site:
         # The parts that stay at a site may have other shapes at each one.

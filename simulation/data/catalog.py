@@ -6,9 +6,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from murmur.engine.data.partitioning import Array
 from murmur.protocol.errors import OperatorError
-
-from ..partitioning import Array
 
 # Source: Caldas et al. 2018, "LEAF: A Benchmark for Federated Settings", arXiv:1812.01097.
 LEAF_CHARACTERS = "\n !\"&'(),-.0123456789:;>?ABCDEFGHIJKLMNOPQRSTUVWXYZ[]abcdefghijklmnopqrstuvwxyz}"

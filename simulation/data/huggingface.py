@@ -13,10 +13,10 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from murmur.engine.data.partitioning import Array, Partition, by_group
 from murmur.protocol.errors import OperatorError
 
 from ..federation import Federation, numbered_client_names, with_fedavg_by_default
-from ..partitioning import Array, Partition, by_group
 from .arrays import (
     Loss,
     Metrics,

@@ -11,10 +11,10 @@ import numpy as np
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from murmur.engine.data.partitioning import Array, Partition, by_group
 from murmur.protocol.errors import OperatorError
 
 from ..federation import Federation, numbered_client_names
-from ..partitioning import Array, Partition, by_group
 from .accuracy import accuracy
 from .arrays import (
     Model,

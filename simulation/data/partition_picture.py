@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from ..partitioning import Partition, as_array
+from murmur.engine.data.partitioning import Partition, as_array
 
 MAX_BARS = 60  # bars; of more clients, some are selected evenly from the smallest to the largest
 MAX_COLOURS = 12  # classes with their own colour; the others share the last one

@@ -3,9 +3,9 @@
 import numpy as np
 from torch import Tensor
 
+from murmur.engine.data.partitioning import Array
 from murmur.protocol.errors import OperatorError
 
-from ..partitioning import Array
 from .arrays import Warn, to_tensor
 
 WHITE = 255

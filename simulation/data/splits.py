@@ -9,9 +9,9 @@ from zipfile import BadZipFile
 
 import numpy as np
 
+from murmur.engine.data.partitioning import Array
 from murmur.protocol.errors import OperatorError
 
-from ..partitioning import Array
 from .catalog import CATALOG, Source
 
 FIRST_WITHOUT_SCRIPTS = 4  # the major version of `datasets` that no longer runs a data set's own code

@@ -7,12 +7,12 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
+from murmur.engine.data.partitioning import as_array
 from murmur.engine.task.task import Task, member
 from murmur.protocol.errors import OperatorError
 
 from ..central_test import CentralTest
 from ..data.arrays import as_classes, has_classes, to_inputs, to_tensor
-from ..partitioning import as_array
 
 
 @dataclass(frozen=True, slots=True)

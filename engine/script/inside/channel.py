@@ -19,6 +19,10 @@ class Channel:
     """Sends messages from the script's thread and from its own. Create it in the former."""
 
     def __init__(self, link: Connection) -> None:
+        self.connect(link)
+
+    def connect(self, link: Connection) -> None:
+        """Use this link from now on. A fork has another, and none of the earlier threads."""
         self._link = link
         self._lock = threading.Lock()
         self._script_thread = threading.get_ident()

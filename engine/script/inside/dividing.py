@@ -8,7 +8,7 @@ training, the script is started again with that knowledge. Other data, such as a
 """
 
 import sys
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from types import FrameType
@@ -28,13 +28,19 @@ from torch.utils.data import (
     TensorDataset,
 )
 
+from murmur.protocol.errors import OperatorError
+from murmur.protocol.partitions import RANDOM
+
+from ...data.partitioning import Partition
 from ...data.sources import is_map_style
 from ...task.check_result import yellow
 from ...task_share import Share
 from ..host import Loop
+from ..link import Command
 from .early_tensors import TensorVariables, Variable, has_checksum, variables_of
 from .long_loaders import has_opacus
 from .own_loaders import divide_batches, is_own_loader
+from .partitions import partition_of
 from .patches import Patch
 from .row_variables import RowVariables
 from .share_samplers import ShareBatchSampler, ShareSampler
@@ -45,6 +51,8 @@ NOT_DIVIDED = yellow(
     "Murmur can't divide this script's training data, so every site trains on all of it",
     "give murmur.epochs a DataLoader or a data set with an index, or all tensors as a tuple, such as (inputs, targets)",
 )
+
+ONLY_AT_RANDOM = "a partition needs a DataLoader, a data set with an index, or tensors with labels: leave it out"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -76,12 +84,17 @@ class Plan:
 class Dividing:
     """Divides the training data of one start of a script."""
 
-    def __init__(self, share: Share | None, left_out: Sequence[int], plan: Plan | None, stack: ExitStack) -> None:
-        """Look for the planned loaders and tensors until `stack` closes. Without a plan, guess one."""
-        self.plan = plan or Plan()
-        self._must_guess = plan is None
-        self._share = share
-        self._left_out = left_out
+    def __init__(self, command: Command, stack: ExitStack, take_share: Callable[[], Share]) -> None:
+        """Look for the planned loaders and tensors until `stack` closes. Without a plan, guess one.
+
+        `take_share` is called as late as possible, because all sites have the same start until then.
+        """
+        self.plan = Plan() if command.plan is None else Plan.from_tuple(command.plan)
+        self._must_guess = command.plan is None
+        self._share = command.share  # without its final place
+        self._take_share = take_share
+        self._partitions: dict[tuple[int, int], Partition] = {}
+        self._left_out = command.left_out.get("train", ())
         self._loaders = WeakValueDictionary[int, DataLoader[Any]]()
         self._replaced_loaders: list[DataLoader[Any]] = []  # Opacus plans with the length of one that it drops
         self._created_loaders = 0
@@ -108,7 +121,7 @@ class Dividing:
     def divide_rest(self, loop: Loop) -> bool:
         """Divide the parts that the plan has not covered. Return False if the data stays whole."""
         if is_own_loader(loop.data):
-            return self._share is not None and divide_batches(loop.data, self._share)
+            return self._share is not None and divide_batches(loop.data, self._random_share())
         if self._were_found(parts_of(loop.data)):
             return True
         planned = [loader.dataset for number, loader in self._loaders.items() if number in self.plan.loaders]
@@ -152,14 +165,14 @@ class Dividing:
             self._shorten(dataset)
             _recount(loader)
         else:
-            _restrict_sampler(loader, frozenset(self._kept_rows(drawn_rows(loader), len(dataset))))
+            _restrict_sampler(loader, frozenset(self._kept_rows(drawn_rows(loader), [dataset])))
 
     def _shorten_variables(self, parts: list[Any], frame: FrameType) -> None:
         if all(isinstance(part, Tensor) for part in parts):
             self._shorten_together(parts)
         else:  # NumPy can't do that in place, so the variables get new arrays
             length = len(parts[0])
-            places = _without(range(length), self._kept_rows(range(length), length))
+            places = _without(range(length), self._kept_rows(range(length), parts))
             shortened = RowVariables(frame).shorten(length, places, data=parts)
             parts = [shortened.get(id(part), part) for part in parts]
         self._found_shapes = [part.shape for part in parts]
@@ -172,20 +185,42 @@ class Dividing:
         if self._share and self.plan.is_text and not self._is_shortened(datasets[0]):
             (tokens,) = datasets
             time_axis = tokens.shape.index(max(tokens.shape))
-            tokens.data = tokens.tensor_split(self._share.sites, time_axis)[self._share.place].contiguous()
+            tokens.data = tokens.tensor_split(self._share.sites, time_axis)[self._random_share().place].contiguous()
             self._shortened.append(tokens)
         for dataset in datasets:
-            self._shorten(dataset)
+            self._shorten(dataset, datasets)
 
-    def _shorten(self, dataset: Any) -> None:
+    def _shorten(self, dataset: Any, parts: Sequence[Any] = ()) -> None:
         if not self._is_shortened(dataset):
             self._shortened.append(dataset)
-            _select_rows(dataset, self._kept_rows(range(len(dataset)), len(dataset)))
+            _select_rows(dataset, self._kept_rows(range(len(dataset)), parts or [dataset], len(dataset)))
 
-    def _kept_rows(self, drawn: Sequence[int], length: int) -> list[int]:
-        """Return those of the drawn rows of a data set that the site trains on, in their order."""
-        rows = np.intersect1d(drawn, self._share.rows(length)).tolist() if self._share else drawn
-        return _without(rows, self._left_out)
+    def _kept_rows(self, drawn: Sequence[int], parts: Sequence[Any], length: int = 0) -> list[int]:
+        """Return those of the drawn rows that the site trains on, in their order.
+
+        `parts` is a data set, or tensors with the same rows. Some may no longer have their whole `length`.
+        """
+        length = length or len(parts[0])
+        if self._share is None:
+            return _without(drawn, self._left_out)
+        self._share.require_enough(length)
+        if self._share.partitioning == RANDOM:
+            return _without(np.intersect1d(drawn, self._take_share().rows(length)).tolist(), self._left_out)
+
+        rows = np.unique(drawn)
+        if (length, len(rows)) not in self._partitions:
+            self._partitions[length, len(rows)] = partition_of(parts, rows, self._share.sites, self._share.partitioning)
+        return _without(rows[self._partitions[length, len(rows)][self._take_share().place]].tolist(), self._left_out)
+
+    def _random_share(self) -> Share:
+        """Return the site's share of data that has no rows with labels."""
+        if self._share and self._share.partitioning != RANDOM:
+            raise OperatorError(ONLY_AT_RANDOM).without_data()
+        return self._take_share()
+
+    def has_divided(self, dataset: Any) -> bool:
+        planned = (loader.dataset for number, loader in self._loaders.items() if number in self.plan.loaders)
+        return any(dataset is other for other in (*self._shortened, *planned))
 
     def _is_shortened(self, dataset: Any) -> bool:
         return any(dataset is other for other in self._shortened)

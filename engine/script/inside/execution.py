@@ -26,6 +26,7 @@ from ...shared.name_table import Integers
 from ...shared.summands import Summand
 from ...shared.values import Sites, Values
 from ...task.check_result import Report, warning
+from ...task_share import Share
 from ..host import Loop
 from ..link import MAX_NUMBERS, Command, LoopUse, describe_error, pace_from
 from ..source import Source
@@ -33,6 +34,7 @@ from .channel import Channel
 from .course import Course, Event, Position
 from .dividing import Dividing, Plan
 from .first_weights import FirstWeights
+from .forking import Forking
 from .frames import current_instruction, is_leaving_loop, script_frames
 from .interpreter import exit_with_children
 from .late_steps import LateSteps
@@ -78,10 +80,19 @@ class Execution:
     tensors: ModelTensors
     late_steps: LateSteps
 
-    def __init__(self, command: Command, source: Source, place: Place, channel: Channel, stack: ExitStack) -> None:
+    def __init__(
+        self,
+        command: Command,
+        source: Source,
+        place: Place,
+        channel: Channel,
+        stack: ExitStack,
+        forking: Forking | None,
+    ) -> None:
         """Prepare the process. What this replaces in libraries stays replaced until `stack` closes."""
         self.command = command
         self._channel = channel
+        self._forking = forking
         self.source = source
         self.use = command.use or LoopUse()
         self._processes = OwnProcesses(self.fail, stack)
@@ -112,8 +123,7 @@ class Execution:
         self.first_weights = FirstWeights()
         if command.compares_weights:
             self.first_weights.watch(until=self.at_loop)
-        left_out = command.left_out.get("train", ())
-        self.dividing = Dividing(command.share, left_out, plan, self.at_loop) if command.has_part else None
+        self.dividing = Dividing(command, self.at_loop, self._take_share) if command.has_part else None
 
         self.has_entered = False
         self.most_steps = math.inf
@@ -229,13 +239,15 @@ class Execution:
 
     def answer(self, content: object) -> None:
         self._processes.require_first()
+        if self._forking:
+            self._forking.give_up()
         self._send_loaded_files()
         self._channel.answer(content)
 
     def send_settings(self, batch_size: int) -> None:
         """Tell the engine what it has trained with. A batch size of 0 is unknown."""
         settings = self._optimizers.values | ({BATCH_SIZE: [batch_size]} if batch_size else {})
-        modules = {name: sys.modules.get(module) for module, name in LIBRARIES.items()}
+        modules: dict[str, Any] = {name: sys.modules.get(module) for module, name in LIBRARIES.items()}
         versions = {name: str(module.__version__) for name, module in modules.items() if hasattr(module, "__version__")}
         self._channel.send("settings", (settings, versions))
 
@@ -263,6 +275,19 @@ class Execution:
             self._channel.send_news()
             self._channel.send("error", describe_error(error))
         exit_with_children()
+
+    def _take_share(self) -> Share:
+        """Return the site's share. In a simulation, this is where the start of a further client begins."""
+        if self._forking and (fork := self._forking.leave_copy()):
+            self.command, link = fork
+            self.use = self.command.use or LoopUse()
+            self.long_loaders.pace = self.command.pace
+            self._channel.connect(link)
+            self._processes.begin_here()
+            self.progress.begin_here()
+            self.receive()  # the request to start
+        assert self.command.share is not None
+        return self.command.share
 
     def _send_loaded_files(self) -> None:
         if files := self._loaded.take_news():

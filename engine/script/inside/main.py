@@ -25,6 +25,7 @@ from ..link import Command
 from ..source import Source
 from .channel import Channel
 from .execution import Execution
+from .forking import Forking
 from .interpreter import Interpreter
 from .requests import Requests
 from .torchrun import Place
@@ -47,15 +48,16 @@ def main(
 ) -> None:
     """Run a script, and answer the engine's requests whenever it pauses."""
     os.setpgrp()
+    torch.set_num_threads(threads)
+    forking = Forking(link, threads) if command.shared_start else None
     channel = Channel(link)
     set_environment(environment)
     faulthandler.enable()
     buffer_stdout_by_line()
     refuse_empty_tokenizers()
-    torch.set_num_threads(threads)
 
     with ExitStack() as stack:
-        execution = Execution(command, source, place, channel, stack)
+        execution = Execution(command, source, place, channel, stack, forking)
         execution.requests = Requests(execution, source.words).serve()
         execution.receive()  # the request to start
         try:

@@ -24,11 +24,15 @@ class OwnProcesses:
     """A process of the script may load data. If one calls Murmur, the first process fails with the refusal."""
 
     def __init__(self, fail: Callable[[BaseException], NoReturn], stack: ExitStack) -> None:
-        self._pid = os.getpid()
         self._fail = fail
+        self.begin_here()
+        stack.enter_context(Patch.START_PROCESS.replaced_by(self._start))
+
+    def begin_here(self) -> None:
+        """Take this process for the script's first."""
+        self._pid = os.getpid()
         self._calls, self._caller = cast(tuple[Connection, Connection], multiprocessing.Pipe(duplex=False))
         threading.Thread(target=self._wait_for_call, name="own processes", daemon=True).start()
-        stack.enter_context(Patch.START_PROCESS.replaced_by(self._start))
 
     def require_first(self) -> None:
         """Never return in a forked process, which has a copy of the host."""

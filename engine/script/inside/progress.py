@@ -41,7 +41,7 @@ class Progress:
         """With `max_examples`, each pass over a loader ends after these."""
         self._channel = channel
         self._max_examples = max_examples
-        self._script_thread = (os.getpid(), threading.get_ident())
+        self.begin_here()
         self._unscaled_loss: Tensor | None = None
         self._device: Device = ""
         self.backward_passes = 0
@@ -58,6 +58,10 @@ class Progress:
         stack.enter_context(register_optimizer_step_pre_hook(self._before_step))
         stack.enter_context(register_optimizer_step_post_hook(self._after_step))
         stack.enter_context(reporting_progress(self._report))
+
+    def begin_here(self) -> None:
+        """Take this thread of this process for the script's."""
+        self._script_thread = (os.getpid(), threading.get_ident())
 
     @property
     def is_in_script_thread(self) -> bool:

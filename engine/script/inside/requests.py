@@ -62,6 +62,7 @@ from .training_data import (
     batch_size_of,
     count_batches,
     count_examples,
+    dataset_of,
     example_at,
     first_dataset,
     known_batch_size,
@@ -434,6 +435,7 @@ class Requests:
             columns=max(name_lists(dataset, "columns"), key=len, default=()),
             measures=loop.evaluate is not None or loop.test is not None,
             has_evaluate=loop.evaluate is not None,
+            has_common_test=self._has_common_test(),
             traits=self._traits(),
             is_idle=script.torchrun.is_idle,
             plan=plan.as_tuple() if plan else script.command.plan,
@@ -444,6 +446,14 @@ class Requests:
             has_other_draws=script.first_weights.has_other_draws,
             arguments=script.arguments.values,
         )
+
+    def _has_common_test(self) -> bool:
+        script = self._script
+        loop = script.loop
+        has_own_modules = any(isinstance(kept, nn.Module) for kept in loop.keep)
+        if script.dividing is None or loop.test is None or loop.evaluate is not None or has_own_modules:
+            return False
+        return not any(script.dividing.has_divided(dataset_of(part)) for part in parts_of(loop.test))
 
     def _numberings(self) -> tuple[str, ...]:
         """Return those that the sites compare, as JSON. A module that stays at the site may have its own."""

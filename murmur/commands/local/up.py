@@ -20,6 +20,7 @@ from murmur.commands.options import (
     Each,
     Init,
     Option,
+    PartitionName,
     Plain,
     RecipeFile,
     Rounds,
@@ -33,6 +34,7 @@ from murmur.commands.options import (
 )
 from murmur.commands.output import FAILED, USAGE, exit_on_error, fail, out, plain, print_warning, shell_command
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.partitions import with_partition
 from murmur.protocol.site_files import EACH_OPTION, find_paths, options_by_site
 from murmur.protocol.task_references import SHARE_OPTION, names_script, split_reference
 
@@ -75,6 +77,7 @@ def up(
     plain_: Plain = False,
     init: Init = None,
     each: Each = None,
+    partition: PartitionName = "",
 ) -> None:
     """Try your script or task with real agents and the dashboard, on this machine.
 
@@ -89,6 +92,8 @@ def up(
         fail(f"--each names {len(paths)} sites: leave out --sites", USAGE)
     if paths and baselines and names_script(task):
         fail("--baselines can't pool a script's files: run the script alone on all of them instead", USAGE)
+    if partition and (paths or not sites or not names_script(task)):
+        fail("--partition divides the data of a script among --sites, without --each", USAGE)
     sites = sites or len(paths)
     if not sites and (recipe_file or changes or init or exit_ or baselines):
         fail("--recipe, --set, --rounds, --strategy, --plain, --init, --baselines and --exit need --sites", USAGE)
@@ -107,7 +112,7 @@ def up(
             folder,
             port,
             entry,
-            _site_entries(entry, sites, paths),
+            _site_entries(entry, sites, paths, partition),
             recipe,
             processes,
             init=init,
@@ -118,13 +123,14 @@ def up(
         _serve(folder, port, entry, processes)
 
 
-def _site_entries(entry: TaskEntry, sites: int, paths: list[str]) -> dict[str, TaskEntry]:
+def _site_entries(entry: TaskEntry, sites: int, paths: list[str], partition: str) -> dict[str, TaskEntry]:
     """Return each site's task, with its own path, or else with a share of the data."""
     if paths:
         by_site = options_by_site(entry.options | {EACH_OPTION: paths}, is_script=names_script(entry.reference))
     else:
         numbers = range(1, sites + 1)
-        by_site = {f"site-{number}": entry.options | {SHARE_OPTION: f"{number}/{sites}"} for number in numbers}
+        options = with_partition(entry.options, partition)
+        by_site = {f"site-{number}": options | {SHARE_OPTION: f"{number}/{sites}"} for number in numbers}
     return {name: entry.model_copy(update={"options": options}) for name, options in by_site.items()}
 
 

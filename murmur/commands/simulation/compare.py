@@ -11,6 +11,7 @@ from murmur.commands.options import (
     Init,
     Json,
     Option,
+    PartitionName,
     Plain,
     RecipeFile,
     Rounds,
@@ -23,6 +24,7 @@ from murmur.commands.options import (
 )
 from murmur.commands.output import FAILED, err, exit_on_error, out, plain, print_json
 from murmur.commands.simulation.simulate import command_for_store
+from murmur.protocol.partitions import with_partition
 
 
 @exit_on_error()
@@ -46,6 +48,7 @@ def compare_algorithms(
     ] = None,
     best: Annotated[bool, typer.Option("--best", help="compare each run's best value, not its final one")] = False,
     clients: Sites = None,
+    partition: PartitionName = "",
     rounds: Rounds = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round; 0: all")] = None,
     secure: SecureMode = None,
@@ -88,7 +91,7 @@ def compare_algorithms(
         secure=secure,
         backend=backend,
         world=world,
-        options=parse_values(option),
+        options=with_partition(parse_values(option), partition),
         changes=parse_changes(set_),
         test_clients=test_clients,
         test_task=test_task,

@@ -16,6 +16,7 @@ from murmur.commands.options import (
     Init,
     Json,
     Option,
+    PartitionName,
     Plain,
     RecipeFile,
     Rounds,
@@ -33,6 +34,7 @@ from murmur.commands.output import err, exit_on_error, out, plain, print_json
 from murmur.commands.simulation.history_report import show_history
 from murmur.commands.simulation.progress_lines import ProgressLines
 from murmur.protocol.errors import OperatorError
+from murmur.protocol.partitions import with_partition
 from murmur.protocol.site_files import EACH_OPTION, find_paths
 from murmur.protocol.system.commands import command_line
 from murmur.protocol.task_references import BUILT_IN, names_script
@@ -55,6 +57,7 @@ def simulate(
         ),
     ] = "",
     clients: Sites = None,
+    partition: PartitionName = "",
     rounds: Rounds = None,
     cohort: Annotated[int | None, typer.Option(min=0, help="clients per round, overrides the recipe; 0: all")] = None,
     seed: Annotated[int | None, typer.Option(help="random seed, like --set seed=N")] = None,
@@ -128,7 +131,7 @@ def simulate(
     resume_command = partial(command_for_store, "simulate", "--resume", **unstored_options)
     serve_command = partial(command_for_store, "coordinator", "serve", data=data)
 
-    options = with_script_arguments(parse_values(option), target, script_arguments)
+    options = with_partition(with_script_arguments(parse_values(option), target, script_arguments), partition)
     if each:
         options[EACH_OPTION] = find_paths(each)
     if not store:

@@ -2,10 +2,12 @@
 
 import os
 import socket
+import sys
 import threading
 from collections.abc import Generator
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 from unittest import mock
 
 import pytest
@@ -20,27 +22,57 @@ from murmur.simulation.backends import ray as cluster
 from murmur.simulation.backends import ray_pool
 from murmur.simulation.backends.ray_actor import Actor
 from tests.recipes import fedavg_recipe
+from tests.scripts import write
 
 pytestmark = pytest.mark.release
+
+
+class Proxy(BaseHTTPRequestHandler):
+    """It gets Ray's requests to other hosts, and passes none on."""
+
+    asked: ClassVar[list[str]] = []
+
+    def do_GET(self) -> None:
+        self.asked.append(self.path)
+        self.send_error(502)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def local(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
     """One Ray cluster on loopback for all tests, which `simulate` finds running and does not stop."""
-    # Without this file, Ray asks the metadata services of clouds where it runs, even with usage statistics off.
-    home = tmp_path_factory.mktemp("home")
-    (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}")
-
     # Ray adds RAY_AUTH_MODE to the environment, with which the clusters of later tests would not start.
-    with mock.patch.dict(os.environ), pytest.MonkeyPatch.context() as patch:
-        patch.setenv("HOME", str(home))
+    with (
+        mock.patch.dict(os.environ),
+        pytest.MonkeyPatch.context() as patch,
+        HTTPServer(("127.0.0.1", 0), Proxy) as proxy,
+    ):
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        for name in ("http_proxy", "HTTP_PROXY"):
+            patch.setenv(name, f"http://127.0.0.1:{proxy.server_port}")
+        for name in ("no_proxy", "NO_PROXY"):
+            patch.setenv(name, "127.0.0.1,localhost")
+        patch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
         patch.setenv("RAY_worker_niceness", "0")  # with Ray's default of 15, other tests starve its workers
         patch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # despite its name, it selects loopback on Linux too
-        ray = cluster._import_ray()  # pyright: ignore[reportPrivateUsage]: with telemetry off
-        ray.init("local", **cluster._local_options(2), log_to_driver=False)  # pyright: ignore[reportPrivateUsage]: as `simulate` does
+        cluster.start_local_ray(2, tmp_path_factory.mktemp("ray"))
         yield
+        proxy.shutdown()
+    ray = sys.modules["ray"]
     assert ray.is_initialized()
     ray.shutdown()
+    assert Proxy.asked == []
+
+
+def test_workers_have_the_users_home_folder() -> None:
+    ray = sys.modules["ray"]
+    assert ray.get(ray.remote(num_cpus=0)(lambda: os.environ["HOME"]).remote()) == str(Path.home())
+
+
+def test_actors_train_the_shares_of_a_script(tmp_path: Path) -> None:
+    script = write(tmp_path)
+    arguments = {"clients": 3, "partition": "dirichlet:1", "strategy": {"name": "fedavg"}, "workers": 2}
+    alone, actors = (simulate(script, backend=backend, **arguments).state_dict() for backend in ("sequential", "ray"))
+    torch.testing.assert_close(actors, alone)
 
 
 def trained(backend: Any, kind: Any = tasks.Line, workers: int = 2, on_round: Any = None, **values: Any) -> History:

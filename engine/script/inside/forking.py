@@ -1,0 +1,83 @@
+"""Leaves a copy of a script's process, from which the starts of other simulated clients continue. See `SharedStart`."""
+
+import os
+import random
+import threading
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from multiprocessing.reduction import recv_handle
+
+import psutil
+import torch
+import torch.distributed as dist
+
+from murmur.protocol.system.forks import flush_streams, forget_exit_handlers, freeze_objects, run_exit_handlers
+
+from ...machine.fork_server import wait_for_fork
+from ..link import Command
+
+
+class Forking:
+    """Until its copy exists, a script computes in one thread, because OpenMP's threads don't survive a fork."""
+
+    def __init__(self, link: Connection, threads: int) -> None:
+        self._link = link
+        self._requests: int | None = recv_handle(link)
+        self._threads = threads
+        torch.set_num_threads(1)
+
+    def leave_copy(self) -> tuple[Command, Connection] | None:
+        """Return None in this process. It returns again in each later fork, with its command and its link."""
+        if self._requests is None or not _can_fork():
+            return self.give_up()
+
+        has_own_threads = torch.get_num_threads() > 1
+        random_state = random.getstate()  # Python seeds each fork anew
+        files = [file for file in psutil.Process().open_files() if file.mode == "r"]
+        flush_streams()
+        freeze_objects()
+        if os.fork():
+            forget_exit_handlers()  # the copy deletes the script's temporary folders, when no client needs them
+            return self.give_up()
+
+        os.setpgrp()
+        self._link.close()
+        request = wait_for_fork(self._requests)
+        if request is None:
+            run_exit_handlers()
+            os._exit(0)
+
+        os.setpgrp()
+        os.close(request.channel)
+        self._requests = None
+        forget_exit_handlers()
+        random.setstate(random_state)
+        torch.set_num_threads(1 if has_own_threads else self._threads)
+        for file in files:
+            _reopen(file.path, file.fd, file.position)
+        link = request.take_over()
+        link.recv()  # the engine's import path and folder, which the script has already
+        return link.recv()(link), link
+
+    def give_up(self) -> None:
+        """Make no copy from now on."""
+        if self._requests is not None:
+            os.close(self._requests)
+            self._requests = None
+            if torch.get_num_threads() == 1:
+                torch.set_num_threads(self._threads)
+
+
+def _can_fork() -> bool:
+    """Return False if the script has something that two processes can't both use, such as a GPU or a database."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    has_devices = torch.cuda.is_initialized() or dist.is_initialized()
+    process = psutil.Process()
+    return is_main_thread and not has_devices and not process.net_connections() and not process.children()
+
+
+def _reopen(path: str, descriptor: int, position: int) -> None:
+    """Give this process its own position in a file, which all forks would otherwise share."""
+    with suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:
+        file.seek(position)
+        os.dup2(file.fileno(), descriptor, inheritable=False)

@@ -1,0 +1,143 @@
+"""Simulated clients of one script load its data once, may be skewed, and give the model of separate starts."""
+
+from collections import Counter, defaultdict
+from contextlib import closing
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+
+from murmur import Script, simulate
+from murmur.engine.task_share import create_share
+from murmur.protocol.errors import OperatorError
+from murmur.simulation import federation
+from tests.scripts import write
+
+pytestmark = pytest.mark.slow
+
+# It has what a fork could lose: Python's generator, the position in a file, a temporary folder, and Adam's moments.
+SCRIPT = """
+import os, pathlib, random, tempfile, torch, murmur
+from torch.utils.data import *
+
+def note(event):
+    with open(pathlib.Path(__file__).with_name("events"), "a") as file:
+        print(event, os.getpid(), file=file)
+
+note("load")
+folder = tempfile.TemporaryDirectory()
+source = open(__file__, "rb", buffering=0)
+x = torch.randn(240, 3, generator=torch.Generator().manual_seed(0))
+y = x.argmax(1)
+
+class Rows(Dataset):
+    def __len__(self): return 200
+    def __getitem__(self, row): return x[row], int(y[row])
+
+class Test(Rows):
+    def __len__(self): return 40
+    def __getitem__(self, row): return x[200 + row], int(y[200 + row])
+
+loader = DataLoader({data}, 8, shuffle=True)
+scale = random.random() + sum(source.read(20)) / 1000
+model = torch.nn.Linear(3, 3)
+model.register_forward_hook(lambda *_: None if model.training else note("measure"))
+optimizer = torch.optim.Adam(model.parameters(), 0.01 * scale)
+for epoch in murmur.epochs(range(3), model, loader, test=DataLoader(Test(), 40)):
+    assert os.path.isdir(folder.name)
+    for inputs, targets in loader:
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+"""
+NOTES_ROWS = """
+for inputs, label in map(loader.dataset.__getitem__, range(len(loader.dataset))):
+    note(f"row:{inputs[0].item()}:{int(label)}")
+"""
+FEDAVG = {"name": "fedavg"}
+
+
+def script_in(folder: Path, data: str = "TensorDataset(x[:200], y[:200])") -> Path:
+    return write(folder, SCRIPT.format(data=data))
+
+
+def events(folder: Path, kind: str) -> list[int]:
+    lines = map(str.split, (folder / "events").read_text().splitlines())
+    return [int(pid) for event, pid in lines if event == kind]
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", pytest.param("auto", marks=pytest.mark.release)])
+def test_restarted_forks_in_threads_give_the_model_of_separate_processes(strategy: str, tmp_path: Path, monkeypatch):
+    script = script_in(tmp_path)
+    arguments = {"cohort": 3, "seed": 1, "strategy": {"name": strategy}}
+    shares = [create_share(lambda: Script(script), f"{number}/4") for number in range(1, 5)]
+    separate = simulate(shares, **arguments)
+    measured = len(events(tmp_path, "measure"))
+
+    (tmp_path / "events").unlink()
+    monkeypatch.setattr(federation, "MOST_WAITING_SCRIPTS", 3)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 2)
+    forked = simulate(script, clients=4, **arguments)
+    torch.testing.assert_close(forked.state_dict(), separate.state_dict(), rtol=0, atol=1e-6)
+    assert forked.final == pytest.approx(separate.final, abs=1e-6)
+    assert len(events(tmp_path, "load")) == 2  # the first only shows that the data is the same each time
+    assert len(events(tmp_path, "measure")) < measured
+
+
+def test_a_waiting_client_has_no_process_if_there_are_many(tmp_path: Path):
+    waiting = []
+
+    def count(_) -> None:
+        waiting.append(sum(map(psutil.pid_exists, {*events(tmp_path, "measure")})))
+
+    simulate(script_in(tmp_path), clients=40, cohort=2, strategy=FEDAVG, on_round=count)
+    assert len(waiting) >= 3 and max(waiting) <= 1  # the first has started for the run's settings
+
+
+@pytest.mark.release
+def test_scripts_that_do_not_fit_restart_and_say_so(tmp_path: Path, monkeypatch, caplog):
+    script = script_in(tmp_path)
+    expected = simulate(script, clients=2, strategy=FEDAVG).state_dict()
+    monkeypatch.setattr(federation, "available_bytes", lambda: 1)
+    torch.testing.assert_close(simulate(script, clients=2, strategy=FEDAVG).state_dict(), expected)
+    assert caplog.text.count("the memory is too small") == 1
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        "TensorDataset(x[:200], y[:200])",
+        "Rows()",
+        pytest.param("Subset(Rows(), range(199, -1, -1))", marks=pytest.mark.release),
+    ],
+)
+def test_a_partition_gives_each_client_few_classes(data: str, tmp_path: Path):
+    script = write(tmp_path, SCRIPT.format(data=data).replace("scale = random", f"{NOTES_ROWS}scale = random"))
+    for number in (1, 2, 3):
+        with closing(create_share(lambda: Script(script), f"{number}/3", "shards:1")) as share:
+            share.loop()
+
+    rows_by_pid = defaultdict(list)
+    for event, pid in map(str.split, (tmp_path / "events").read_text().splitlines()):
+        if event.startswith("row"):
+            rows_by_pid[pid].append(event)
+    rows = [row for of_client in rows_by_pid.values() for row in of_client]
+    assert len(rows) == len({*rows}) == 200
+    for of_client in rows_by_pid.values():
+        assert max(Counter(row[-1] for row in of_client).values()) > 0.75 * len(of_client)
+
+
+@pytest.mark.release
+def test_a_partition_by_class_names_another_for_a_regression(tmp_path: Path):
+    script = write(tmp_path, SCRIPT.format(data="TensorDataset(x, x[:, 0])").replace("targets)", "targets.long() * 0)"))
+    with pytest.raises(OperatorError, match="use --partition feature"):
+        simulate(script, clients=2, partition="dirichlet:0.3")
+    assert simulate(script, clients=2, partition="feature", strategy=FEDAVG).rounds
+
+
+def test_only_a_script_takes_a_known_partition(tmp_path: Path):
+    with pytest.raises(OperatorError, match="is not a partition"):
+        simulate(script_in(tmp_path), clients=2, partition="skewed")
+    with pytest.raises(OperatorError, match="divides the data of one script"):
+        simulate(list, partition="shards")
