@@ -1,9 +1,10 @@
 """Trains the models that a federated one is compared with. Each is a simulation with a single client."""
 
 import shutil
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple, cast
@@ -26,7 +27,7 @@ from murmur.engine.session import Session
 from murmur.engine.shared.tasks import values_of
 from murmur.engine.task.check_result import Report
 from murmur.engine.task.job import Job
-from murmur.engine.task.kind import TaskKind, input_kind_of, kind_of
+from murmur.engine.task.kind import TaskKind, input_kind_of, is_script, kind_of
 from murmur.engine.task.local_state import LocalState
 from murmur.engine.task.task import Task, member, optional, task_imports
 from murmur.engine.training.predictions import predict
@@ -41,12 +42,52 @@ from .federation import Federation
 from .progress_display import with_progress
 from .rounds import Simulation
 
+NOT_POOLED = (
+    "There is no pooled model: custom loops, streams, mixed data sets and a script's separate files can't be joined."
+)
+
 
 class Weights(NamedTuple):
     """A model's file, and a client's file with the parts that stay at the site."""
 
     model: Path
     own: Path | None = None
+
+
+class _Tests:
+    """Measures models on the test data of a federation's clients.
+
+    All shares of a script have the same test data. That is measured once and divided at random, so that no example
+    counts twice in an interval.
+    """
+
+    def __init__(self, federation: Federation, recipe: Recipe) -> None:
+        self._federation = federation
+        self._recipe = recipe
+        self._on_common_data: dict[Weights, Predictions] = {}
+
+    def at(self, client: str, models: Sequence[Weights]) -> list[Predictions]:
+        predict_with = partial(predictions, recipe=self._recipe, client=client, findings=self._federation.findings)
+        with undisturbed(self._federation.task(client)) as task:
+            share = task.share_of_test() if is_script(task) else None
+            if share is None:
+                return predict_with(task, models=models)
+            missing = [model for model in models if model not in self._on_common_data]
+            self._on_common_data |= zip(missing, predict_with(task, models=missing), strict=True)
+
+        whole = [self._on_common_data[model] for model in models]
+        share.require_enough(len(whole[0].actual))
+        return [predicted.only(share.has(len(predicted.actual))) for predicted in whole]
+
+
+@contextmanager
+def undisturbed(task: Task) -> Generator[Task]:
+    """Provide the task itself, or a script's copy that leaves the run's process and its saved files alone."""
+    if not is_script(task):
+        yield task
+        return
+    with closing(task.for_baseline()) as script:
+        yield script
 
 
 def train_baselines(
@@ -70,6 +111,7 @@ def train_baselines(
     """
     tasks = {client: federation.task(client) for client in federation.ids}
     findings = federation.findings
+    tests = _Tests(federation, recipe)
     training_clients = [client for client, task in tasks.items() if _has_data(client, task, "train")]
     testing_clients = [client for client, task in tasks.items() if _has_data(client, task, "test")]
     if not set(training_clients) & set(testing_clients):
@@ -94,9 +136,7 @@ def train_baselines(
         matrix = Matrix({client: {} for client in training_clients})
         for tester in with_progress(testing_clients, "testing their models", on=progress):
             owners = [client for client in training_clients if client == tester or not has_local_parts]
-            owners_predictions = predictions(
-                tasks[tester], recipe, [models[owner] for owner in owners], tester, findings=findings
-            )
+            owners_predictions = tests.at(tester, [models[owner] for owner in owners])
             for owner, predicted in zip(owners, owners_predictions, strict=True):
                 estimates = by_name(measure(predicted).metrics)  # the metrics of these predictions
                 matrix[owner][tester] = {name: estimate.value for name, estimate in estimates.items()}
@@ -105,15 +145,27 @@ def train_baselines(
 
         if has_local_parts:
             notes.append("There is no pooled model and no cross-site matrix: parts of the model stay at each client.")
-        elif not _can_pool(pooled_tasks):
-            notes.append("There is no pooled model: custom loops, streams and mixed data sets can't be joined.")
+        elif pooled := _train_together(federation, pooled_tasks, recipe, Path(folder, POOLED), init):
+            by_baseline[POOLED] = {tester: tests.at(tester, [pooled])[0] for tester in testing_clients}
         else:
-            pooled = train_pooled(pooled_tasks, recipe, Path(folder, POOLED), init, findings=findings)
-            by_baseline[POOLED] = {
-                tester: predictions(tasks[tester], recipe, [pooled], tester, findings=findings)[0]
-                for tester in testing_clients
-            }
+            notes.append(NOT_POOLED)
     return by_baseline, matrix, notes
+
+
+def _train_together(
+    federation: Federation, tasks: Mapping[str, Task], recipe: Recipe, folder: Path, init: Path | None
+) -> Weights | None:
+    """Train one model on the data of these clients; None if that can't be joined."""
+    first = next(iter(tasks.values()))
+    if not is_script(first):
+        return train_pooled(tasks, recipe, folder, init, findings=federation.findings) if _can_pool(tasks) else None
+
+    # A script that takes its test data from its share would train on that of the other clients.
+    with closing(first.for_baseline()) as script:
+        share = script.share_of_test()
+    if share is None or share.sites != len(tasks):
+        return None
+    return train_alone(first.for_baseline(is_whole=True), POOLED, recipe, folder, init, findings=federation.findings)
 
 
 def train_alone(
@@ -143,34 +195,44 @@ def train_alone(
     Raises:
         OperatorError: If the client has no training data.
     """
-    if not _has_data(client, task, "train"):
-        raise OperatorError(f"{client} has no training data, so it can't train alone: evaluate the model instead")
-    solo_recipe = _recipe_for_one_client(recipe)
-
     folder.mkdir(parents=True)
     local_parts = LocalState(folder / "clients")
     if own is not None:
         local_parts.adopt(client, 0, shutil.copyfile(own, folder / "own"))  # as its state after round 0
 
-    federation = Federation({client: task})
-    federation.share_values(shared_values_in(init) or values_of(task), is_private=False)  # those of the federated run
-    federation.findings = findings or federation.findings
-    simulation = Simulation(
-        federation,
-        solo_recipe,
-        folder,
-        "sequential",
-        workers=0,
-        ray="",
-        keep_versions=False,
-        ideal=True,  # has no effect, because the recipe has no masks
-        init=init,
-    )
-    rounds = simulation.finished_rounds
-    with closing(simulation.trainer):
-        while len(rounds) < solo_recipe.rounds and not simulation.why_stop():
-            rounds.append(simulation.run_round(len(rounds) + 1))
-    return Weights(simulation.version, local_parts.before(client, len(rounds) + 1))
+    with trained_alone(task, client, recipe_for_one_client(recipe), folder, init, findings) as simulation:
+        return Weights(simulation.version, local_parts.before(client, len(simulation.finished_rounds) + 1))
+
+
+@contextmanager
+def trained_alone(
+    task: Task, client: str, recipe: Recipe, folder: Path, init: Path | None, findings: Report | None
+) -> Generator[Simulation]:
+    """Provide the simulation of a recipe for one client after its last round. See `train_alone`."""
+    if not _has_data(client, task, "train"):
+        raise OperatorError(f"{client} has no training data, so it can't train alone: evaluate the model instead")
+
+    with undisturbed(task) as trained:
+        federation = Federation({client: trained})
+        values = shared_values_in(init) or values_of(trained)  # those of the federated run
+        federation.share_values(values, is_private=False)
+        federation.findings = findings or federation.findings
+        simulation = Simulation(
+            federation,
+            recipe,
+            folder,
+            "sequential",
+            workers=0,
+            ray="",
+            keep_versions=False,
+            ideal=True,  # has no effect, because the recipe has no masks
+            init=init,
+        )
+        rounds = simulation.finished_rounds
+        with closing(simulation.trainer):
+            while len(rounds) < recipe.rounds and not simulation.why_stop():
+                rounds.append(simulation.run_round(len(rounds) + 1))
+            yield simulation
 
 
 def train_pooled(
@@ -202,10 +264,8 @@ def predict_at_clients(
 
     after_last_round = recipe.rounds + 1
     weights = {client: Weights(model, state.before(client, after_last_round) if state else None) for client in clients}
-    return {
-        client: predictions(federation.task(client), recipe, [weights[client]], client, findings=federation.findings)[0]
-        for client in clients
-    }
+    tests = _Tests(federation, recipe)
+    return {client: tests.at(client, [weights[client]])[0] for client in clients}
 
 
 def predictions(
@@ -253,7 +313,7 @@ def refuse_personal_weights(algorithm: Algorithm | None) -> None:
         )
 
 
-def _recipe_for_one_client(recipe: Recipe) -> Recipe:
+def recipe_for_one_client(recipe: Recipe) -> Recipe:
     """Return a recipe with only the rounds, seed, training and early stopping of this one, for a single client."""
     inherited = {"name", "task", "rounds", "seed", "train"}
     if recipe.stop.on:  # metrics are measured only if early stopping needs them
@@ -281,7 +341,7 @@ def _can_pool(tasks: Mapping[str, Task]) -> bool:
 def _has_data(client: str, task: Task, split: str) -> bool:
     if not optional(task, "data"):
         return False
-    with task_imports(task), untraced(StateBeforeReading(task)):
+    with undisturbed(task) as task, task_imports(task), untraced(StateBeforeReading(task)):
         return bool(LoadedTask(task, default_device(), client=client).data(split))
 
 

@@ -6,7 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from murmur.engine.task.kind import is_script
 from murmur.engine.task.local_state import IndexedLocalState
+from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.comparison import FEDERATED, Baselines
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.metrics import MAJORITY, default_metric, lower_is_better
@@ -15,7 +17,7 @@ from murmur.protocol.recipes.provenance import Provenance
 from murmur.protocol.tensors import read_layout
 
 from .backends.base import Backend
-from .baselines import predict_at_clients, train_baselines
+from .baselines import predict_at_clients, refuse_personal_weights, train_baselines
 from .central_test import CentralTestRunner
 from .history import History, Round
 from .plan import Plan
@@ -23,6 +25,7 @@ from .progress_display import display_progress
 from .resolve_recipe import describe_optimizer, report_provenance
 from .round_loop import RoundLoop, keeping_history_on_error
 from .rounds import Simulation
+from .script_baselines import ScriptBaselines
 from .worlds.settings import World
 
 if TYPE_CHECKING:  # importing SQLAlchemy takes half a second
@@ -56,6 +59,7 @@ class Runner:
         self._options = options
         self._store = store
         self._final_predictions: dict[str, Predictions] = {}  # by client; only for baselines
+        self._by_own_metrics: ScriptBaselines | None = None
 
     def run(self, workdir: Path, stored_run: SimulationState | None = None) -> History:
         """Run all rounds in `workdir`, or those that a `stored_run` lacks."""
@@ -75,7 +79,7 @@ class Runner:
             _warn_of_majority(history)
         if plan.recipe.method.repeats_data:
             _warn_of_overfitting(history)
-        if options.baselines:
+        if options.baselines and not self._by_own_metrics:
             local_parts = IndexedLocalState(workdir / "clients")
             self._final_predictions = predict_at_clients(plan.participants, plan.recipe, history.model, local_parts)
         return history
@@ -87,13 +91,30 @@ class Runner:
 
         with keeping_history_on_error(lambda: history):
             recipe = history.recipe.with_whole_epochs(history.training_rounds[-1])
-            predictions, matrix, notes = train_baselines(
-                self._plan.participants, recipe, self._plan.first_model, progress=self._options.progress
-            )
-        history.baselines = Baselines.of(predictions | {FEDERATED: self._final_predictions}, matrix, notes)
-        if self._store and history.baselines.common_metrics:
-            self._store.add_baselines(history.baselines.main_values())
+            first_model = self._plan.first_model
+            if self._by_own_metrics:
+                history.baseline_values = self._by_own_metrics.compare(recipe, history.final, first_model)
+            else:
+                predictions, matrix, notes = train_baselines(
+                    self._plan.participants, recipe, first_model, progress=self._options.progress
+                )
+                history.baselines = Baselines.of(predictions | {FEDERATED: self._final_predictions}, matrix, notes)
+                history.baseline_values = history.baselines.main_values() if history.baselines.common_metrics else None
+        if self._store and history.baseline_values:
+            self._store.add_baselines(history.baseline_values)
         return history
+
+    def _try_baselines(self, first_version: Path) -> None:
+        """Refuse unsuitable tasks before the first round. Without predictions, a script's own metrics are compared."""
+        clients = self._plan.participants
+        try:
+            predict_at_clients(clients, self._plan.recipe, first_version)
+        except OperatorError:
+            if clients.shared_start is None:  # they are not the shares of one script
+                raise
+            refuse_personal_weights(clients.algorithm)
+            tasks = {client: clients.task(client) for client in clients.ids}
+            self._by_own_metrics = ScriptBaselines({name: task for name, task in tasks.items() if is_script(task)})
 
     def _set_up(self, workdir: Path, stored_run: SimulationState | None) -> RoundLoop:
         plan = self._plan
@@ -114,8 +135,8 @@ class Runner:
         first_version = simulation.version
         if not stored_run:
             _report_traffic(plan.recipe, first_version, prints=options.progress)
-        if options.baselines:  # a trial, so that unsuitable tasks are refused before the first round
-            predict_at_clients(plan.participants, plan.recipe, first_version)
+        if options.baselines:
+            self._try_baselines(first_version)
 
         tester = CentralTestRunner(plan.test, plan.held_out, plan.recipe, first_version) if plan.test else None
         if tester:

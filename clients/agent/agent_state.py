@@ -18,8 +18,7 @@ from murmur.protocol.omitted import Omitted
 from murmur.protocol.site_code import RanWith
 
 from ..identity import Identity
-from ..offers.decisions import SiteOffers
-from ..offers.kept_code import KeptCode
+from ..offers.kept_code import SiteCode
 from ..offers.watch import OfferWatch
 from ..settings import Settings, SitePolicy
 from ..site.memory import Memory
@@ -53,7 +52,7 @@ class JobRunner(Protocol):
     def cancel(self) -> None: ...
 
 
-class AgentState:
+class AgentState(SiteCode):
     """The state that an agent's conversations and the site's page share.
 
     Attributes:
@@ -62,8 +61,6 @@ class AgentState:
         ledger: What the site's data sets have spent on differential privacy.
         record: The site's record of requests, decisions and sent messages.
         memory: The part of the record that the site compares with the coordinator's.
-        offers: The part of the record with offered code and the decisions about it.
-        kept_code: The part of the record with the code and the options of the site's models.
         trained_rows: The part of the record with the rows that have trained them.
         trainers: Those that share the site's memory, with the scripts that wait in them.
         reported_names: The names in the site's data that the coordinator has, by run.
@@ -73,7 +70,6 @@ class AgentState:
         """Open the site's stores in the client's folders. Raise OperatorError if the journal or ledger is damaged."""
         settings.workdir.mkdir(parents=True, exist_ok=True)
         is_new_workdir = not (settings.workdir / "own").exists()
-        self.settings = settings
         self.identity = identity
         policy = settings.policy
         self.journal = PeerJournal(settings.workdir)
@@ -83,11 +79,10 @@ class AgentState:
         self.local_state.delete_expired()
         self.ledger = SiteLedger(settings.directory / LEDGER)
         self.record = Record(settings.directory / RECORD)
+        super().__init__(settings, self.record)
         self.memory = Memory(self.record)
         if is_new_workdir:
             recover_workdir(settings.workdir, self.memory, self.journal, self.local_state)
-        self.offers = SiteOffers(self.record)
-        self.kept_code = KeptCode(self.record, self.offers)
         self.trained_rows = TrainedRows(self.record)
         self.outputs = ScriptOutputs(settings.workdir)
         self.switch = Switch(settings.directory)

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from murmur.protocol.task_references import COPIES_OPTION, split_reference
 
+from ..offers.kept_code import SiteCode
 from ..settings import Settings, TaskEntry
-from .agent_state import AgentState
 from .model_code import Setup, folder_of
 
 
@@ -16,7 +16,7 @@ def folder_of_kept_code(settings: Settings, task: str) -> Path:
     return settings.workdir / "code" / task
 
 
-def with_files(setup: Setup, task: str, site: AgentState, copy: Path) -> TaskEntry:
+def with_files(setup: Setup, task: str, site: SiteCode, copy: Path) -> TaskEntry:
     """Return the task that a trainer loads. Kept code is first written into the folder `copy`."""
     if not setup.kept_code:
         return setup.entry

@@ -17,7 +17,7 @@ from murmur.protocol.site_code import digest_of, is_same_code, short_hash
 from murmur.protocol.task_references import ARGS_OPTION, OFFERS, split_reference, with_arguments
 
 from ..offers.decisions import ReceivedOffer
-from ..offers.kept_code import Trained
+from ..offers.kept_code import SiteCode, Trained
 from ..settings import TaskEntry
 from ..site.arguments import SiteArguments
 from .agent_state import AgentState
@@ -45,16 +45,17 @@ class Setup:
     other_task: str = ""
 
 
-def setups_for(question: Question, task: str, installed: Setup, site: AgentState) -> list[Setup]:
+def setups_for(question: Question, task: str, installed: Setup, site: SiteCode) -> list[Setup]:
     """Return the setup for each model of an evaluation. One that no run has trained gets the `installed` one.
 
     Raises:
         NotAllowed: The site lacks a model's code, has withdrawn it, or has not opened an argument that it needs.
     """
-    return [_setup_for(training, task, installed, site) if training else installed for training in question.trainings]
+    return [setup_for(training, task, installed, site) if training else installed for training in question.trainings]
 
 
-def _setup_for(training: Training, task: str, installed: Setup, site: AgentState) -> Setup:
+def setup_for(training: Training, task: str, installed: Setup, site: SiteCode) -> Setup:
+    """Return the setup that has trained a model. Raises NotAllowed as `setups_for` does."""
     trained = site.kept_code.of_version(training.run, training.version)
     own_task = site.kept_code.task_of(training.run) if trained else task
     if trained is None:  # the coordinator's word counts like that of a new run
@@ -91,7 +92,7 @@ def _setup_for(training: Training, task: str, installed: Setup, site: AgentState
     return setup
 
 
-def _setup_of_offer(offer: str, trained: Trained, task: str, version: str, site: AgentState) -> Setup:
+def _setup_of_offer(offer: str, trained: Trained, task: str, version: str, site: SiteCode) -> Setup:
     """Return that of offered code. It only gets the data of the task for which the site has accepted it."""
     received = site.offers.find(offer)
     own_task = received.task if received else task
@@ -103,7 +104,7 @@ def _setup_of_offer(offer: str, trained: Trained, task: str, version: str, site:
     return Setup(entry, trained.run_options, offer, other_task="" if own_task == task else own_task)
 
 
-def _former_entry(trained: Trained, kept: ReceivedOffer | None, evaluated: TaskEntry, site: AgentState) -> TaskEntry:
+def _former_entry(trained: Trained, kept: ReceivedOffer | None, evaluated: TaskEntry, site: SiteCode) -> TaskEntry:
     """Return a task that the site has since removed or opened to offers, with the paths of the `evaluated` one."""
     reference = trained.reference or (site.offers.files(kept.sha256).reference if kept else evaluated.reference)
     options = evaluated.options
@@ -115,7 +116,7 @@ def _former_entry(trained: Trained, kept: ReceivedOffer | None, evaluated: TaskE
     return entry.model_copy(update={"options": with_current_paths(trained.options, entry, has_same_code=False)})
 
 
-def _with_code_of(trained: Trained, setup: Setup, site: AgentState, *, has_same_code: bool) -> Setup:
+def _with_code_of(trained: Trained, setup: Setup, site: SiteCode, *, has_same_code: bool) -> Setup:
     """Return a setup with the kept files of a model, unless the site's present ones are the same."""
     folder = folder_of(setup.entry)
     kept_files: dict[str, bytes] = {}

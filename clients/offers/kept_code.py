@@ -17,7 +17,7 @@ from murmur.protocol.offers import Offer
 from murmur.protocol.site_code import name_after_run
 from murmur.protocol.task_references import FLOWER, split_reference
 
-from ..settings import TaskEntry
+from ..settings import Settings, TaskEntry
 from ..site.record import Record
 from .decisions import ReceivedOffer, SiteOffers
 
@@ -41,6 +41,20 @@ class Trained(NamedTuple):
     examples: int
     reference: str = ""
     files: Mapping[str, str] = {}
+
+
+class SiteCode:
+    """What a site needs to find the code of its models.
+
+    Attributes:
+        offers: The part of the record with offered code and the decisions about it.
+        kept_code: The part of the record with the code and the options of the site's models.
+    """
+
+    def __init__(self, settings: Settings, record: Record) -> None:
+        self.settings = settings
+        self.offers = SiteOffers(record)
+        self.kept_code = KeptCode(record, self.offers)
 
 
 class KeptCode:
@@ -88,9 +102,8 @@ class KeptCode:
         return rows[0][0] if rows else ""
 
     def content_of(self, name: str, digest: str) -> bytes:
-        return self._record.file.read("SELECT content FROM loaded_file WHERE name = ? AND digest = ?", name, digest)[0][
-            0
-        ]
+        rows = self._record.file.read("SELECT content FROM loaded_file WHERE name = ? AND digest = ?", name, digest)
+        return rows[0][0]
 
     def note(self, task: str, run: str, round_n: int, trained: Trained) -> None:
         """Record how a round was trained, if that differs from the run's earlier ones."""

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from copy import copy
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -183,6 +184,22 @@ class Script:
 
     def take_share(self, place: int, sites: int, partitioning: Partitioning = RANDOM) -> None:
         self._change(share=Share(place, sites, partitioning))
+
+    def share_of_test(self) -> Share | None:
+        """Return its share if all shares have the same test data."""
+        share = self._rounds.command.share
+        return share if share and self._rounds.started().ask("has_whole_test") else None
+
+    def for_baseline(self, *, is_whole: bool = False) -> Script:
+        """Return a copy that trains as the script is written, and replaces none of its files.
+
+        With `is_whole`, it has all the data instead of its share.
+        """
+        script = copy(self)
+        script._change(is_rehearsal=True, pace=None, extension=None, shows_output=False)
+        if is_whole:
+            script._change(share=None, shared_start=None)
+        return script
 
     def share_start(self, start: SharedStart) -> None:
         """Let the script load its data only once for all the shares that have this object."""

@@ -200,6 +200,11 @@ class Predictions:
         """Return these predictions with only the labels of the findings in a (C,) mask."""
         return replace(self, actual=np.where(findings, self.actual, np.nan))
 
+    def only(self, rows: Array) -> Predictions:
+        """Return those of the examples that a mask selects."""
+        _, people = np.unique(self.people[rows], return_inverse=True)
+        return replace(self, predicted=self.predicted[rows], actual=self.actual[rows], people=people)
+
     def by_person(self, values: Array) -> Array:
         """Return the sums of (N, K) values over each person's examples."""
         sums = np.zeros((self.people.max(initial=-1) + 1, values.shape[1]))

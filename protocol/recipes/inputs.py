@@ -135,7 +135,6 @@ _DECLARATIONS = {
             Feature.FEDNOVA: 'it takes its own steps: set strategy.name = "auto"',
             Feature.LOCAL_DP: _OWN_STEPS[Feature.LOCAL_DP],
             Feature.PREDICTION: _OWN_CALLS[Feature.PREDICTION],
-            Feature.BASELINES: "only it calls its model: use `murmur up --baselines`",
         },
         _train_settings_except("epochs", "total_epochs"),
     ),

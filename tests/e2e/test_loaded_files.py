@@ -96,6 +96,23 @@ def test_an_old_model_has_its_own_files_and_runs_show_what_has_taken_effect(proj
 
 
 @pytest.mark.release
+def test_a_site_compares_a_scripts_model_with_the_files_that_have_trained_it(project: Project):
+    configure(project)
+    project.install(CONFIGURED)
+    run = project.train()
+
+    def federated_metrics() -> dict:
+        done = project.staff("a", "compare", run.id, "--json")
+        assert not done.code, done.err
+        return json.loads(done.out)["metrics"]["federated"]
+
+    before = federated_metrics()
+    assert before["auc"]["value"] != 0.5  # so inputs with the other sign would change it
+    configure(project, a="lr = 0.5\nscale = -1")
+    assert federated_metrics() == before
+
+
+@pytest.mark.release
 @needs_bubblewrap
 def test_an_offered_model_is_compared_with_one_of_the_task_as_it_was_installed(project: Project):
     configure(project)

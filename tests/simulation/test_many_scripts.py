@@ -141,3 +141,27 @@ def test_only_a_script_takes_a_known_partition(tmp_path: Path):
         simulate(script_in(tmp_path), clients=2, partition="skewed")
     with pytest.raises(OperatorError, match="divides the data of one script"):
         simulate(list, partition="shards")
+
+
+def test_baselines_train_the_script_alone_and_count_each_test_example_once(tmp_path: Path):
+    saving = SCRIPT.format(data="TensorDataset(x[:200], y[:200])") + "note('end')\n"
+    script = write(tmp_path, saving.replace("random.random()", "5"))
+    history = simulate(script, clients=3, partition="shards:1", strategy=FEDAVG, baselines=True, seed=0)
+    overall = history.baselines.overall
+    accuracy = {model: metrics["accuracy"].value for model, metrics in overall.metrics.items()}
+    assert overall.people == 40
+    assert len(events(tmp_path, "end")) == 3  # no baseline has replaced what the run's scripts save
+    assert accuracy["federated"] == pytest.approx(history.final["accuracy"])
+    assert accuracy["pooled"] == pytest.approx(simulate({"a": Script(script)}, seed=0).final["accuracy"], abs=0.03)
+    assert accuracy["alone"] < 0.7 < accuracy["pooled"]
+
+
+@pytest.mark.release
+def test_baselines_of_a_script_without_test_data_have_its_own_metric(tmp_path: Path):
+    evaluate = "evaluate=lambda: {'accuracy': (model(x[200:]).argmax(1) == y[200:]).float().mean()}"
+    source = SCRIPT.format(data="TensorDataset(x[:200], y[:200])").replace("test=DataLoader(Test(), 40)", evaluate)
+    script = write(tmp_path, source.replace("random.random()", "5"))
+    history = simulate(script, clients=3, partition="shards:1", strategy=FEDAVG, baselines=True, seed=0)
+    values = history.baseline_values
+    assert values.federated == history.final["accuracy"]
+    assert len(values.by_site) == 3 and max(values.by_site.values()) < values.pooled

@@ -36,19 +36,21 @@ class Forking:
         files = [file for file in psutil.Process().open_files() if file.mode == "r"]
         flush_streams()
         freeze_objects()
+        until_it_ends, while_alive = os.pipe()
         if os.fork():
             forget_exit_handlers()  # the copy deletes the script's temporary folders, when no client needs them
             return self.give_up()
 
         os.setpgrp()
         self._link.close()
-        request = wait_for_fork(self._requests)
+        os.close(while_alive)
+        request = wait_for_fork(self._requests)  # each fork keeps its connection, and so the copy, until it ends
         if request is None:
+            os.read(until_it_ends, 1)  # the first start, which is no fork
             run_exit_handlers()
             os._exit(0)
 
         os.setpgrp()
-        os.close(request.channel)
         self._requests = None
         forget_exit_handlers()
         random.setstate(random_state)

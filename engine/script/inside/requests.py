@@ -447,13 +447,18 @@ class Requests:
             arguments=script.arguments.values,
         )
 
-    def _has_common_test(self) -> bool:
-        script = self._script
-        loop = script.loop
-        has_own_modules = any(isinstance(kept, nn.Module) for kept in loop.keep)
-        if script.dividing is None or loop.test is None or loop.evaluate is not None or has_own_modules:
+    def has_whole_test(self) -> bool:
+        """Return whether the script has a share of its training data, but all of its test data."""
+        dividing = self._script.dividing
+        test = self._script.loop.test
+        if dividing is None or test is None:
             return False
-        return not any(script.dividing.has_divided(dataset_of(part)) for part in parts_of(loop.test))
+        return not any(dividing.has_divided(dataset_of(part)) for part in parts_of(test))
+
+    def _has_common_test(self) -> bool:
+        loop = self._script.loop
+        has_own_modules = any(isinstance(kept, nn.Module) for kept in loop.keep)
+        return self.has_whole_test() and loop.evaluate is None and not has_own_modules
 
     def _numberings(self) -> tuple[str, ...]:
         """Return those that the sites compare, as JSON. A module that stays at the site may have its own."""

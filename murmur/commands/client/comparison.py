@@ -2,13 +2,16 @@
 
 import shutil
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from murmur.aggregation.algorithm.installed import installed, load
 from murmur.aggregation.control_variates import first_version
+from murmur.clients.agent.code_copy import with_files
+from murmur.clients.agent.model_code import Setup, setup_for
+from murmur.clients.offers.kept_code import SiteCode
 from murmur.clients.settings import Settings
 from murmur.clients.site.comparisons import keep_comparison
 from murmur.clients.site.prepared_data import cache_option_for_command
@@ -19,16 +22,17 @@ from murmur.engine.model.initial_weights import as_model_file
 from murmur.engine.model.tensor_roles import local_of
 from murmur.engine.task.kind import input_kind_of
 from murmur.engine.task.local_state import LocalState
-from murmur.engine.task.task import load_task
+from murmur.engine.task.task import Task, load_task
 from murmur.protocol.errors import BadUpdate, OperatorError
 from murmur.protocol.evaluation.comparison import ALONE, FEDERATED, TUNED, SiteComparison
+from murmur.protocol.evaluation.question import Training
 from murmur.protocol.messages import Assignment, Kind
 from murmur.protocol.methods import METHODS
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.recipes.inputs import Feature
 from murmur.protocol.system.files import file_sha256
 from murmur.protocol.tensors import read_layout
-from murmur.simulation.baselines import Weights, predictions, refuse_personal_weights, train_alone
+from murmur.simulation.baselines import Weights, predictions, refuse_personal_weights, train_alone, undisturbed
 
 
 def compare_at_site(
@@ -78,23 +82,21 @@ def compare_at_site(
         algorithm_file = installed(settings.algorithms)[model_assignment.custom.name]
         refuse_personal_weights(load(algorithm_file, model_assignment.custom))
 
-    entry = settings.tasks[recipe.task]
     site = settings.name
-    task = load_task(
-        entry.reference, entry.options | cache_option_for_command(settings, recipe.task), recipe.code_options
-    )
-    input_kind_of(task).require(Feature.BASELINES)
-    recipe = recipe_at_site(recipe, task)
-
-    # Tensors that the task keeps at the site are not in the model's file, but in the site's local state.
-    local_parts = None
-    if model_assignment and local_of(task):
-        local_parts = LocalState(settings.workdir / "own").before(model_assignment.run, model_assignment.round)
-    if local_of(task) and local_parts is None:
-        raise OperatorError(f"this site no longer has its local parts of {name}: compare the run's last version")
-
-    with TemporaryDirectory(prefix="murmur-") as folder:
+    with TemporaryDirectory(prefix="murmur-") as folder, ExitStack() as stack:
         workdir = Path(folder)
+        task = _task_of_model(settings, recipe, model_assignment, workdir / "code")
+        input_kind_of(task).require(Feature.BASELINES)
+        task = stack.enter_context(undisturbed(task))
+        recipe = recipe_at_site(recipe, task)
+
+        # Tensors that the task keeps at the site are not in the model's file, but in the site's local state.
+        local_parts = None
+        if model_assignment and local_of(task):
+            local_parts = LocalState(settings.workdir / "own").before(model_assignment.run, model_assignment.round)
+        if local_of(task) and local_parts is None:
+            raise OperatorError(f"this site no longer has its local parts of {name}: compare the run's last version")
+
         try:
             read_layout(model)
         except BadUpdate:  # the file is from another program, so convert it
@@ -133,6 +135,21 @@ def compare_at_site(
         if save and local_parts and tuned.own:
             shutil.copyfile(tuned.own, save.with_suffix(".own.safetensors"))
     return comparison
+
+
+def _task_of_model(settings: Settings, recipe: Recipe, assignment: Assignment | None, copy: Path) -> Task:
+    """Load the task with the code and the options that have trained the model, which came with this assignment."""
+    entry = settings.tasks[recipe.task]
+    if assignment and recipe.task not in settings.open_tasks:
+        training = Training(run=assignment.run, version=assignment.round - 1)
+        with closing(Record(settings.directory / FILE)) as record:
+            site = SiteCode(settings, record)
+            setup = setup_for(training, recipe.task, Setup(entry), site)
+            if setup.offer:
+                raise OperatorError("offered code only runs in the agent: an admin can use `murmur model evaluate`")
+            entry = with_files(setup, recipe.task, site, copy)
+    options = entry.options | cache_option_for_command(settings, recipe.task)
+    return load_task(entry.reference, options, recipe.code_options)
 
 
 def _find_assignments(settings: Settings, sha256: str) -> tuple[Assignment | None, Assignment | None]:

@@ -6,8 +6,15 @@ from rich.table import Table
 
 from murmur.commands.output import plain
 from murmur.protocol.evaluation.baseline_values import BaselineValues
+from murmur.protocol.metrics import lower_is_better
 
 BAR_WIDTH = 40  # characters, for an accuracy of 1 or else for the largest value
+
+
+def bars_of_sites(compared: BaselineValues, sites: int) -> Table:
+    direction = " (lower is better)" if lower_is_better(compared.metric) else ""
+    columns = ("Trained on the data of", f"{compared.metric} on the sites' test data{direction}")
+    return baseline_bars(compared, {}, f"all {sites}", columns)
 
 
 def baseline_bars(
@@ -27,11 +34,11 @@ def baseline_bars(
     federated_title = f"{everyone}, with Murmur"
     values[federated_title] = compared.federated
     if compared.pooled is not None:
-        values[f"{everyone}, in one table"] = compared.pooled
-    return bars(values, compared.metric, federated_title, columns)
+        values[f"{everyone}, in one place"] = compared.pooled
+    return _bars(values, compared.metric, federated_title, columns)
 
 
-def bars(values: Mapping[str, float], metric: str, federated_title: str, columns: tuple[str, str]) -> Table:
+def _bars(values: Mapping[str, float], metric: str, federated_title: str, columns: tuple[str, str]) -> Table:
     """Return a table with a bar for each of a metric's values, by the title of its model."""
     is_share = metric == "accuracy" and max(values.values()) <= 1  # a script may measure it in percent
     full_bar = 1.0 if is_share else max(map(abs, values.values())) or 1.0

@@ -167,7 +167,7 @@ def _train(
         if compares:  # this imports torch, which must get its number of threads from `local_federation` first
             from murmur.commands.local.up_baselines import prepare_baselines
 
-            baselines = prepare_baselines(shares, entry, recipe)
+            baselines = prepare_baselines(shares, recipe)
         run_id = _start_run(federation, entry, recipe, shares, init)
         link = federation.link(f"/runs/{run_id}")
         out.print(f"Watch it live (the link signs in once): [bold]{plain(link)}[/]", soft_wrap=True)

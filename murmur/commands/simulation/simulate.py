@@ -111,6 +111,7 @@ def simulate(
 
         start_fork_server(SCRIPT_MODULES)  # it imports torch while this process does
 
+    from murmur.commands.local.baseline_bars import bars_of_sites
     from murmur.protocol.recipe import parse_recipe
     from murmur.protocol.recipes.auto import advice_after_baselines
     from murmur.simulation import simulate as run_simulation
@@ -219,8 +220,11 @@ def simulate(
     if history.baselines:
         out.print()
         print_section(baselines_section(history.baselines))
-        if advice := advice_after_baselines(history.recipe, history.baselines.main_values()):
-            out.print(advice)
+    elif values := history.baseline_values:
+        out.print()
+        out.print(bars_of_sites(values, len(values.by_site)))
+    if history.baseline_values and (advice := advice_after_baselines(history.recipe, history.baseline_values)):
+        out.print(advice)
     if history.run:
         stored = f"run [bold]{history.run}[/] is stored in {plain(data)}"
         out.print(f"{stored}: [bold]{serve_command()}[/] shows it", soft_wrap=True)
