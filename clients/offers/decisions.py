@@ -188,7 +188,8 @@ class SiteOffers:
             list_command = command_line("murmur", "client", "code", "list", dir=self._record.directory)
             raise NotFound(f"this site has no offer {digits}: `{list_command}` shows those that it has")
         if len(matches) > 1:
-            raise OperatorError(f"several offers start with {digits}: give the whole hash of the one that you read")
+            hashes = ", ".join(f"{offer.sha256} (task {offer.task})" for offer in matches)
+            raise OperatorError(f"several offers or copies fit {digits}. Name the one that you read: {hashes}")
         return matches[0]
 
     def files(self, sha256: str) -> Offer:

@@ -15,10 +15,21 @@ def row_warnings(record: TrainedRows, min_people: int) -> Iterator[tuple[str, st
     selections = by_split.values()
     remedy = _("they are used once about {n} rows have been added, corrected or withdrawn", n=min_people)
     if left_out := len(by_split.get(TRAIN, Selection()).left_out):
-        yield _("run {run} left out {n} of your rows, to hide the few that have changed", run=run, n=left_out), remedy
+        yield (
+            _(
+                "run {run} left out {n} of your rows, so that a change of your prepared data singles out nobody",
+                run=run,
+                n=left_out,
+            ),
+            remedy,
+        )
     if of_test := sum(len(selection.left_out) for selection in selections) - left_out:
         yield (
-            _("run {run} left out {n} of your test rows, to hide the few that have changed", run=run, n=of_test),
+            _(
+                "run {run} left out {n} of your test rows, so that a change of your prepared data singles out nobody",
+                run=run,
+                n=of_test,
+            ),
             remedy,
         )
     if any(selection.protection is Protection.WITHHELD for selection in selections):

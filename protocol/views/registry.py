@@ -140,6 +140,11 @@ class LineageView(View):
     offer_files: tuple[str, ...] = ()
 
     @property
+    def file_name(self) -> str:
+        """That of a download from the dashboard."""
+        return f"{self.run.name}-v{self.version.n}.safetensors"
+
+    @property
     def site_code(self) -> str:
         """The code with which most sites trained this version, as "SHA256:Class"; empty if it is unknown."""
         changed = self.run.changed_code(self.version.n)

@@ -15,6 +15,7 @@ from . import recipe_form
 CODE = "code"
 DATA_AT = "prepared data at "
 FILE = "file "
+SITES = "sites"
 
 
 def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> dict[str, list[str]]:
@@ -50,7 +51,10 @@ def differences_between(runs: Sequence[RunView], codes: Sequence[str] = ()) -> d
     for name in sorted({name for run in runs for name in run.files}):
         texts |= _differing_at_sites(f"{FILE}{name} at ", [by_site(run.files.get(name, {})) for run in runs])
     texts |= _differing_texts([*map(library_texts, runs)], only_if_known=True)
-    texts |= _differing_at_sites(DATA_AT, [by_site(run.training_data) for run in runs])
+    data_by_site = [by_site(run.training_data) for run in runs]
+    texts |= _differing_at_sites(DATA_AT, data_by_site)
+    if all(data_by_site):
+        texts[SITES] = [", ".join(sorted(sites)) for sites in data_by_site]
     return {key: values for key, values in texts.items() if len({*values}) > 1}
 
 

@@ -8,7 +8,7 @@ from murmur.protocol.views import RunView
 
 from ..text.language import _
 from . import study_results
-from .differences import DATA_AT, FILE, differences_between
+from .differences import DATA_AT, FILE, SITES, differences_between
 
 MOST_SETTINGS = 3  # in one label
 LONGEST_VALUE = 24  # characters
@@ -59,7 +59,7 @@ def labels_within_models(runs: Iterable[RunView]) -> dict[str, str]:
 def _differences(runs: Sequence[RunView]) -> dict[str, str]:
     """Return, by id, a run's values of the settings that differ. Of too many, it has those that are rarest."""
     differing = differences_between(runs)
-    keys = [key for key in differing if key not in (*NOTES, SEED) and not key.startswith((DATA_AT, FILE))]
+    keys = [key for key in differing if key not in (*NOTES, SEED, SITES) and not key.startswith((DATA_AT, FILE))]
     values_by_key = {key: differing[key] for key in keys}
     counts_by_key = {key: Counter(values) for key, values in values_by_key.items()}
     settings_by_run = [{key: values[index] for key, values in values_by_key.items()} for index in range(len(runs))]

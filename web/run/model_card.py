@@ -51,7 +51,7 @@ def model_card(
     sections = [
         _yaml_header(lineage, licence),
         _introduction(lineage),
-        use_section(f"{lineage.run.name}-v{lineage.version.n}.safetensors", profile, layout),
+        use_section(lineage.file_name, profile, layout),
         _lineage_section(lineage),
         _metrics_section(lineage, current_evaluations),
         _evaluation_sections(current_evaluations, images),

@@ -5,6 +5,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from importlib.machinery import ModuleSpec, PathFinder
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -64,6 +65,7 @@ def main(
             interpreter = Interpreter(command, stack, channel.note_output)
             if source.project is not None:
                 sys.path.append(str(source.project))
+            sys.meta_path.append(_OwnPackage(command.file))
             if command.folder is not None and "__file__" in source.words:
                 execution.at_loop.callback(_watch_folder(command.folder, execution.findings))
             host.set(execution)
@@ -101,6 +103,16 @@ def _run(interpreter: Interpreter, execution: Execution) -> None:
         execution.leave_late()
     interpreter.finish()
     execution.pause_after_loop()
+
+
+class _OwnPackage:
+    """Finds `src` for a script `src/train.py` that only names it at run time, as Hydra's `_target_: src.data` does."""
+
+    def __init__(self, script: Path) -> None:
+        self._folders = script.parents[:2]
+
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return PathFinder.find_spec(fullname, [str(own.parent) for own in self._folders if own.name == fullname])
 
 
 def _watch_folder(folder: Path, findings: Report) -> Callable[[], None]:

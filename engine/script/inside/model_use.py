@@ -22,7 +22,7 @@ from .execution import Execution
 from .held_out import HeldOutData
 from .model_calls import OneArgument
 from .model_code import code_of_model
-from .output_meaning import CLASSES, LOG_ODDS, PROBABILITIES, VALUES
+from .output_meaning import CLASSES, LOG_ODDS, PROBABILITIES, VALUES, is_after_softmax
 from .raw_rows import Way, names_of_columns, way_to_inputs
 from .training_data import first_dataset, parts_of
 
@@ -63,7 +63,7 @@ def describe_use(script: Execution, test: HeldOutData) -> tuple[ModelUse, str] |
     fields: dict[str, Any] = {
         "inputs": [*_inputs_of(batches, has_any_length=has_any_length)],
         "outputs": output_shape,
-        "activation": activation if output.ndim <= 2 else "",
+        "activation": activation if output.ndim <= 2 and not is_after_softmax(output) else "",
         "columns": _names_for_card(column_names),
         "classes": _names_for_card(class_names),
         "shared_classes": _shared_classes(script.values.fitted, classes),

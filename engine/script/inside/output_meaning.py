@@ -77,12 +77,15 @@ def _rounding(*tensors: Tensor) -> float:
 
 def _meanings_of_range(output: Tensor) -> Iterator[str]:
     """Yield the meaning of a model that ends with a softmax, or of a segmentation that ends with a sigmoid."""
-    if output.ndim < 2 or output.min() < 0 or output.max() > 1:
-        return
-    if output.shape[1] > 1 and (output.float().sum(1) - 1).abs().max() < 1e-4:
+    if is_after_softmax(output):
         yield CLASSES
-    elif output.ndim > 3:
+    elif output.ndim > 3 and output.min() >= 0 and output.max() <= 1:
         yield PROBABILITIES
+
+
+def is_after_softmax(output: Tensor) -> bool:
+    has_classes = output.ndim >= 2 and output.shape[1] > 1
+    return has_classes and bool(output.min() >= 0 and (output.float().sum(1) - 1).abs().max() < 1e-4)
 
 
 def _is_of_squared_error(output: Tensor, target: Tensor, gradient: Tensor) -> bool:

@@ -138,6 +138,11 @@ def _sites_without_files(client: Client, evaluation: Evaluation) -> Iterator[str
             )
 
 
+def _number_of(run: RunView, evaluation: Evaluation) -> int:
+    versions = (name.partition("@") for name in (evaluation.name, evaluation.against_name))
+    return next(int(number) for run_id, _, number in versions if run_id == run.id)
+
+
 def _describe_difference(client: Client, evaluation: Evaluation) -> str:
     """Return in what the trainings of two compared models differ; "" unless they are versions of two runs."""
     from murmur.web.pages.differences import differences_between
@@ -147,7 +152,11 @@ def _describe_difference(client: Client, evaluation: Evaluation) -> str:
     if len(runs) < 2:
         return ""
 
-    if keys := [key for key in differences_between(runs) if key not in (*NOTES, SEED)]:
+    keys = [key for key in differences_between(runs) if key not in (*NOTES, SEED)]
+    first, second = (client.lineage(run.id, _number_of(run, evaluation)).origin for run in runs)
+    if first != second:
+        keys.append("the model that they started from")
+    if keys:
         return f"The two runs differ in: {'; '.join(keys)}."
     if not runs[0].training_data or runs[0].training_data != runs[1].training_data:
         return ""

@@ -126,6 +126,7 @@ def _export_folder(
     if lineage := tuned.lineage:
         with connected(data) as client:
             card = client.card(lineage.version.run, lineage.version.n, license=licence)
+        card = card.replace(lineage.file_name, "model.safetensors")
 
     has_folder = library_folder.has_library_folder(tuned.file)
     if has_folder and merged:
