@@ -3,12 +3,14 @@
 from murmur.engine.data.partitioning import (
     METHODS,
     Partition,
+    as_array,
     by_feature,
     by_group,
     class_shares,
     dirichlet,
     divide,
     iid,
+    one_each,
     quantity,
     shards,
 )
@@ -16,12 +18,14 @@ from murmur.engine.data.partitioning import (
 __all__ = [
     "METHODS",
     "Partition",
+    "as_array",
     "by_feature",
     "by_group",
     "class_shares",
     "dirichlet",
     "divide",
     "iid",
+    "one_each",
     "quantity",
     "shards",
 ]

@@ -59,6 +59,9 @@ def downgrade_to_0_3_0(transaction: Transaction) -> None:
     transaction.execute(text("ALTER TABLE attempt DROP COLUMN resting"))
     transaction.execute(text("ALTER TABLE attempt DROP COLUMN ends_with"))
     transaction.execute(text("ALTER TABLE attempt DROP COLUMN widening"))
+    transaction.execute(text("ALTER TABLE run DROP COLUMN turn_at"))
+    transaction.execute(text("ALTER TABLE assignment DROP COLUMN step_at"))
+    transaction.execute(text("ALTER TABLE assignment DROP COLUMN device"))
     transaction.execute(text("UPDATE alembic_version SET version_num = '0028'"))
 
 

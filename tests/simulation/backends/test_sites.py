@@ -120,8 +120,8 @@ def test_the_trial_of_a_long_round_is_short_and_reaches_an_epochs_end(
     taken: list[int] = []
     run_job = sites.run_job
 
-    def record(task: Any, job: Any, session: Any) -> Any:
-        result = run_job(task, job, session=session)
+    def record(task: Any, job: Any, **arguments: Any) -> Any:
+        result = run_job(task, job, **arguments)
         taken.append(result.steps)
         return result
 
