@@ -51,6 +51,8 @@ NEEDS = {
     },
     Right.STEER: {
         "POST /runs/{id}/describe",
+        "POST /runs/{id}/output",
+        "POST /v1/admin/runs/{run}/outputs/{client}",
         *(f"POST /runs/{{id}}/{action}" for action in ("stop", "pause", "resume")),
         *(f"POST /v1/admin/runs/{{run}}/{action}" for action in ("stop", "pause", "resume")),
     },

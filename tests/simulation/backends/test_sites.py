@@ -162,9 +162,9 @@ def test_clients_whose_models_would_not_fit_into_memory_take_turns_with_one(monk
     modules: list[nn.Module] = []
     run_job = sites.run_job
 
-    def record(task: Any, job: Any, session: Any) -> Any:
+    def record(task: Any, job: Any, session: Any, **rest: Any) -> Any:
         modules.append(session.module)
-        return run_job(task, job, session=session)
+        return run_job(task, job, session=session, **rest)
 
     monkeypatch.setattr(sites, "run_job", record)
     for memory_bytes, models in ((1000, 3), (100, 1)):
