@@ -96,6 +96,15 @@ def test_an_old_model_has_its_own_files_and_runs_show_what_has_taken_effect(proj
 
 
 @pytest.mark.release
+def test_a_comparison_names_another_first_model(project: Project):
+    project.install()
+    first = project.train()
+    second = project.train("--init", first.id)
+    compared = said(project, "model", "evaluate", second.id, "--against", first.id)
+    assert "The two runs differ in: the model that they started from." in compared
+
+
+@pytest.mark.release
 def test_a_site_compares_a_scripts_model_with_the_files_that_have_trained_it(project: Project):
     configure(project)
     project.install(CONFIGURED)

@@ -149,6 +149,7 @@ def test_lightnings_stochastic_weight_averaging_is_switched_off_and_named(tmp_pa
     assert largest_difference(averaged, plain) == 0
 
 
+@pytest.mark.release
 def test_the_short_pass_of_a_check_has_a_validation_for_early_stopping(tmp_path: Path):
     stop = "callbacks=lightning.pytorch.callbacks.EarlyStopping('accuracy'), logger"
     script = Script(write(tmp_path, (EXAMPLES / "with_lightning.py").read_text().replace("logger", stop)), epochs=2)
