@@ -61,6 +61,14 @@ def peers(
     return figures
 
 
+def peer_environment(home: Path, modules: Path) -> dict[str, str]:
+    """Return variables with which a simulator finds these modules, and contacts no other host."""
+    # Without this file in its home folder, Ray asks the metadata services of clouds where it runs.
+    (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}")
+    is_quiet = {"FLWR_TELEMETRY_ENABLED": "0", "RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+    return os.environ | is_quiet | {"HOME": str(home), "PYTHONPATH": str(modules)}
+
+
 def _write(folder: Path, work: Work, data: str, rounds: int, clients: int, images: int) -> None:
     """Write the input for other simulators: images and classes, each client's order of images, initial weights."""
     x, y = (t[: clients * images] for t in read(data).train)
@@ -86,15 +94,13 @@ def _python(peer: str) -> str | None:
 
 
 def _run(python: str, peer: str, request: dict[str, Any]) -> dict[str, Any]:
-    result = Path(request["folder"], f"{peer}.json")
+    folder = Path(request["folder"])
+    result = folder / f"{peer}.json"
     result.unlink(missing_ok=True)  # of the previous run
     request = request | {"result": str(result), "model": str(result.with_suffix(".model"))}
-    environment = os.environ | {"PYTHONPATH": str(HERE), "FLWR_TELEMETRY_ENABLED": "0", "OMP_NUM_THREADS": "1"}
-    # Without this file in its home folder, Ray asks the metadata services of clouds where it runs.
-    Path(request["folder"], "ray_bootstrap_config.yaml").write_text("provider: {type: local}")
-    environment |= {"HOME": request["folder"], "RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+    environment = peer_environment(folder, HERE) | {"OMP_NUM_THREADS": "1"}
     command = [python, str(HERE / f"simulation_{peer}.py"), json.dumps(request)]
-    process = subprocess.run(command, env=environment, cwd=request["folder"], capture_output=True, text=True)
+    process = subprocess.run(command, env=environment, cwd=folder, capture_output=True, text=True)
     if not result.exists():
         raise RuntimeError(f"{peer} failed:\n{process.stderr[-3000:]}")
     return json.loads(result.read_text()) | {"model": request["model"]}

@@ -52,7 +52,11 @@ class Share(NamedTuple):
 
     def has(self, people: int) -> NDArray[np.bool_]:
         """Return for each of so many people or examples whether it is at this site."""
-        return np.random.default_rng(_SEED).permutation(people) % self.sites == self.place
+        return self.places_of(people) == self.place
+
+    def places_of(self, people: int) -> Rows:
+        """Return the place of each one's site."""
+        return np.random.default_rng(_SEED).permutation(people) % self.sites
 
     def rows(self, examples: int) -> Rows:
         """Return this site's training examples."""

@@ -30,9 +30,12 @@ from ..task.error_text import traceback_text
 _NUMBER = struct.Struct("q")  # a process id or an exit code, in a status socket
 _DESCRIPTORS = 5  # in a request
 _UNKNOWN_EXIT_CODE = 255  # of a process whose server has died
-# OpenMP threads spin while waiting, unless this is set before torch is imported. With several agents on the same cores,
-# steps of a small model were 2 to 15 times slower.
-_ENVIRONMENT_DEFAULTS = {"OMP_WAIT_POLICY": "PASSIVE"}
+_ENVIRONMENT_DEFAULTS = {  # torch reads them when it is imported
+    # Waiting threads would spin. With several agents on the same cores, steps were 2 to 15 times slower.
+    "OMP_WAIT_POLICY": "PASSIVE",
+    # A large tensor gets huge pages. In a virtual machine, a CNN spent a third of its time on the faults of small ones.
+    "THP_MEM_ALLOC_ENABLE": "1",
+}
 
 _fork_server: ForkServer | None = None  # all trainers and scripts of this process share it
 _fork_server_lock = threading.Lock()

@@ -88,6 +88,8 @@ class Command:
         extension: The rounds of a run that has begun, and the epochs of each. The script may have fewer epochs.
         use: As an earlier start has found it.
         shared_start: That of the script's other shares in a simulation, if any.
+        hidden_files: The checkpoints that those shares have saved.
+        watches_memory: Whether it is stopped before it takes the last of the machine's memory.
         copies: The file that it reads instead of each of these, because an old model was trained with that.
     """
 
@@ -117,6 +119,8 @@ class Command:
     use: LoopUse | None = None
     copies: dict[str, str] = field(default_factory=dict[str, str])
     shared_start: SharedStart | None = field(default=None, compare=False)
+    hidden_files: frozenset[str] = field(default=frozenset[str](), compare=False)
+    watches_memory: bool = field(default=False, compare=False)
 
     @property
     def has_part(self) -> bool:

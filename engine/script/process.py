@@ -14,11 +14,14 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 import torch
+from rich import filesize
 
 from murmur.protocol.errors import MurmurError, OperatorError
 from murmur.protocol.messages import Device
 from murmur.protocol.recipes.pace import Pace
+from murmur.protocol.system.memory import available_bytes, peak_bytes_of
 
 from ..compute.watchdog import note_output, waiting_for
 from ..compute.whereabouts import Whereabouts
@@ -41,9 +44,12 @@ POLL_S = 0.2  # how soon a cancellation is noticed
 EXIT_S = 10.0  # for a paused script's exit handlers, which delete its temporary folders
 # One may lack torchrun's variables, two may have a wrong guess or the plan of an older script, and one a wrong length.
 MAX_STARTS = 5
+RESERVE_BYTES = 400_000_000  # what a script can take in `POLL_S`
+DOES_NOT_FIT = (
+    "the simulation doesn't fit into this machine's memory, so Murmur has stopped the script at {}: end other "
+    "programs, or use less data or a smaller model"
+)
 MAX_TAKEN_FOLDERS = 100  # in each second, one of the sites on a machine gets a new name
-
-_COMPUTING = ("measure", "train")  # the requests in which a script writes none of its files, or few
 
 # With this, a simulation lets its other clients go on meanwhile.
 while_it_computes = ContextVar[Callable[[], AbstractContextManager[object]]]("while_it_computes", default=nullcontext)
@@ -67,7 +73,9 @@ class ScriptProcess:
     def __init__(self, command: Command, source: Source, seen: Seen) -> None:
         """Start the script, and wait until it pauses. Raises OperatorError if it fails or ends before."""
         self._seen = seen
-        self.command = command = replace(command, length_places=recall_places(command))
+        shared = command.shared_start
+        hidden_files = frozenset(shared.saved if shared else ())
+        self.command = command = replace(command, length_places=recall_places(command), hidden_files=hidden_files)
         self._pace = command.pace
         self.totals: list[Integers] = []
         self.findings: list[CheckResult] = []
@@ -82,7 +90,6 @@ class ScriptProcess:
         with open(os.devnull, "wb") as nowhere:
             output = {} if command.shows_output else {"stdout": nowhere.fileno(), "stderr": nowhere.fileno()}
             start_anew = partial(fork_with, source.large_imports, run, **output)
-            shared = command.shared_start
             self._process = (
                 shared.start(command, command.until_division, start_anew, **output) if shared else start_anew()
             )
@@ -137,13 +144,17 @@ class ScriptProcess:
         try:
             with suppress(OSError):  # its last message says why it has ended
                 send(self._process.link, request, arguments)
-            with waiting_for(self), while_it_computes.get()() if request in _COMPUTING else nullcontext():
+            with waiting_for(self), nullcontext() if self._needs_folder(request) else while_it_computes.get()():
                 return self._wait_for_answer(while_waiting)
         except BaseException:
             with suppress(ProcessLookupError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             self.close()
             raise
+
+    def _needs_folder(self, request: str) -> bool:
+        """Return whether it must have its files to itself: a trainer renames and deletes checkpoints after an epoch."""
+        return request == "end" or (request == "load" and self.loop.traits["is_trainer"])
 
     def _wait_for_answer(self, while_waiting: Callable[[], None]) -> Any:
         while True:
@@ -162,6 +173,8 @@ class ScriptProcess:
                 note_output(content)
             elif kind == "files":
                 self._seen.files = dict(content)
+            elif kind == "saved" and self.command.shared_start:
+                self.command.shared_start.saved.update(content)
             elif kind == "settings":
                 self._seen.settings, self._seen.libraries = content
             elif kind == "whereabouts":
@@ -170,6 +183,8 @@ class ScriptProcess:
     def _next_message(self) -> tuple[str, Any]:
         link = self._process.link
         if not wait([link, self._process.sentinel], POLL_S):  # a loader's workers keep the link open after a crash
+            if self.command.watches_memory and available_bytes() + psutil.swap_memory().free < RESERVE_BYTES:
+                raise OperatorError(DOES_NOT_FIT.format(filesize.decimal(peak_bytes_of(self.pid)))).without_data()
             return "", None
         if link.poll():
             with suppress(EOFError, OSError):
@@ -264,5 +279,6 @@ def _end(process: ForkedProcess, owner: int) -> None:
     if owner == os.getpid():
         with suppress(OSError):
             send(process.link, "exit")
-        process.wait(EXIT_S)
+        with while_it_computes.get()():
+            process.wait(EXIT_S)
         process.close()

@@ -6,6 +6,7 @@ each later start is a fork of that copy (`inside/forking.py`). So all share the 
 
 import socket
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
@@ -20,11 +21,13 @@ class SharedStart:
     """The connection to that copy. A worker that gets it by pickle makes its own.
 
     Attributes:
-        measured: The last version that a client has measured on common test data, and its metrics.
+        measured: The last version that a client has begun to measure on common test data, and its metrics.
+        saved: The checkpoints that the clients have written.
     """
 
     def __init__(self) -> None:
-        self.measured: tuple[object, Totals] | None = None
+        self.measured: tuple[object, Future[Totals]] | None = None
+        self.saved = set[str]()
         self._server: ForkServer | None = None
         self._common: object = None
 

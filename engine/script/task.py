@@ -25,7 +25,7 @@ from murmur.protocol.recipes.profile import OwnLoop
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.row_hashes import Rows
 from murmur.protocol.row_sketch import RowSketch
-from murmur.protocol.system.memory import peak_bytes_of
+from murmur.protocol.system.memory import own_peak_bytes_of, peak_bytes_of
 from murmur.protocol.task_references import ARGS_OPTION, COPIES_OPTION, FOLDER_OPTION
 from murmur.protocol.tensors import Layout
 
@@ -33,6 +33,7 @@ from ..shared.name_table import Integers
 from ..shared.summands import NO_HISTORY, History, Summand
 from ..task.check_result import CheckResult
 from ..task.job import LeftOut, Result
+from ..task.kind import GpuMemory, ScriptMemory
 from ..task.script_arguments import command_words, declarations_of
 from ..task_share import Share
 from ..training.custom_loop import TrainContext
@@ -225,6 +226,17 @@ class Script:
         """Return the most memory that the script's current start has taken; 0 if it has none."""
         process = self._rounds.process
         return peak_bytes_of(process.pid) if process else 0
+
+    def memory(self) -> ScriptMemory | None:
+        """Return what a further start would need, judging by the current one; None if that is not at its loop."""
+        if not self.is_at_loop():
+            return None
+        process = self._rounds.started()
+        gpu = process.ask("gpu_memory")
+        return ScriptMemory(own_peak_bytes_of(process.pid), GpuMemory(*gpu) if gpu else None)
+
+    def watch_memory(self) -> None:
+        self._change(watches_memory=True)
 
     def limit_examples(self, examples: int) -> None:
         """End each pass over a loader after this many examples, for a short check."""

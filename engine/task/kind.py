@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeGuard
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard
 
 from murmur.protocol.partitions import RANDOM, Partitioning
 from murmur.protocol.recipes.inputs import InputKind
@@ -35,6 +35,21 @@ class TaskKind(StrEnum):
         return self in (TaskKind.PLAIN, TaskKind.CUSTOM_LOOP)
 
 
+class GpuMemory(NamedTuple):
+    """The most that a script's tensors have taken of its GPU, and that GPU's free and total memory, in bytes."""
+
+    peak: int
+    free: int
+    total: int
+
+
+class ScriptMemory(NamedTuple):
+    """The most main memory that a script's process has had for itself, in bytes, and its GPU's if it has used one."""
+
+    own_peak: int
+    gpu: GpuMemory | None
+
+
 class ScriptTask(Task, Protocol):
     """The custom loop of a training script, which loads its data and builds its model itself. See `murmur.Script`."""
 
@@ -61,6 +76,8 @@ class ScriptTask(Task, Protocol):
     def serve_rank(self, *, gpu: int | None, code: str) -> None: ...
     def end_if_idle(self) -> None: ...
     def peak_bytes(self) -> int: ...
+    def memory(self) -> ScriptMemory | None: ...
+    def watch_memory(self) -> None: ...
     def limit_examples(self, examples: int) -> None: ...
     def rehearse(self, is_rehearsal: bool = True) -> None: ...
     def end(self, context: Any) -> None: ...

@@ -1,6 +1,7 @@
 """Copies of this process, which share its imports. Fork only before this process starts a thread or uses a GPU."""
 
 import atexit
+import ctypes
 import gc
 import json
 import logging
@@ -18,11 +19,15 @@ from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import IO, Any, NoReturn
 
+import psutil
+
 from ..errors import MurmurError
 from .children import end_with_parent
 
 MAX_DESCRIPTORS = 8  # that a child gets at its start
 EXIT_POLL_S = 0.02  # between two questions whether a child has ended
+MADV_COLLAPSE = 25  # of Linux 6.1. Python has no name for it.
+HUGE_PAGE_BYTES = 2 << 20
 
 
 @contextmanager
@@ -40,6 +45,22 @@ def freeze_objects() -> None:
     """Keep garbage collection from all present objects, until the process ends."""
     gc.freeze()
     atexit.register(gc.unfreeze)  # libraries such as Triton report their uncollected objects as leaks
+
+
+def use_huge_pages() -> None:
+    """Make this process's forks begin and end sooner, as both take time for each page: 14 instead of 54 ms for 0.5 GB.
+
+    A system without huge pages ignores the advice.
+    """
+    if sys.platform != "linux":
+        return
+    madvise = ctypes.CDLL(None).madvise
+    for region in psutil.Process().memory_maps(grouped=False):
+        # Gaps would take memory too, and so would the pages that it shares with its parent.
+        is_nearly_all_own = region.private_dirty >= max(HUGE_PAGE_BYTES, 0.75 * region.size)
+        if region.path in ("[anon]", "[heap]") and is_nearly_all_own:
+            start = int(region.addr.partition("-")[0], 16)
+            madvise(ctypes.c_void_p(start), ctypes.c_size_t(region.size), MADV_COLLAPSE)
 
 
 class ForkedChild:

@@ -41,6 +41,12 @@ def peak_bytes_of(pid: int) -> int:
     return read_proc_bytes(Path(f"/proc/{pid}/status"), "VmHWM:")
 
 
+def own_peak_bytes_of(pid: int) -> int:
+    """Return the same without the memory that the process now shares with others, as a fork does."""
+    pages = Path(f"/proc/{pid}/smaps_rollup")
+    return peak_bytes_of(pid) - read_proc_bytes(pages, "Shared_Clean:") - read_proc_bytes(pages, "Shared_Dirty:")
+
+
 def read_proc_bytes(path: Path, label: str) -> int:
     """Return the value of a line such as "VmHWM: 1234 kB" in bytes, or 0 if the file or the line is missing."""
     try:

@@ -1,31 +1,38 @@
 """Lets the scripts of several simulated clients train at the same time.
 
-Each job has a thread, but only one runs Murmur's code. It lets the next one go on while its script computes.
+Each job has a thread, but only one runs Murmur's code. It lets the next one go on while it waits for its script.
 """
 
 import threading
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
+from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 from murmur.engine.compute.devices import CPU
 from murmur.engine.compute.randomness import seeded
 from murmur.engine.script.process import while_it_computes
+from murmur.engine.script.rounds import late_metrics
 from murmur.engine.task.job import Result
+from murmur.protocol.metrics import Totals
+
+WAITING_BYTES = 500_000_000  # of the updates that wait for a slow client's, so that they don't fill the disk
 
 Stop = Callable[[], bool]
+_Outcome = tuple[Result, list[Future[Totals]]]
 
 
 def in_parallel(
-    run: Callable[[int, Path, Stop], Result], cohort: Sequence[str], workers: int, update: Path
+    run: Callable[[int, Path, Stop], Result], clients: Mapping[int, str], workers: int, update: Path, update_bytes: int
 ) -> Iterator[tuple[str, Result]]:
     """Yield each client's result in order. `run` gets its index, a file like `update`, and when to give up."""
     lock = threading.Lock()
     has_ended = threading.Event()
-    most_ahead = 2 * workers  # a slow client must not let the others fill the disk
+    most_ahead = max(2 * workers, WAITING_BYTES // update_bytes)
 
     @contextmanager
     def unlocked() -> Generator[None]:
@@ -35,21 +42,25 @@ def in_parallel(
         finally:
             lock.acquire()
 
-    def run_in_turn(index: int) -> Result:
+    def run_in_turn(index: int) -> _Outcome:
         folder = update.parent / f"job-{index % most_ahead}"
         folder.mkdir(exist_ok=True)
         while_it_computes.set(unlocked)
+        late_metrics.set([])
         with lock:
-            return run(index, folder / update.name, has_ended.is_set)
+            return run(index, folder / update.name, has_ended.is_set), late_metrics.get()
 
     # The jobs restore the global generators in another order than they have seeded them.
     with seeded(0, CPU), ThreadPoolExecutor(workers, "client") as threads:
-        jobs = deque[Future[Result]]()
+        submitted = (threads.submit(copy_context().run, run_in_turn, index) for index in clients)
+        jobs = deque[Future[_Outcome]]()
         try:
-            for index, client in enumerate(cohort):
-                for later in range(index + len(jobs), min(index + most_ahead, len(cohort))):
-                    jobs.append(threads.submit(copy_context().run, run_in_turn, later))
-                yield client, jobs.popleft().result()
+            for client in clients.values():
+                jobs.extend(islice(submitted, most_ahead - len(jobs)))
+                result, late = jobs.popleft().result()
+                for metrics in late:
+                    result = replace(result, metrics={**metrics.result(), **result.metrics})
+                yield client, result
         finally:
             has_ended.set()
             threads.shutdown(cancel_futures=True)

@@ -9,8 +9,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-import torch
-
 from murmur.engine.checks.checklist import claims_known_of, loss_checks_of
 from murmur.engine.compute.snapshot import Snapshot, mutable_parts
 from murmur.engine.compute.undo import Memory, untraced
@@ -76,12 +74,15 @@ class Sites:
 
     def each(self, work: CohortJob) -> Iterator[tuple[str, Result]]:
         """Run the cohort's jobs, and yield each client's result. The next job overwrites the file of its update."""
-        workers = min(torch.get_num_threads(), len(work.cohort)) if self._federation.shared_start else 1
-        if workers > 1:
-            with task_imports(self._federation.task(work.cohort[0])):
-                yield from in_parallel(partial(self._run_client, work), work.cohort, workers, self._update_path)
-            return
+        room = self._federation.room
         for index, client in enumerate(work.cohort):
+            workers = min(room.workers(), len(work.cohort) - index) if self._federation.shared_start else 1
+            if workers > 1:
+                with task_imports(self._federation.task(client)):
+                    rest = {place: work.cohort[place] for place in range(index, len(work.cohort))}
+                    run = partial(self._run_client, work)
+                    yield from in_parallel(run, rest, workers, self._update_path, work.assignment.model_bytes)
+                return
             yield client, self._run_client(work, index, self._update_path)
 
     def _run_client(self, work: CohortJob, index: int, update: Path, stop: Stop | None = None) -> Result:
@@ -94,7 +95,7 @@ class Sites:
 
         if job.own_after.exists():
             self._local_state.adopt(client, work.assignment.round, job.own_after)
-        if self._federation.let_rest(client):
+        if self._federation.let_rest(client, has_trained=job.kind == "train"):
             self._sites.pop(client).session.release_model()
             self._common.forget(client)
         return result

@@ -11,7 +11,7 @@ import torch
 from murmur import Script, simulate
 from murmur.engine.task_share import create_share
 from murmur.protocol.errors import OperatorError
-from murmur.simulation import federation
+from murmur.simulation import script_room
 from tests.scripts import write
 
 pytestmark = pytest.mark.slow
@@ -76,7 +76,7 @@ def test_restarted_forks_in_threads_give_the_model_of_separate_processes(strateg
     measured = len(events(tmp_path, "measure"))
 
     (tmp_path / "events").unlink()
-    monkeypatch.setattr(federation, "MOST_WAITING_SCRIPTS", 3)
+    monkeypatch.setattr(script_room, "MOST_WAITING", 3)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 2)
     forked = simulate(script, clients=4, **arguments)
     torch.testing.assert_close(forked.state_dict(), separate.state_dict(), rtol=0, atol=1e-6)
@@ -99,7 +99,7 @@ def test_a_waiting_client_has_no_process_if_there_are_many(tmp_path: Path):
 def test_scripts_that_do_not_fit_restart_and_say_so(tmp_path: Path, monkeypatch, caplog):
     script = script_in(tmp_path)
     expected = simulate(script, clients=2, strategy=FEDAVG).state_dict()
-    monkeypatch.setattr(federation, "available_bytes", lambda: 1)
+    monkeypatch.setattr(script_room, "available_bytes", lambda: 1)
     torch.testing.assert_close(simulate(script, clients=2, strategy=FEDAVG).state_dict(), expected)
     assert caplog.text.count("the memory is too small") == 1
 

@@ -31,10 +31,9 @@ from torch.utils.data import (
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.partitions import RANDOM
 
-from ...data.partitioning import Partition
 from ...data.sources import is_map_style
 from ...task.check_result import yellow
-from ...task_share import Share
+from ...task_share import Rows, Share
 from ..host import Loop
 from ..link import Command
 from .early_tensors import TensorVariables, Variable, has_checksum, variables_of
@@ -93,7 +92,7 @@ class Dividing:
         self._must_guess = command.plan is None
         self._share = command.share  # without its final place
         self._take_share = take_share
-        self._partitions: dict[tuple[int, int], Partition] = {}
+        self._rows_by_site: dict[tuple[int, int], list[Rows]] = {}
         self._left_out = command.left_out.get("train", ())
         self._loaders = WeakValueDictionary[int, DataLoader[Any]]()
         self._replaced_loaders: list[DataLoader[Any]] = []  # Opacus plans with the length of one that it drops
@@ -204,13 +203,9 @@ class Dividing:
         if self._share is None:
             return _without(drawn, self._left_out)
         self._share.require_enough(length)
-        if self._share.partitioning == RANDOM:
-            return _without(np.intersect1d(drawn, self._take_share().rows(length)).tolist(), self._left_out)
-
-        rows = np.unique(drawn)
-        if (length, len(rows)) not in self._partitions:
-            self._partitions[length, len(rows)] = partition_of(parts, rows, self._share.sites, self._share.partitioning)
-        return _without(rows[self._partitions[length, len(rows)][self._take_share().place]].tolist(), self._left_out)
+        if (length, len(drawn)) not in self._rows_by_site:
+            self._rows_by_site[length, len(drawn)] = _divide(np.unique(drawn), parts, length, self._share)
+        return _without(self._rows_by_site[length, len(drawn)][self._take_share().place].tolist(), self._left_out)
 
     def _random_share(self) -> Share:
         """Return the site's share of data that has no rows with labels."""
@@ -245,6 +240,14 @@ def shorten_loaders(part: Any, loaders: Sequence[DataLoader[Any]], places: Seque
             _recount(loader)
     elif isinstance(part, DataLoader):
         _restrict_sampler(part, frozenset(_without(drawn_rows(part), places)))
+
+
+def _divide(rows: Rows, parts: Sequence[Any], length: int, share: Share) -> list[Rows]:
+    """Return those of the rows that each site gets."""
+    if share.partitioning != RANDOM:
+        return [rows[places] for places in partition_of(parts, rows, share.sites, share.partitioning)]
+    places = share.places_of(length)[rows]
+    return np.split(rows[places.argsort(stable=True)], np.bincount(places, minlength=share.sites).cumsum()[:-1])
 
 
 def _columns_of(dataset: Any) -> dict[str, Any]:

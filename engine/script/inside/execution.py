@@ -124,6 +124,9 @@ class Execution:
         if command.compares_weights:
             self.first_weights.watch(until=self.at_loop)
         self.dividing = Dividing(command, self.at_loop, self._take_share) if command.has_part else None
+        self.files.hide(command.hidden_files, until=self.at_loop)
+        if forking and self.ranks.device.type == "cuda":
+            forking.before_gpu_starts(self._take_share)
 
         self.has_entered = False
         self.most_steps = math.inf
@@ -241,6 +244,7 @@ class Execution:
         self._processes.require_first()
         if self._forking:
             self._forking.give_up()
+            self._channel.send("saved", self.files.saved)
         self._send_loaded_files()
         self._channel.answer(content)
 
@@ -282,6 +286,7 @@ class Execution:
             self.command, link = fork
             self.use = self.command.use or LoopUse()
             self.long_loaders.pace = self.command.pace
+            self.files.hide(self.command.hidden_files, until=self.at_loop)
             self._channel.connect(link)
             self._processes.begin_here()
             self.progress.begin_here()

@@ -3,7 +3,8 @@
 import os
 import random
 import threading
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle
 
@@ -11,10 +12,17 @@ import psutil
 import torch
 import torch.distributed as dist
 
-from murmur.protocol.system.forks import flush_streams, forget_exit_handlers, freeze_objects, run_exit_handlers
+from murmur.protocol.system.forks import (
+    flush_streams,
+    forget_exit_handlers,
+    freeze_objects,
+    run_exit_handlers,
+    use_huge_pages,
+)
 
 from ...machine.fork_server import wait_for_fork
 from ..link import Command
+from .patches import Patch
 
 
 class Forking:
@@ -24,11 +32,25 @@ class Forking:
         self._link = link
         self._requests: int | None = recv_handle(link)
         self._threads = threads
+        self._until_copy = ExitStack()
+        self._has_gpu = False
         torch.set_num_threads(1)
+
+    def before_gpu_starts(self, copy: Callable[[], object]) -> None:
+        """Call `copy` before the script first uses its GPU, which doesn't survive a fork either."""
+
+        def start_gpu(start: Callable[[], None]) -> None:
+            copy()
+            start()
+
+        self._has_gpu = True
+        os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # or `torch.cuda.is_available` would start the driver
+        self._until_copy.enter_context(Patch.START_GPU.replaced_by(start_gpu))
 
     def leave_copy(self) -> tuple[Command, Connection] | None:
         """Return None in this process. It returns again in each later fork, with its command and its link."""
-        if self._requests is None or not _can_fork():
+        self._until_copy.close()
+        if self._requests is None or not _can_fork() or (self._has_gpu and not _fork_can_use_gpu()):
             return self.give_up()
 
         has_own_threads = torch.get_num_threads() > 1
@@ -36,6 +58,7 @@ class Forking:
         files = [file for file in psutil.Process().open_files() if file.mode == "r"]
         flush_streams()
         freeze_objects()
+        use_huge_pages()
         until_it_ends, while_alive = os.pipe()
         if os.fork():
             forget_exit_handlers()  # the copy deletes the script's temporary folders, when no client needs them
@@ -76,6 +99,17 @@ def _can_fork() -> bool:
     has_devices = torch.cuda.is_initialized() or dist.is_initialized()
     process = psutil.Process()
     return is_main_thread and not has_devices and not process.net_connections() and not process.children()
+
+
+def _fork_can_use_gpu() -> bool:
+    """Try it, because any library may have started the driver."""
+    if pid := os.fork():
+        return os.waitpid(pid, 0)[1] == 0
+    try:
+        torch.cuda.init()
+        os._exit(0)
+    finally:
+        os._exit(1)
 
 
 def _reopen(path: str, descriptor: int, position: int) -> None:

@@ -16,6 +16,7 @@ from murmur.protocol.errors import OperatorError
 from murmur.protocol.system.forks import set_environment
 from murmur.protocol.system.logs import buffer_stdout_by_line
 
+from ...compute.devices import CPU
 from ...compute.randomness import seed_all
 from ...shared.calls import current_values
 from ...task.check_result import Report, yellow
@@ -73,7 +74,8 @@ def main(
             if "sklearn" in source.words:
                 stack.enter_context(execution.values.watching_fits())
             execution.at_loop.enter_context(execution.numberings.watching(with_pandas="pandas" in source.words))
-            seed_all(SET_UP_SEED, place.ranks.device)
+            seed_all(SET_UP_SEED, CPU)
+            torch.cuda.manual_seed(SET_UP_SEED)  # once the script uses a GPU
             _run(interpreter, execution)
         except BaseException as error:
             execution.fail(error)

@@ -50,6 +50,8 @@ class Patch(Enum):
     START_METHOD = Target("torch.multiprocessing", "set_start_method", "always", "allows it after Murmur's own call")
     START_PROCESS = Target("multiprocessing.process.BaseProcess", "start", "always", "refuses own ranks", "python")
     COUNT_GPUS = Target("torch.cuda", "device_count", "with a GPU", "counts only the GPUs that have a process")
+    START_GPU = Target("torch.cuda", "_lazy_init", "in a simulation", "first copies the process for other clients")
+    FILE_STATUS = Target("os", "stat", "in a simulation", "hides other clients' checkpoints from a start", "python")
 
     LOADER_ITER = Target("loader", "__iter__", "always", "ends a round, and repeats the data")
     LOADER_LEN = Target("loader", "__len__", "always", "follows the repeated data")

@@ -140,6 +140,10 @@ class Requests:
     def held_out_splits(self) -> list[str]:
         return self._rows.splits()
 
+    def gpu_memory(self) -> tuple[int, ...] | None:
+        """Return a `GpuMemory`, or None if the script has used no GPU."""
+        return (torch.cuda.max_memory_reserved(), *torch.cuda.mem_get_info()) if torch.cuda.is_initialized() else None
+
     def summed_columns(self) -> str:
         return str(self._script.values.columns)
 

@@ -1,9 +1,10 @@
 """Keeps a start that doesn't train the run's model from replacing the checkpoints and scalers of one that did."""
 
 import builtins
+import errno
 import io
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
@@ -12,17 +13,21 @@ from typing import Any
 
 from .patches import Patch
 
+OF_ANOTHER_CLIENT = "a simulated client can't resume from the checkpoint of another: turn the script's resuming off"
+
 
 class SavedFiles:
     """Where a script's files go.
 
     Attributes:
         are_replaced: Whether it may replace a file. If not, it writes and then reads a temporary one instead.
+        saved: The checkpoints that it has written in their place.
     """
 
     def __init__(self, stack: ExitStack, *, is_rehearsal: bool, has_shared: Callable[[], bool]) -> None:
         """A rehearsal's `open` is redirected too, once it `has_shared` a value, which it may save in any format."""
         self.are_replaced = not is_rehearsal
+        self.saved: list[str] = []
         self._has_shared = has_shared
         self._places: dict[str, str] = {}  # where it has written each file since
         if is_rehearsal:
@@ -43,6 +48,20 @@ class SavedFiles:
                 if path.exists():
                     new_file.chmod(path.stat().st_mode)
                 new_file.replace(path)
+            if str(path) not in self.saved:
+                self.saved.append(str(path))
+
+    def hide(self, files: Collection[str], until: ExitStack) -> None:
+        """Let these files seem absent. A simulated client that starts late must not resume from another's."""
+
+        def unless_hidden(function: Callable[..., Any], file: Any, *arguments: Any, **options: Any) -> Any:
+            if isinstance(file, str | Path) and os.path.realpath(file) in files:
+                raise FileNotFoundError(errno.ENOENT, OF_ANOTHER_CLIENT, str(file))
+            return function(file, *arguments, **options)
+
+        if files:
+            until.enter_context(Patch.FILE_STATUS.replaced_by(unless_hidden))
+            until.enter_context(Patch.OPEN.replaced_by(unless_hidden))
 
     @cached_property
     def _scratch(self) -> TemporaryDirectory[str]:

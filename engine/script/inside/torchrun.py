@@ -61,7 +61,8 @@ class Torchrun:
         self.is_distributed = False
 
         if self._ranks.device.type == "cuda":
-            torch.cuda.set_device(self._ranks.device)
+            if self._ranks.device.index:  # the first is the default, and this would start the driver
+                torch.cuda.set_device(self._ranks.device)
             lenient_kernels()
             stack.enter_context(Patch.COUNT_GPUS.replaced_by(self._count_gpus))
         if always_sets_variables or self._ranks.world > 1:

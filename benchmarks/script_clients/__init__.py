@@ -1,0 +1,1 @@
+"""Simulated clients of a script, compared with the script alone and with Flower."""
