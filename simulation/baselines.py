@@ -4,7 +4,7 @@ import shutil
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple, cast
@@ -30,6 +30,7 @@ from murmur.engine.task.job import Job
 from murmur.engine.task.kind import TaskKind, input_kind_of, is_script, kind_of
 from murmur.engine.task.local_state import LocalState
 from murmur.engine.task.task import Task, member, optional, task_imports
+from murmur.engine.task_share import Share
 from murmur.engine.training.predictions import predict
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.evaluation.comparison import ALONE, POOLED, Matrix, by_name
@@ -67,17 +68,24 @@ class _Tests:
         self._on_common_data: dict[Weights, Predictions] = {}
 
     def at(self, client: str, models: Sequence[Weights]) -> list[Predictions]:
-        predict_with = partial(predictions, recipe=self._recipe, client=client, findings=self._federation.findings)
-        with undisturbed(self._federation.task(client)) as task:
-            share = task.share_of_test() if is_script(task) else None
-            if share is None:
-                return predict_with(task, models=models)
-            missing = [model for model in models if model not in self._on_common_data]
-            self._on_common_data |= zip(missing, predict_with(task, models=missing), strict=True)
+        if not self._is_common:
+            return self._predict(client, models)
+        if missing := [model for model in models if model not in self._on_common_data]:
+            self._on_common_data |= zip(missing, self._predict(client, missing), strict=True)
 
+        share = Share(self._federation.ids.index(client), len(self._federation))
         whole = [self._on_common_data[model] for model in models]
         share.require_enough(len(whole[0].actual))
         return [predicted.only(share.has(len(predicted.actual))) for predicted in whole]
+
+    @cached_property
+    def _is_common(self) -> bool:
+        with undisturbed(self._federation.task(self._federation.ids[0])) as task:
+            return is_script(task) and task.share_of_test() is not None
+
+    def _predict(self, client: str, models: Sequence[Weights]) -> list[Predictions]:
+        with undisturbed(self._federation.task(client)) as task:
+            return predictions(task, self._recipe, models, client, findings=self._federation.findings)
 
 
 @contextmanager
@@ -339,6 +347,8 @@ def _can_pool(tasks: Mapping[str, Task]) -> bool:
 
 
 def _has_data(client: str, task: Task, split: str) -> bool:
+    if is_script(task) and split == "train":
+        return True
     if not optional(task, "data"):
         return False
     with undisturbed(task) as task, task_imports(task), untraced(StateBeforeReading(task)):

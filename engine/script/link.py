@@ -88,6 +88,7 @@ class Command:
         extension: The rounds of a run that has begun, and the epochs of each. The script may have fewer epochs.
         use: As an earlier start has found it.
         shared_start: That of the script's other shares in a simulation, if any.
+        divides_at_once: Whether such a share is taken with its loader, because the script can't be copied later.
         hidden_files: The checkpoints that those shares have saved.
         watches_memory: Whether it is stopped before it takes the last of the machine's memory.
         copies: The file that it reads instead of each of these, because an old model was trained with that.
@@ -119,6 +120,7 @@ class Command:
     use: LoopUse | None = None
     copies: dict[str, str] = field(default_factory=dict[str, str])
     shared_start: SharedStart | None = field(default=None, compare=False)
+    divides_at_once: bool = field(default=False, compare=False)
     hidden_files: frozenset[str] = field(default=frozenset[str](), compare=False)
     watches_memory: bool = field(default=False, compare=False)
 
@@ -163,7 +165,7 @@ class AtLoop(NamedTuple):
         length: The number of its epochs or steps.
         numberings: Each `Numbering` as JSON.
         measures: Whether it has a function or test data for measuring a shared model.
-        has_common_test: Whether all shares of its data measure a model alike.
+        has_common_test: Whether all shares of its data measure a model alike; None if only their results can show.
         traits: The other fields of its `OwnLoop`.
         is_idle: Whether it has no DDP, and this is not the site's first process.
         plan: Where it has its training data.
@@ -182,7 +184,7 @@ class AtLoop(NamedTuple):
     numberings: tuple[str, ...]
     measures: bool
     has_evaluate: bool
-    has_common_test: bool
+    has_common_test: bool | None
     traits: dict[str, Any]
     is_idle: bool
     plan: tuple[Any, ...] | None

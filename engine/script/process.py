@@ -4,7 +4,7 @@ import os
 import signal
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import replace
@@ -86,13 +86,9 @@ class ScriptProcess:
         self.has_loaded_weights = False
 
         _require_same_code(command)
-        run = partial(main, command, source, Place.current(command.gpu), script_environment(), _threads_for(command))
         with open(os.devnull, "wb") as nowhere:
             output = {} if command.shows_output else {"stdout": nowhere.fileno(), "stderr": nowhere.fileno()}
-            start_anew = partial(fork_with, source.large_imports, run, **output)
-            self._process = (
-                shared.start(command, command.until_division, start_anew, **output) if shared else start_anew()
-            )
+            self._process = _create_process(command, source, output)
         self._owner = os.getpid()
         self.close = weakref.finalize(self, _end, self._process, self._owner)
         self.state = self._continue_set_up("start")
@@ -258,6 +254,19 @@ def _start_in_new_folder(command: Command, source: Source, seen: Seen) -> Script
                 ) from None
             taken.add(cause.filename)
         time.sleep(1 - time.time() % 1)  # until the next second
+
+
+def _create_process(command: Command, source: Source, output: Mapping[str, int]) -> ForkedProcess:
+    shared = command.shared_start
+    if shared and (fork := shared.fork(command, command.until_division, **output)):
+        return fork
+
+    command = replace(command, divides_at_once=shared is not None and shared.has_failed)
+    run = partial(main, command, source, Place.current(command.gpu), script_environment(), _threads_for(command))
+    process = fork_with(source.large_imports, run, **output)
+    if shared:
+        shared.ask_for_copy(process, command.until_division)
+    return process
 
 
 def _threads_for(command: Command) -> int:

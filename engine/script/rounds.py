@@ -7,11 +7,9 @@ itself, so neither weights nor its optimizer's state pass through this process.
 
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
-from contextvars import ContextVar
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -38,9 +36,6 @@ from .source import ANY_NAME, Source
 
 LONGEST_ROUND = timedelta(days=30)  # a collective's usual limit is 30 minutes
 IDLE_END_S = 600.0  # the code after the loop is stopped if it does no work for so long
-
-# The metrics that a simulation must add to a job's result, once another thread has measured them.
-late_metrics = ContextVar[list[Future[Totals]]]("late_metrics")
 
 
 class Rounds:
@@ -124,28 +119,11 @@ class Rounds:
         return totals
 
     def _measure(self, context: TrainContext) -> Totals:
-        """Return the model's metrics. Of simulated clients with the same test data, only the first measures it.
-
-        The others don't wait for that: see `late_metrics`.
-        """
         shared = self.command.shared_start
-        if shared is None or not self.loop.has_common_test:
-            return self._ask("measure", context)
-
-        job = _job_of(context)
-        version = (job.model, job.model.stat().st_mtime_ns, job.round)
-        if shared.measured is None or shared.measured[0] != version:
-            shared.measured = version, Future()
-            try:
-                shared.measured[1].set_result(self._ask("measure", context))
-            except BaseException as error:
-                shared.measured[1].set_exception(error)
-                raise
-        metrics = shared.measured[1]
-        if metrics.done():
-            return Totals(metrics.result())
-        late_metrics.get().append(metrics)
-        return Totals()
+        measure = partial(self._ask, "measure", context)
+        if shared is None or self.loop.has_common_test is False:
+            return measure()
+        return shared.test.metrics(_job_of(context), measure, is_certain=bool(self.loop.has_common_test))
 
     def train(self, context: TrainContext) -> None:
         if not self.loop.is_idle:

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from murmur.engine.compute.devices import CPU
 from murmur.engine.compute.randomness import seeded
+from murmur.engine.script.common_test import late_metrics
 from murmur.engine.script.process import while_it_computes
-from murmur.engine.script.rounds import late_metrics
 from murmur.engine.task.job import Result
 from murmur.protocol.metrics import Totals
 

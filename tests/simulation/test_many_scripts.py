@@ -3,12 +3,15 @@
 from collections import Counter, defaultdict
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
 import torch
 
 from murmur import Script, simulate
+from murmur.engine.script import process
+from murmur.engine.task.kind import GpuMemory, ScriptMemory
 from murmur.engine.task_share import create_share
 from murmur.protocol.errors import OperatorError
 from murmur.simulation import script_room
@@ -55,6 +58,7 @@ NOTES_ROWS = """
 for inputs, label in map(loader.dataset.__getitem__, range(len(loader.dataset))):
     note(f"row:{inputs[0].item()}:{int(label)}")
 """
+GB = 10**9
 FEDAVG = {"name": "fedavg"}
 
 
@@ -102,6 +106,70 @@ def test_scripts_that_do_not_fit_restart_and_say_so(tmp_path: Path, monkeypatch,
     monkeypatch.setattr(script_room, "available_bytes", lambda: 1)
     torch.testing.assert_close(simulate(script, clients=2, strategy=FEDAVG).state_dict(), expected)
     assert caplog.text.count("the memory is too small") == 1
+
+
+def test_a_script_that_takes_the_last_memory_is_stopped(tmp_path: Path, monkeypatch):
+    script = write(tmp_path, "import time; time.sleep(600)" + SCRIPT.format(data="Rows()"))
+    monkeypatch.setattr(process, "available_bytes", lambda: -psutil.swap_memory().total)
+    with pytest.raises(OperatorError, match="doesn't fit into this machine's memory"):
+        simulate(script, clients=2)
+
+
+def test_only_as_many_scripts_train_as_fit(monkeypatch):
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 16)
+    monkeypatch.setattr(script_room, "available_bytes", lambda: 100 * GB)
+
+    def script(peak_gb: int, free_gb: int) -> SimpleNamespace:
+        return SimpleNamespace(memory=lambda: ScriptMemory(GB, GpuMemory(peak_gb * GB, free_gb * GB, 80 * GB)))
+
+    room = script_room.ScriptRoom()
+    assert room.may_wait(script(1, 78), shares=0, has_trained=False)
+    assert not room.may_wait(script(10, 68), shares=0, has_trained=False)  # its training may need all the rest
+    assert room.workers() == 1
+    assert room.may_wait(script(15, 64), shares=0, has_trained=True)
+    assert room.workers() == 4
+    assert not room.may_wait(script(15, 30), shares=0, has_trained=True)
+    assert not room.may_wait(script(1, 78), shares=17, has_trained=True)
+
+
+def with_lines(folder: Path, after_loader: str, at_end: str = "") -> Path:
+    source = SCRIPT.format(data="Rows()").replace("scale = random", f"{after_loader}\nscale = random")
+    return write(folder, source + at_end)
+
+
+def test_clients_share_their_start_until_they_use_their_data(tmp_path: Path):
+    lines = "note('shared')\nassert len(loader.dataset) == 50 and type(loader.dataset).__name__ == 'Rows'\nnote('own')"
+    simulate(with_lines(tmp_path, lines), clients=4, strategy=FEDAVG)
+    assert len(events(tmp_path, "shared")) == 2
+    assert len(events(tmp_path, "own")) > 4
+
+
+def test_a_script_with_a_loggers_thread_is_copied_before_that(tmp_path: Path):
+    lines = "from concurrent.futures import *\nlogger = ThreadPoolExecutor(1)\nlogger.submit(int).result()"
+    simulate(with_lines(tmp_path, lines, "    logger.submit(int).result(20)"), clients=4, strategy=FEDAVG)
+    assert len(events(tmp_path, "load")) == 3
+
+
+def test_a_late_client_does_not_resume_from_anothers_checkpoint(tmp_path: Path, monkeypatch):
+    lines = """
+batches = len(loader)
+last = pathlib.Path(__file__).with_name("last.pt")
+if last.exists():
+    note("resumed")
+"""
+    monkeypatch.setattr(script_room, "MOST_WAITING", 3)
+    simulate(with_lines(tmp_path, lines, "    torch.save(epoch, last)"), clients=4, cohort=2, strategy=FEDAVG)
+    assert (tmp_path / "last.pt").exists() and not events(tmp_path, "resumed")
+
+
+@pytest.mark.parametrize(("rows", "measurements"), [("x[200:]", 3 + 3 + 1 + 1), ("loader.dataset.tensors[0]", 4 * 3)])
+def test_a_scripts_own_evaluation_is_shared_once_the_clients_have_agreed(rows: str, measurements: int, tmp_path: Path):
+    source = SCRIPT.format(data="TensorDataset(x[:200], y[:200])")
+    evaluate = f"evaluate=lambda: {{'loss': model({rows}).square().mean()}}"
+    script = write(tmp_path, source.replace("test=DataLoader(Test(), 40)", evaluate))
+    before_rounds = 2  # for the names of the metrics
+    simulate(script, clients=3, strategy=FEDAVG)
+    assert len(events(tmp_path, "measure")) == before_rounds + measurements
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from types import FrameType
 from typing import Any, cast
 from weakref import WeakValueDictionary
@@ -37,6 +38,7 @@ from ...task_share import Rows, Share
 from ..host import Loop
 from ..link import Command
 from .early_tensors import TensorVariables, Variable, has_checksum, variables_of
+from .first_use import before_first_use
 from .long_loaders import has_opacus
 from .own_loaders import divide_batches, is_own_loader
 from .partitions import partition_of
@@ -92,6 +94,8 @@ class Dividing:
         self._must_guess = command.plan is None
         self._share = command.share  # without its final place
         self._take_share = take_share
+        self._may_wait = command.shared_start is not None and not command.divides_at_once
+        self._until_loop = stack
         self._rows_by_site: dict[tuple[int, int], list[Rows]] = {}
         self._left_out = command.left_out.get("train", ())
         self._loaders = WeakValueDictionary[int, DataLoader[Any]]()
@@ -160,11 +164,19 @@ class Dividing:
         if number not in self.plan.loaders or not is_map_style(dataset):
             return
 
-        if self.plan.loaders[number] and _can_shorten(dataset):
+        if not (self.plan.loaders[number] and _can_shorten(dataset)):
+            _restrict_sampler(loader, frozenset(self._kept_rows(drawn_rows(loader), [dataset])))
+        elif self._may_wait and _is_dataset(dataset) and type(_innermost_sampler(loader)) is RandomSampler:
+            self._shorten_at_first_use(dataset)
+        else:
             self._shorten(dataset)
             _recount(loader)
-        else:
-            _restrict_sampler(loader, frozenset(self._kept_rows(drawn_rows(loader), [dataset])))
+
+    def _shorten_at_first_use(self, dataset: Any) -> None:
+        """Let the clients of a simulation share more of their start, such as loading the test data and the model."""
+        self._may_wait = False
+        self._rows_of_sites(range(len(dataset)), [dataset], len(dataset))
+        self._until_loop.callback(before_first_use(dataset, partial(self._shorten, dataset)))
 
     def _shorten_variables(self, parts: list[Any], frame: FrameType) -> None:
         if all(isinstance(part, Tensor) for part in parts):
@@ -202,10 +214,15 @@ class Dividing:
         length = length or len(parts[0])
         if self._share is None:
             return _without(drawn, self._left_out)
+        rows_by_site = self._rows_of_sites(drawn, parts, length)
+        return _without(rows_by_site[self._take_share().place].tolist(), self._left_out)
+
+    def _rows_of_sites(self, drawn: Sequence[int], parts: Sequence[Any], length: int) -> list[Rows]:
+        assert self._share is not None, "a real site has all rows"
         self._share.require_enough(length)
         if (length, len(drawn)) not in self._rows_by_site:
             self._rows_by_site[length, len(drawn)] = _divide(np.unique(drawn), parts, length, self._share)
-        return _without(self._rows_by_site[length, len(drawn)][self._take_share().place].tolist(), self._left_out)
+        return self._rows_by_site[length, len(drawn)]
 
     def _random_share(self) -> Share:
         """Return the site's share of data that has no rows with labels."""

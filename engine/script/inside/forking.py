@@ -24,6 +24,8 @@ from ...machine.fork_server import wait_for_fork
 from ..link import Command
 from .patches import Patch
 
+DISPENSABLE_THREADS = ("engine", "own processes", "tqdm_monitor")  # a fork starts the first two again
+
 
 class Forking:
     """Until its copy exists, a script computes in one thread, because OpenMP's threads don't survive a fork."""
@@ -94,11 +96,12 @@ class Forking:
 
 
 def _can_fork() -> bool:
-    """Return False if the script has something that two processes can't both use, such as a GPU or a database."""
-    is_main_thread = threading.current_thread() is threading.main_thread()
+    """Return False if the script has something that a fork can't use, such as a GPU or a logger's thread."""
+    threads = {thread for thread in threading.enumerate() if thread.name not in DISPENSABLE_THREADS}
+    has_one_thread = threads == {threading.current_thread()}
     has_devices = torch.cuda.is_initialized() or dist.is_initialized()
     process = psutil.Process()
-    return is_main_thread and not has_devices and not process.net_connections() and not process.children()
+    return has_one_thread and not has_devices and not process.net_connections() and not process.children()
 
 
 def _fork_can_use_gpu() -> bool:

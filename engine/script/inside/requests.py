@@ -459,10 +459,12 @@ class Requests:
             return False
         return not any(dividing.has_divided(dataset_of(part)) for part in parts_of(test))
 
-    def _has_common_test(self) -> bool:
+    def _has_common_test(self) -> bool | None:
         loop = self._script.loop
-        has_own_modules = any(isinstance(kept, nn.Module) for kept in loop.keep)
-        return self.has_whole_test() and loop.evaluate is None and not has_own_modules
+        if any(isinstance(kept, nn.Module) for kept in loop.keep):
+            return False
+        has_own_function = loop.evaluate is not None and loop.frame is not None
+        return None if has_own_function else self.has_whole_test()
 
     def _numberings(self) -> tuple[str, ...]:
         """Return those that the sites compare, as JSON. A module that stays at the site may have its own."""
