@@ -20,6 +20,7 @@ Source: Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for 
 
 from collections import ChainMap
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Any, cast
 
 import numpy as np
@@ -145,8 +146,8 @@ class Correction(LocalRule):
             place = self._places[name]
             if self._distances[place]:
                 dtype = self._offsets[name].dtype
-                own[name] = version[name.removeprefix(CONTROL)].to(dtype) - parameter.detach().to(CPU, dtype)
-                own[name] *= scale
+                incoming = version[name.removeprefix(CONTROL)].to(dtype)
+                own[name] = incoming.sub_(parameter.detach().to(CPU, dtype)).mul_(scale)
             elif self._steps[place]:
                 own[name] = self._sums[name].div_(self._steps[place])
 
@@ -201,29 +202,30 @@ class Correction(LocalRule):
         """Return a parameter's offset. A frozen one only gets that, and its sum, if it trains after all."""
         name = self._names[parameter]
         if name not in self._offsets:
-            self._offsets[name] = laid_out_like(parameter, self._offset(name))
+            self._offsets[name] = laid_out_like(parameter, self._offset(name, parameter.device))
             if not self._job.method.derives_controls:
                 self._sums[name] = torch.zeros_like(self._offsets[name])
         return self._offsets[name]
 
-    def _offset(self, name: str) -> Tensor:
+    def _offset(self, name: str, device: torch.device) -> Tensor:
         if name not in self._stored:
             spec = self._specs[name]
-            return torch.zeros(spec.shape, dtype=TORCH_DTYPES[spec.dtype], device=CPU)
+            return torch.zeros(spec.shape, dtype=TORCH_DTYPES[spec.dtype], device=device)
 
         # The sites that have not trained the parameter add zeros to both the shared mean and its gain.
         place = self._places[name]
         gain = float(self._gains[place])
-        offset = self._stored[name + OFFSET]
+        offset = self._stored[name + OFFSET].to(device)  # a stored tensor is read into new memory
         strength, share = (SGD_STRENGTH, SGD_SHARE) if _HALF_STEPS in self._stored else (STRENGTH, 1.0)
-        if self._was_in_last_sum() and gain > LEAST_GAIN:
-            difference = self._shared[name] - self._stored[name] * float(self._users[place])
-            offset = offset + share * difference / gain
-        return strength * offset
+        if self._was_in_last_sum and gain > LEAST_GAIN:
+            difference = self._stored[name].to(device).mul_(-float(self._users[place]))
+            offset.add_(difference.add_(self._shared[name].to(device)), alpha=share / gain)
+        return offset.mul_(strength)
 
     def _least_moment(self, name: str) -> Tensor:
         return least_moment(self._offsets[name], self._stored[name + OFFSET])
 
+    @cached_property
     def _was_in_last_sum(self) -> bool:
         return int(self._stored[CORRECTED_ROUND]) == self._job.round - 1
 

@@ -14,6 +14,11 @@ from ..task.check_result import CheckResult
 
 Group = Mapping[str, Any]  # one of an optimizer's `param_groups`
 
+# torch's own optimizers and DDP use these functions; there is no public form for several tensors.
+_times: Any = torch._foreach_mul  # pyright: ignore
+_flatten: Any = torch._utils._flatten_dense_tensors  # pyright: ignore
+_unflatten: Any = torch._utils._unflatten_dense_tensors  # pyright: ignore
+
 
 @dataclass(frozen=True)
 class LocalOutcome:
@@ -114,10 +119,14 @@ def add_offsets(
         add_to_each(totals, gradients)
         return
 
-    for gradient, offset in zip(gradients, offsets, strict=True):
-        gradient.addcmul_(offset, loss_scale.to(gradient.device))
-    for total, gradient in zip(totals, gradients, strict=False):
-        total.addcdiv_(gradient.nan_to_num(0.0, 0.0, 0.0), loss_scale.to(gradient.device))  # fp16 may have overflowed
+    for device, dtype in {(gradient.device, gradient.dtype) for gradient in gradients}:
+        places = [place for place, each in enumerate(gradients) if (each.device, each.dtype) == (device, dtype)]
+        alike = [gradients[place] for place in places]
+        scale = loss_scale.to(device).reshape(())
+        add_to_each(alike, _times([offsets[place] for place in places], scale))
+        if totals:
+            unscaled = _flatten(alike).nan_to_num(0.0, 0.0, 0.0).to(totals[places[0]]).div_(scale)  # fp16 may overflow
+            add_to_each([totals[place] for place in places], [*_unflatten(unscaled, alike)])
 
 
 def add_to_each(targets: list[Tensor], terms: list[Tensor], factor: float = 1.0) -> None:

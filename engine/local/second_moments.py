@@ -17,9 +17,11 @@ SWING_FACTOR = 300  # an offset that has only changed its sign moves a weight at
 
 
 def least_moment(offset: Tensor, last_offset: Tensor) -> Tensor:
-    """Return the lower limit for a parameter's second moments. It is 0 wherever the offset has kept its sign."""
-    swing = -offset * last_offset.to(offset)
-    return SWING_FACTOR * swing.clamp_(min=0)
+    """Return the lower limit for a parameter's second moments. It is 0 wherever the offset has kept its sign.
+
+    It may overwrite `last_offset`.
+    """
+    return last_offset.to(offset).mul_(offset).clamp_(max=0).mul_(-SWING_FACTOR)
 
 
 def raise_second_moment(state: Mapping[str, Any], group: Group, least: Tensor) -> None:

@@ -4,19 +4,21 @@ D = elements of all floating-point tensors, T = floating-point tensors, A = elem
 """
 
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 import numpy as np
 
+from murmur.privacy.context import Context
 from murmur.privacy.dp.mechanisms import Noise, l2_norm
 from murmur.privacy.dp.plan import round_encoding
 from murmur.privacy.dp.ring import DpQuantizer
 from murmur.privacy.fixed_point import Encoder, tensor_views
 from murmur.privacy.masks import AUX, Array
 from murmur.privacy.ranges import STEP_BITS, range_of, request_words
-from murmur.privacy.scaled import ScaledQuantizer
+from murmur.privacy.scaled import Checksum, ScaledQuantizer
 from murmur.privacy.terms import block_of, context_of, find_statistic_spans, float_spans
 from murmur.protocol.errors import NoTrainingData
 from murmur.protocol.messages import Assignment, Kind, SecureTerms
@@ -38,7 +40,8 @@ class Masker(Protocol):
         weight: int,
         aux: Array,
         rounding: bytes,
-        encoder: Encoder | None,
+        threads: int,
+        make_encoder: Callable[[], Encoder] | None,
     ) -> Iterator[memoryview]: ...
 
 
@@ -108,7 +111,12 @@ class MaskedUpload:
         # The block is not known yet. Masked zeros are its mask, which must never leave this object by itself.
         zeros_A = np.zeros(self._block.size, AUX)
         self.ring = session.mask(
-            self._values.pieces(), weight=self._weight, aux=zeros_A, rounding=rounding, encoder=self._values.encoder
+            self._values.pieces(),
+            weight=self._weight,
+            aux=zeros_A,
+            rounding=rounding,
+            threads=self._values.threads,
+            make_encoder=self._values.make_encoder,
         )
         self._mask_A = np.frombuffer(next(self.ring), AUX)
 
@@ -145,10 +153,11 @@ class MaskedUpload:
 class _Values:
     """What an update adds to a masked upload. By itself, it is that of a site that has only evaluated.
 
-    `pieces` and `encoder` are for `Masker.mask`. The other members are for `Block.encode`, after the last piece.
+    `pieces`, `threads` and `make_encoder` are for `Masker.mask`. The rest is for `Block.encode`, after the last piece.
     """
 
-    encoder: Encoder | None = None
+    threads = 0
+    make_encoder: Callable[[], Encoder] | None = None
     integers: Array | None = None
 
     def pieces(self) -> Iterable[Array]:
@@ -173,10 +182,13 @@ class _Values:
 class _PrivateValues(_Values):
     """An update under client-level differential privacy. The encoder clips its norm and adds any noise."""
 
+    threads = 1  # the noise is one stream
+
     def __init__(self, update: Update, assignment: Assignment, layout: Layout, terms: SecureTerms) -> None:
         self._update = update
         self._layout = layout
-        self.encoder, self._clipping_bit = make_dp_encoder(update, assignment, layout, terms)
+        encoder, self._clipping_bit = make_dp_encoder(update, assignment, layout, terms)
+        self.make_encoder = lambda: encoder
 
     def pieces(self) -> Iterable[Array]:
         return float_pieces(self._update, self._layout)
@@ -205,11 +217,9 @@ class _WeightedValues(_Values):
         self._statistics = [np.zeros(0)]  # np.concatenate needs at least one array
 
         self.integers = weighted_integers(update, layout, weight)
+        self._checksums: list[Checksum] = []
         if terms.shifts:
-            context = context_of(assignment, layout, terms)
-            self.encoder = ScaledQuantizer(
-                context, self._spans, weight=weight, rounding=rounding, dtype=layout.widest_float
-            )
+            self.make_encoder = partial(self._make_scaled_encoder, context_of(assignment, layout, terms), rounding)
 
     def pieces(self) -> Iterator[Array]:
         position = 0
@@ -238,7 +248,13 @@ class _WeightedValues(_Values):
         return np.concatenate(self._statistics) * self._weight
 
     def checksum(self) -> int:
-        return self.encoder.checksum.value if isinstance(self.encoder, ScaledQuantizer) else 0
+        return sum(checksum.value for checksum in self._checksums) % (1 << 64)
+
+    def _make_scaled_encoder(self, context: Context, rounding: bytes) -> Encoder:
+        dtype = self._layout.widest_float
+        encoder = ScaledQuantizer(context, self._spans, weight=self._weight, rounding=rounding, dtype=dtype)
+        self._checksums.append(encoder.checksum)
+        return encoder
 
     def _exceeds_range(self) -> bool:
         return any(peak > range_of(name, self._terms) for name, peak in self._peaks.items())

@@ -44,6 +44,17 @@ def updates(spread: float) -> np.ndarray[Any, Any]:
     return np.random.default_rng(0).uniform(-spread, spread, (3, 1000)) * BOUNDS_D
 
 
+def test_threads_that_take_pieces_in_any_order_give_the_same_words_and_checksum(terms: Context) -> None:
+    update_D = updates(0.9)[0]
+    whole, *threads = (ScaledQuantizer(terms, SPANS, weight=1, rounding=bytes(32)) for _ in range(3))
+    expected_D, words_D = np.empty((2, terms.dim), np.uint16)
+    whole.quantize(update_D, expected_D)
+    for thread, piece in ((0, slice(701, 1000)), (1, slice(333, 701)), (0, slice(0, 333))):
+        threads[thread].quantize(update_D[piece], words_D[piece], piece.start)
+    assert (words_D == expected_D).all()
+    assert sum(thread.checksum.value for thread in threads) % 2**64 == whole.checksum.value
+
+
 def test_tensors_of_any_size_have_the_same_relative_precision(terms: Context) -> None:
     updates_KD = updates(0.9)
     mean_D, is_accepted = summed(terms, updates_KD)

@@ -72,7 +72,9 @@ def upload_private(agent: Agent, value: float) -> None:
     assert agent.assignment.secure
     encoder, bit = make_dp_encoder(trained, agent.assignment, layout, agent.assignment.secure)
     aux = agent.block(layout).encode(weight=1, clipped=bit, metrics={"loss": (2.0, 1.0)})
-    masked = agent.session.mask(float_pieces(trained, layout), weight=1, aux=aux, encoder=encoder)
+    masked = agent.session.mask(
+        float_pieces(trained, layout), weight=1, aux=aux, threads=1, make_encoder=lambda: encoder
+    )
     agent.send(masked_layout(context.dim, context.aux).header() + b"".join(bytes(c) for c in masked))
 
 
