@@ -44,12 +44,13 @@ def evaluation_round(
     started = monotonic()
     scores = ""
     known = KnownRows(np.zeros(0, bool))
-    site = EngineSite(algorithm, job, session, has_model=False)
+    without_local_parts = replace(job, own=None)
+    # Round 1 is given the state of the first model's training, for its local parts. The evaluation keeps none of that.
+    site = EngineSite(algorithm, without_local_parts if job.round == 1 else job, session, has_model=False)
 
     if job.round == 1:
         # `site.before` has the version's tensors; here, each is the bytes of one model's file.
         first_file, second_file = MODELS
-        without_local_parts = replace(job, own=None)  # the site's belong to the first model
 
         def predict_second() -> Predicted:
             second_job = replace(without_local_parts, trained_rows=job.trained_rows_against)

@@ -20,6 +20,7 @@ from murmur.protocol.evaluation.question import Question
 from murmur.protocol.evaluation.results import Scores
 from murmur.protocol.recipes.training import Train
 from murmur.protocol.run_kinds import EVALUATION
+from murmur.protocol.tensors import read_layout
 from murmur.studies.evaluation import Evaluation
 
 pytestmark = pytest.mark.also_on_gpu
@@ -77,6 +78,13 @@ def test_local_parts_are_the_sites_own_and_never_new_ones(tmp_path: Path):
         run_job(OwnBias(), job)
     write_tensors(own := tmp_path / "trained", {"local/bias": torch.tensor([3.0])})
     assert error(OwnBias(), replace(job, own=own)) == pytest.approx(3)
+
+
+def test_an_evaluation_keeps_nothing_of_the_trainings_state(tmp_path: Path):
+    write_tensors(own := tmp_path / "trained", {"local/bias": torch.tensor([3.0]), "kept/moment": torch.ones(1)})
+    job = replace(job_for(OwnBias(), tmp_path), own=own)
+    run_job(OwnBias(), job)
+    assert {spec.name.partition("/")[0] for spec in read_layout(job.own_after).tensors} == {"state"}
 
 
 def test_the_file_must_be_the_model_that_a_site_may_have_released(tmp_path: Path):
