@@ -20,11 +20,11 @@ from sqlalchemy.exc import SQLAlchemyError
 from murmur.protocol.errors import NotFound, OperatorError, StorageFull
 from murmur.protocol.joining import without_credentials
 from murmur.protocol.system import toml
-from murmur.protocol.system.files import file_sha256, sync_tree, whole_file
+from murmur.protocol.system.files import FULL, file_sha256, sync_tree, whole_file
 from murmur.protocol.system.folders import is_empty
 
 from .blobs import Blobs, FolderBlobs, open_blobs
-from .blobs.disk import FULL, Disk
+from .blobs.disk import Disk
 from .blobs.folder import blob_file
 from .data_folder import LAST_SETTINGS, LOCK, UNRECORDED_RESTORE, lock_data_folder
 from .pairing import check_pair, has_models, inspect_blobs, inspect_database, knows_most, recorded_files

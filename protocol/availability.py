@@ -27,7 +27,7 @@ class Wait(Message):
     Every code has at most one value, its `detail`. The constructors below write it, and `why` reads it.
     """
 
-    code: Literal["stopped", "shut_down", "hours", "busy", "memory", "data", "file"]
+    code: Literal["stopped", "shut_down", "hours", "busy", "memory", "data", "file", "disk"]
     detail: Text = ""
 
     @classmethod
@@ -75,6 +75,8 @@ class Wait(Message):
                 return Why.DATA_UNFIT(problems=problems)
             case "file", error:
                 return Why.FILE_MISSING(why=error)
+            case "disk", _:  # without sizes, because that of a local state can depend on the data
+                return Why.SITE_DISK_FULL()
 
 
 class Availability(Message):
@@ -100,7 +102,7 @@ class Availability(Message):
     @property
     def takes_no_work(self) -> bool:
         """Whether the site has given up its current work and takes no other."""
-        return self.site is not None and self.site.code != "hours"
+        return self.site is not None and self.site.code not in ("hours", "disk")
 
     def why(self, run: str) -> Reason | None:
         """Return why the site does not work on this run now, or None if nothing keeps it from the run.

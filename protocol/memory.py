@@ -10,6 +10,7 @@ from .tensors import Layout
 WORKER_BYTES = 430_000_000  # torch and a few pieces of the model
 PER_MASKED_INTEGER = 44  # bytes: masked rounds sum integer tensors exactly, and not in pieces
 SITE_BYTES = 900_000_000  # the libraries of a site's agent, trainer and script
+SITE_RESERVE_BYTES = 16_000_000  # what a site's rounds leave free, for its record and its logs
 MAX_CACHED_MODELS = 3  # at a site: the newest files; those of current assignments stay, too
 _MOMENTS = 2  # Adam's, which is the usual optimizer with the most state
 
@@ -26,7 +27,7 @@ class SiteNeeds(NamedTuple):
 
     Attributes:
         memory_bytes: Without activations, data and a frozen base. With a GPU, all but `SITE_BYTES` is on the GPU.
-        disk_bytes: Without the older local states for a restore, which all runs share.
+        disk_bytes: Without `SITE_RESERVE_BYTES`, and the files that a site gives up if it lacks space.
     """
 
     memory_bytes: int
@@ -45,11 +46,11 @@ def site_needs(method: Method, model_bytes: int, update_bytes: int, *, is_script
     in_memory = 1 + _MOMENTS + 2 * correction  # the gradients come first
     on_disk = (
         sent * 2.5  # the update, and its masked form with up to 48 bits
-        + state * 3  # before and after the last round, and the new one
+        + state * 2  # before and after the round
         + checkpoint * 2
         + method.has_controls
     )
-    versions_bytes = (MAX_CACHED_MODELS + 1) * model_bytes  # with one download
+    versions_bytes = 2 * model_bytes  # the last one, and the download
     return SiteNeeds(
         memory_bytes=SITE_BYTES + model_bytes + in_memory * update_bytes,
         disk_bytes=versions_bytes + round(on_disk * update_bytes),

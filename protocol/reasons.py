@@ -115,6 +115,7 @@ class Why(Enum):
     QUEUED = "waiting for its cluster since {time}"
     DATA_UNFIT = "its data doesn't fit: {problems}"
     FILE_MISSING = "a file there is missing or unreadable: {why}"
+    SITE_DISK_FULL = "its disk is full: its staff must free some space"
     TASK_MISSING = "it lacks the task {task}"
     UPGRADE_NEEDED = "it lacks the algorithm {algorithm}"
     AGENT_TOO_OLD = "its agent is older than the coordinator: upgrade the agent"
@@ -445,7 +446,7 @@ SCRIPT_LIMITS = frozenset({Why.EPOCH_NOT_DIVISIBLE, Why.SCRIPT_HAS_STOPPED})
 EXCUSES = frozenset(
     {Why.AWAITS_APPROVAL, Why.DENIED_AT_SITE, Why.STOPPED_BY_STAFF, Why.AGENT_SHUT_DOWN, Why.SUSPENDED}
     | {Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING, Why.SITE_BEHIND, Why.KEY_TO_CONFIRM}
-    | {Why.AWAITS_CODE, Why.CODE_DENIED, Why.LATE_UPDATE_LOST}
+    | {Why.AWAITS_CODE, Why.CODE_DENIED, Why.LATE_UPDATE_LOST, Why.SITE_DISK_FULL}
     | SCRIPT_LIMITS
 )
 # A client that leaves a round for one of these reasons may come back with its training.

@@ -275,6 +275,7 @@ class Agent:
 
     def _free_disk(self) -> None:
         busy_runs = {conversation.assignment.run for conversation, _ in list(self._conversations.values())}
+        self._site.disk.tend()
         self._ended_runs.free_disk(self._link, busy_runs)
 
     def _tidy_trainings(self, tidy: Callable[[], object]) -> None:

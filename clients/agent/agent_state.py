@@ -34,6 +34,7 @@ from ..site.trained_rows import TrainedRows
 from .availability import Reporter
 from .changed_settings import POLICY_AT_START, SettingsFile
 from .coordinator_api import Link
+from .disk_space import DiskSpace
 from .model_cache import ModelCache
 from .peer_journal import PeerJournal
 from .studies import SiteStudies
@@ -58,6 +59,7 @@ class AgentState(SiteCode):
     Attributes:
         journal: The journal of other clients' keys, and of the sums that this client helped to unmask.
         local_state: The state of each run that stays at this site between rounds.
+        disk: The free space, and the runs that wait for more.
         ledger: What the site's data sets have spent on differential privacy.
         record: The site's record of requests, decisions and sent messages.
         memory: The part of the record that the site compares with the coordinator's.
@@ -77,6 +79,7 @@ class AgentState(SiteCode):
         self.models = ModelCache(settings.workdir / "models")
         self.local_state = LocalState(settings.workdir / "own", spare_bytes=SPARE_BYTES)
         self.local_state.delete_expired()
+        self.disk = DiskSpace(settings, self.models, self.local_state)
         self.ledger = SiteLedger(settings.directory / LEDGER)
         self.record = Record(settings.directory / RECORD)
         super().__init__(settings, self.record)
@@ -88,7 +91,9 @@ class AgentState(SiteCode):
         self.switch = Switch(settings.directory)
         self.studies = SiteStudies(settings)
         self.turns = Turns(settings.studies)
-        self.reporter = Reporter(lambda: self.settings.policy, self.switch, self.record, self.turns, self.journal.keys)
+        self.reporter = Reporter(
+            lambda: self.settings.policy, self.switch, self.record, self.turns, self.journal.keys, self.disk
+        )
         self.offer_watch = OfferWatch(self.offers, identity, lambda: self.settings, self._may_check_code)
         self.trainers = Trainers(lambda run: ask_open_round(self.link, run) if self.link else None)
         self.reported_names: dict[str, FoundNames] = {}

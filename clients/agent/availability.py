@@ -16,6 +16,7 @@ from ..site.memory import Memory
 from ..site.record import Record
 from ..site.stop_switch import Switch
 from ..trainer.trainer import TrainerFailed
+from .disk_space import DiskSpace, is_disk_full
 from .failure_report import describe
 from .peer_keys import PeerKeys
 from .requests import Channel, message_json
@@ -45,12 +46,14 @@ class Reporter:
         record: Record,
         turns: Turns,
         keys: PeerKeys | None = None,
+        disk: DiskSpace | None = None,
     ) -> None:
         self._policy = policy
         self._switch = switch
         self._record = record
         self._turns = turns
         self._keys = keys
+        self._disk = disk
         self._memory = Memory(record)
         self._has_caught_up = False  # whether this site has learned what the coordinator knows of it
         self._numbered_refusals: tuple[bool, dict[str, Decision] | None] | None = None
@@ -76,8 +79,12 @@ class Reporter:
     def waits_after(self, run: str, error: MurmurError) -> bool:
         """Return whether a job should wait after this error instead of failing. If so, report the wait from now on.
 
-        It waits if the staff can fix the cause, which is a missing file or unfit data.
+        It waits if the staff can fix the cause, which is a missing file, unfit data or a full disk.
         """
+        if self._disk and is_disk_full(error):
+            self._disk.note_failed_write(run)
+            return True
+
         cause = error.kind if isinstance(error, TrainerFailed) else error.facts.get("cause")
         if isinstance(error, ContractViolated):
             make_wait = Wait.unfit_data
@@ -116,6 +123,11 @@ class Reporter:
         }
         run_waits |= {run: Wait(code="busy") for run in sorted(self._turns.waiting_runs())}
         run_waits |= self._wait_by_run.copy()
+        site_wait = self.site_wait()
+        if self._disk:
+            run_waits |= {run: Wait(code="disk") for run in self._disk.waiting_runs()}
+            if site_wait is None and self._disk.is_full:  # this pauses no job, which may need no more space
+                site_wait = Wait(code="disk")
         run_waits |= {run: Wait(code="stopped") for run in sorted(self.left_runs)}
 
         decisions: dict[str, Decision] | None = None
@@ -129,7 +141,7 @@ class Reporter:
         unconfirmed: dict[str, str] = {}
         if self._keys:
             unconfirmed = {key.name: key.fingerprint for key in self._keys.unconfirmed(self._policy())}
-        return Availability(site=self.site_wait(), runs=run_waits, decisions=decisions, unconfirmed=unconfirmed)
+        return Availability(site=site_wait, runs=run_waits, decisions=decisions, unconfirmed=unconfirmed)
 
     def start_again(self) -> None:
         """Report again soon, after the agent has compared memories with a coordinator that may be restored."""

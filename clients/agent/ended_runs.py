@@ -1,8 +1,8 @@
-"""Frees a site's disk of the runs that have ended or were deleted.
+"""Frees a site's disk of what its runs no longer need.
 
-    a run that has failed or was stopped   keeps its last two local states, because it may be resumed
-    a finished run                         keeps the last one, because it may get further rounds
-    a deleted run                          keeps no state, no model, and neither the output nor the files of its script
+    any run         keeps its local states from the last round that has counted, for the next round or an extension
+    an ended run    keeps no model
+    a deleted run   keeps no state either, and neither the output nor the files of its script
 
 The site's record, journal and privacy ledger stay. A run that the coordinator doesn't know is not a deleted one: the
 coordinator may have started with an older database by mistake.
@@ -13,8 +13,6 @@ import time
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from murmur.engine.task.local_state import STATES_PER_RUN
-from murmur.protocol.catch_up import Stage
 from murmur.protocol.errors import MurmurError, NotFound
 
 from ..offers.run_folders import delete_run_folder, runs_with_folders
@@ -70,24 +68,25 @@ class EndedRuns:
             if isinstance(error, NotFound) and error.facts.get("deleted"):
                 self._delete(run)
             return
+        self._site.local_state.free(run, counted=answer.state_round)
         if not answer.round:
-            needs_only_last = answer.is_finished and self._has_last_round_counted(run)
-            self._site.local_state.free(run, keep=1 if needs_only_last else STATES_PER_RUN)
-
-    def _has_last_round_counted(self, run: str) -> bool:
-        """Return False if the site's last update is in no sum. Further rounds then start from the state before it."""
-        memory = self._site.memory
-        return max(memory.trained_rounds(run), default=0) in memory.trained_rounds(run, stage=Stage.SUMMED)
+            self._delete_models(run)
 
     def _delete(self, run: str) -> None:
         site = self._site
         site.local_state.delete(run)
         site.outputs.delete(run)
         delete_run_folder(site.settings, run)
-        site.models.delete(site.memory.models_by_run(site.models.hashes()).get(run, ()))
+        self._delete_models(run)
         log.info("files of a deleted run removed", extra={"run": run})
+
+    def _delete_models(self, run: str) -> None:
+        site = self._site
+        site.disk.forget(run)
+        site.models.forget(run, site.memory.models_by_run(site.models.hashes()).get(run, ()))
 
     def _runs_with_files(self) -> set[str]:
         site = self._site
         with_script_files = site.outputs.runs() | runs_with_folders(site.settings)
-        return site.local_state.runs() | with_script_files | site.memory.models_by_run(site.models.hashes()).keys()
+        with_models = site.memory.models_by_run(site.models.hashes()).keys()
+        return site.local_state.runs() | with_script_files | with_models | {*site.disk.waiting_runs()}

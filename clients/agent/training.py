@@ -22,6 +22,7 @@ from ..site.policy import refuse_without_noise, withholds_unprotected
 from ..trainer.trainer import TrainerFailed
 from .agent_state import AgentState, JobRunner, coarse_progress, still_working
 from .availability import RETRY_S
+from .disk_space import is_disk_full
 from .failure_report import full_error_text
 from .jobs import make_job
 from .row_selection import with_one_batch_size
@@ -156,7 +157,8 @@ class Training:
         if assignment.kind is Kind.EVALUATE and withholds_unprotected(assignment, self._site.settings.policy):
             return Result(update=None, examples=0, steps=0, metrics={}, seconds=0.0)
         self.work.local_state.unlink(missing_ok=True)  # it may be a link to an adopted state
-        return self._run_when_possible(trainer, job)
+        with self._site.local_state.holding(job.own):
+            return self._run_when_possible(trainer, job)
 
     def _announce(self, event: JobEvent) -> None:
         with self._lock:
@@ -181,8 +183,8 @@ class Training:
     def _run_when_possible(self, trainer: JobRunner, job: Job) -> Result | None:
         """Queue the job and return its result, or None if it is stopped first.
 
-        The job is queued again after a pause outside the site's hours, after a wait for memory, and after an error in
-        the site's data that its staff can fix. Other errors are raised.
+        The job is queued again after a pause outside the site's hours, after a wait for memory, and after an error that
+        the site's staff can fix: in its data, or a full disk. Other errors are raised.
         """
         assignment = self.assignment
         site = self._site
@@ -190,6 +192,7 @@ class Training:
             if assignment.run in site.reporter.left_runs:  # outside the queue, which the last rounds still need
                 self._ended.wait(TURN_S)
                 continue
+            site.disk.wait_to_train(assignment, self.work, job.own, self._ended.wait)
             try:
                 with site.turns.queued(assignment) as is_first:
                     return self._run_in_turn(trainer, job, is_first)
@@ -206,9 +209,8 @@ class Training:
                     continue
                 if not site.reporter.waits_after(assignment.run, error):
                     raise
-                log.warning(
-                    "waiting for this site's data", extra={"assignment": assignment.id, "why": full_error_text(error)}
-                )
+                message = "waiting for disk space" if is_disk_full(error) else "waiting for this site's data"
+                log.warning(message, extra={"assignment": assignment.id, "why": full_error_text(error)})
                 site.record.explain(assignment.id, full_error_text(error))
                 self._ended.wait(RETRY_S)
         return None

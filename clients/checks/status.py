@@ -7,6 +7,7 @@ from typing import Any
 from murmur.engine.task.check_result import CheckResult, Report, green, red, yellow
 from murmur.protocol.system.commands import command_line
 
+from ..agent.disk_space import current_shortage
 from ..agent.peer_keys import PeerKeys
 from ..agent.process import agent_pid
 from ..agent.work_folders import current_work
@@ -33,7 +34,8 @@ def check_status(settings: Settings, report: Report) -> bool:
     """
     identity = load_identity(settings.key_file)
     report.add(green("client", f"{settings.name}, key {identity.fingerprint}"))
-    for check in (_check_agent, _check_stop_switch, _check_partners, _check_requests, _check_tasks, _check_rows):
+    report.add(*_check_agent(settings), *_check_disk(settings))
+    for check in (_check_stop_switch, _check_partners, _check_requests, _check_tasks, _check_rows):
         report.add(*check(settings))
     check_connection(settings, report, bandwidth=False)  # a transfer would slow down a current upload
 
@@ -53,6 +55,11 @@ def _check_agent(settings: Settings) -> Iterator[CheckResult]:
     for name in missing_machines(settings):
         join = join_command(settings.machines_port)
         yield red("machines", f"{name} has not joined", f"there: {join}")
+
+
+def _check_disk(settings: Settings) -> Iterator[CheckResult]:
+    if shortage := current_shortage(settings):
+        yield red("disk", f"full: {shortage}", f"free some space in {shortage.folder}, and its runs continue")
 
 
 def _check_stop_switch(settings: Settings) -> Iterator[CheckResult]:

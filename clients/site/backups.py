@@ -15,10 +15,11 @@ from ..settings import FILE as SETTINGS
 from ..settings import load_settings
 from .prepared_data import FOLDER as PREPARED
 from .record import FILE as RECORD
+from .record_file import RESERVE_FILE
 from .stop_switch import REQUEST_FILE, STOPPING_FILE
 
 OUTER_WORKDIR = "outer-workdir"  # in a backup: a working folder that is not inside the client's folder
-_TEMPORARY = ("agent.lock", ".cache", REQUEST_FILE, STOPPING_FILE)  # in the client's folder
+_TEMPORARY = ("agent.lock", ".cache", RESERVE_FILE, REQUEST_FILE, STOPPING_FILE)  # in the client's folder
 _TEMPORARY_WORK = ("models", "kept", "updates", "trainers", PREPARED, RUNS)  # in the working folder
 _JOURNAL_LOG = "journal.log"
 

@@ -3,7 +3,7 @@
 import sqlite3
 import threading
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -12,6 +12,8 @@ from pydantic import ValidationError
 
 from murmur.protocol.errors import OperatorError, StorageFull, Unavailable
 from murmur.protocol.messages import Assignment
+
+RESERVE_FILE = "record.reserve"  # next to the record, which takes its space if the disk is full
 
 _TABLES = """
 CREATE TABLE IF NOT EXISTS asked (      -- an assignment, as the coordinator has handed it out last
@@ -232,13 +234,21 @@ class RecordFile:
                 yield self._sql
             except sqlite3.Error as error:
                 if error.sqlite_errorcode in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE):
+                    self._reuse_space()
                     raise StorageFull(
-                        f"the disk is full: nothing is sent until it can be recorded in {self.path}"
+                        f"the disk is full: nothing is sent until it can be recorded in {self.path}", record=True
                     ) from None
                 raise OperatorError(
                     f"{self.path}, this site's record of what leaves it, cannot be used: {error}. Restore it, or "
                     "move it away to start a new one"
                 ) from None
+
+    def _reuse_space(self) -> None:
+        """Let further writes overwrite SQLite's log instead of extending it, so that a full site can still say so."""
+        with suppress(OSError, sqlite3.Error):
+            self.path.with_name(RESERVE_FILE).unlink(missing_ok=True)  # the log's pages move to the main file
+            if self._sql is not None:
+                self._sql.execute("PRAGMA wal_checkpoint(PASSIVE)")
 
 
 def _migrate(sql: sqlite3.Connection) -> None:

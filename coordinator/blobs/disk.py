@@ -12,11 +12,11 @@ from rich import filesize
 
 from murmur.protocol.errors import StorageDenied, StorageFull
 from murmur.protocol.reasons import Why
+from murmur.protocol.system.files import FULL
 
 RESERVE_BYTES = 64 << 20  # reserve for a database on the same disk, so that it can record why a run is paused
 RESERVE_DIVISOR = 20  # on small disks, the reserve is only the disk's size divided by this
-FULL = (errno.ENOSPC, errno.EDQUOT)  # the error numbers of a full disk and of an exceeded quota
-DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)  # those of missing permissions and of a read-only file system
+DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)  # the error numbers of missing rights and of a read-only disk
 
 
 class Disk:

@@ -18,7 +18,7 @@ from .rounds import State
 # A site with one of these reasons keeps its assignment and works on it later. A round only asks it, and only waits for
 # it, if it can't do without it. A busy or queued site is always asked and waited for, so that other work
 # doesn't change a model.
-LATER = frozenset({Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING})
+LATER = frozenset({Why.OUTSIDE_HOURS, Why.DATA_UNFIT, Why.FILE_MISSING, Why.SITE_DISK_FULL})
 # A site with one of these reasons starts on its assignment as soon as other work lets it.
 BUSY = frozenset({Why.BUSY, Why.MEMORY_HELD, Why.QUEUED})
 # What a site lacks for a run. The coordinator sees this without a report.
@@ -88,7 +88,7 @@ def during_round(attempt: Attempt, reporting: Iterable[Site]) -> dict[str, Reaso
     """Return the clients whose update an attempt still expects and that report why they don't work, with their reasons.
 
     Reports only count while keys or updates are collected. A client that merely can't train still exchanges keys, so
-    in that state only a pending approval counts.
+    in that state only a pending approval counts, and a disk that has no space for the model.
     """
     if attempt.state not in (State.KEYS, State.COLLECTING):
         return {}
@@ -101,7 +101,7 @@ def during_round(attempt: Attempt, reporting: Iterable[Site]) -> dict[str, Reaso
             reasons[site.name] = why
 
     if attempt.state == State.KEYS:
-        return {name: why for name, why in reasons.items() if why.code is Why.AWAITS_APPROVAL}
+        return {name: why for name, why in reasons.items() if why.code in (Why.AWAITS_APPROVAL, Why.SITE_DISK_FULL)}
     return reasons
 
 

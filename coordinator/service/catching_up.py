@@ -61,7 +61,9 @@ class CatchingUp:
         if recipe.task not in self._store.clients.tasks_of(client) or not recipe.cohort.among([client]):
             raise NotFound(Why.NO_RUN(run=run))
         uses_turn = Turn(self._store, run).is_in_use()
-        return self._store.rounds.open_round(run).model_copy(update={"uses_turn": uses_turn})
+        state_round = self._store.assignments.last_counted(client, run)
+        answer = self._store.rounds.open_round(run)
+        return answer.model_copy(update={"uses_turn": uses_turn, "state_round": state_round})
 
     def report_lost_state(self, client: str, lost: LostState) -> None:
         """Record that a site continues a run without its local state. Raises NotFound unless it took part."""

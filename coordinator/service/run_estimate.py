@@ -10,7 +10,7 @@ from murmur.privacy.scaled import fits_scaled_ring, may_scale
 from murmur.privacy.terms import with_tensors
 from murmur.protocol.algorithms import CustomAlgorithm
 from murmur.protocol.controls import download_bytes, sent_layout, version_layout
-from murmur.protocol.memory import site_needs, worker_bytes
+from murmur.protocol.memory import SITE_RESERVE_BYTES, site_needs, worker_bytes
 from murmur.protocol.messages import training_metrics
 from murmur.protocol.open_metrics import OPEN_METRICS, PLACES
 from murmur.protocol.recipe import Recipe
@@ -55,7 +55,7 @@ def estimate(
     at_site = site_needs(recipe.method, version.file_bytes, model.update().file_bytes, is_script=is_script)
     return RunEstimate(
         site_memory_bytes=at_site.memory_bytes,
-        site_disk_bytes=at_site.disk_bytes,
+        site_disk_bytes=at_site.disk_bytes + SITE_RESERVE_BYTES,
         worker_bytes=worker_bytes(recipe, sent if recipe.method.has_controls_file else version),
         rounds=recipe.rounds,
         download_bytes=download_bytes(recipe.method, version),

@@ -1,8 +1,9 @@
 """A client's local state of a run between rounds, such as heads that stay at the site and control variates.
 
 The state after a round is stored as own/<run>.<round>.safetensors, and the last two of each run are kept. A repeated
-round therefore starts from the same file as its first attempt. An agent also keeps older states while they fit, so that
-it can repeat the rounds that a restored coordinator has lost. It frees them when the run has ended.
+round therefore starts from the same file as its first attempt. Once a round has counted, an agent deletes the states
+before it, if a training recovers from their loss. It keeps the others while they fit, so that it can repeat the rounds
+that a restored coordinator has lost.
 
 The empty file own/<run>.<round>.lost says that the state after this round is gone, if the run has one.
 
@@ -15,9 +16,10 @@ import os
 import re
 import time
 from collections import defaultdict
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from murmur.protocol.errors import BadUpdate
 from murmur.protocol.system.files import sync_file, sync_folder
@@ -34,6 +36,15 @@ _LOST = ".lost"
 _FILE_NAME = re.compile(r".+\.\d+\.(safetensors|lost|aside)")
 
 
+class _Spare(NamedTuple):
+    """A state that only a restore needs. They sort by age."""
+
+    written_at_ns: int
+    round: int
+    size: int
+    path: Path
+
+
 class LocalState:
     """The files of all runs of one client."""
 
@@ -42,6 +53,17 @@ class LocalState:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._folder = folder
         self._spare_bytes = spare_bytes
+        self._counted_rounds: dict[str, int] = {}  # by run, as far as `free` has heard
+        self._held: list[Path | None] = []
+
+    @contextmanager
+    def holding(self, state: Path | None) -> Generator[None]:
+        """Keep a job's state within the block, even if it is an older one of another run, as in an evaluation."""
+        self._held.append(state)
+        try:
+            yield
+        finally:
+            self._held.remove(state)
 
     def delete_expired(self) -> None:
         """Delete the states that are older than `RETENTION_S`. Other files in the folder stay."""
@@ -72,10 +94,11 @@ class LocalState:
         sync_folder(self._folder)
 
         # Later rounds can only be those that a restored coordinator has lost.
+        self._counted_rounds.pop(run, None)
         stored_rounds = self._stored_rounds(run)
         self.forget(run, [later for later in stored_rounds if later > round])
         if self._spare_bytes:
-            self._trim_spare_states()
+            self._trim_spare_states(self._spare_bytes)
         else:
             self.forget(run, sorted(kept for kept in stored_rounds if kept <= round)[:-STATES_PER_RUN])
 
@@ -89,12 +112,21 @@ class LocalState:
         """Return the runs that have a state."""
         return {run for run, _ in self._all(_STATE)}
 
-    def free(self, run: str, *, keep: int) -> None:
-        """Delete the older states of an ended run, if a training recovers from their loss. The newest `keep` stay."""
-        older_rounds = sorted(self._stored_rounds(run), reverse=True)[keep:]
-        if freed_rounds := [round for round in older_rounds if _is_dispensable(self._path(run, round))]:
+    def free(self, run: str, *, counted: int) -> None:
+        """Delete the states before that of a round that has counted, if a training recovers from their loss."""
+        self._counted_rounds[run] = counted
+        older_rounds = sorted(round for round in self._stored_rounds(run) if round <= counted)[:-1]
+        unused_rounds = [round for round in older_rounds if self._path(run, round) not in self._held]
+        if freed_rounds := [round for round in unused_rounds if _is_dispensable(self._path(run, round))]:
             self.forget(run, freed_rounds)
-            self.expect(run, min(freed_rounds))  # a restored coordinator may ask for these rounds again
+            # A restored coordinator may ask for these rounds again. The earliest mark covers all of them.
+            if not any(lost < freed_rounds[0] for lost in self._stored_rounds(run, _LOST)):
+                self.expect(run, freed_rounds[0])
+
+    def give_up_spare_states(self, size: int) -> None:
+        """Delete the oldest states that only a restore needs, until `size` bytes are free or none is left."""
+        spare_bytes = sum(state.size for state in self._spare_states())
+        self._trim_spare_states(spare_bytes - size)
 
     def delete(self, run: str) -> None:
         """Delete all states of a run. They count as lost, in case a backup brings the run back."""
@@ -129,25 +161,29 @@ class LocalState:
         stored = max((earlier for earlier in self._stored_rounds(run) if earlier < round), default=0)
         return lost if lost > stored else None
 
-    def _trim_spare_states(self) -> None:
-        """Delete the states that are not among the last two of their run, except for the newest that fit."""
+    def _trim_spare_states(self, most_bytes: int) -> None:
+        """Delete the spare states, except for the newest that fit."""
+        total_bytes = 0
+        for place, state in enumerate(sorted(self._spare_states(), reverse=True)):
+            total_bytes += state.size
+            if total_bytes > most_bytes or place >= MOST_SPARE_STATES:
+                state.path.unlink(missing_ok=True)
+
+    def _spare_states(self) -> list[_Spare]:
+        """Return the unused states before each run's last two, or before its last one if that has counted."""
         rounds_by_run: defaultdict[str, list[int]] = defaultdict(list)
-        for run, round in self._all(_STATE):
+        for run, round in sorted(self._all(_STATE)):
             rounds_by_run[run].append(round)
 
-        spare: list[tuple[int, int, int, Path]] = []  # time, round, bytes and file
+        spare: list[_Spare] = []
         for run, rounds in rounds_by_run.items():
-            for round in sorted(rounds)[:-STATES_PER_RUN]:
+            is_last_counted = rounds[-1] <= self._counted_rounds.get(run, 0)
+            for round in rounds[: -1 if is_last_counted else -STATES_PER_RUN]:
                 path = self._path(run, round)
                 with suppress(FileNotFoundError):  # another run's thread has deleted it
                     stat = path.stat()
-                    spare.append((stat.st_mtime_ns, round, stat.st_size, path))
-
-        total_bytes = 0
-        for place, (_, _, size, path) in enumerate(sorted(spare, reverse=True)):
-            total_bytes += size
-            if total_bytes > self._spare_bytes or place >= MOST_SPARE_STATES:
-                path.unlink(missing_ok=True)
+                    spare.append(_Spare(stat.st_mtime_ns, round, stat.st_size, path))
+        return [state for state in spare if state.path not in self._held]
 
     def _path(self, run: str, round: int, suffix: str = _STATE) -> Path:
         return self._folder / f"{run}.{round}{suffix}"

@@ -1,5 +1,6 @@
 """Write files atomically: after a crash, a file is complete or absent."""
 
+import errno
 import hashlib
 import json
 import os
@@ -8,6 +9,8 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
+
+FULL = (errno.ENOSPC, errno.EDQUOT)  # the error numbers of a full disk and of an exceeded quota
 
 
 @contextmanager

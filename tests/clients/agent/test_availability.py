@@ -235,7 +235,7 @@ def test_the_models_of_waiting_jobs_stay(tmp_path):
     cache, paths = ModelCache(tmp_path), []
     with ExitStack() as waiting:
         for data in (bytes([n]) for n in range(MAX_CACHED_MODELS + 2)):
-            a = A.model_copy(update={"model": hashlib.sha256(data).hexdigest()})
+            a = A.model_copy(update={"run": f"run{data[0]}", "model": hashlib.sha256(data).hexdigest()})
             waiting.enter_context(cache.holding(a))
             cache.keep(a, b64(data))
             paths.append(cache.fetch(a, link=None))

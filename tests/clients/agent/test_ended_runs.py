@@ -8,8 +8,9 @@ import pytest
 from murmur.clients.agent import ended_runs
 from murmur.clients.agent.agent_state import AgentState
 from murmur.clients.agent.ended_runs import EndedRuns
+from murmur.clients.agent.jobs import make_job
+from murmur.clients.agent.work_folders import WorkStore
 from murmur.clients.offers.run_folders import create_run_folder
-from murmur.protocol.catch_up import Stage
 from murmur.protocol.errors import MurmurError, NotFound, Unavailable, from_problem
 from murmur.protocol.messages import Assignment, Kind, OpenRound
 from murmur.protocol.recipe import parse_recipe
@@ -18,6 +19,7 @@ from murmur.protocol.tensors import Layout, TensorSpec, write_file
 from ..conftest import Party
 
 FIELDS = parse_recipe({"name": "t", "task": "digits"}).assignment_fields
+FINISHED = OpenRound(is_finished=True, state_round=5)  # the final evaluation
 DELETED = from_problem(NotFound("no run", deleted=True).problem())
 
 
@@ -27,7 +29,7 @@ def site(party: Party, monkeypatch: pytest.MonkeyPatch) -> AgentState:
     return party.site("alpha")
 
 
-def train(site: AgentState, run: str, tensor: str = "kept/moment", stage: Stage = Stage.SUMMED) -> Assignment:
+def train(site: AgentState, run: str, tensor: str = "kept/moment") -> Assignment:
     """Leave the states of four rounds and a model, and return an assignment with that model."""
     for round in range(1, 5):
         state = site.settings.workdir / "state"
@@ -37,7 +39,6 @@ def train(site: AgentState, run: str, tensor: str = "kept/moment", stage: Stage 
     place = {"id": f"{run}.4", "fence": 1, "run": run, "round": 4, "attempt": 1}
     assignment = Assignment(**place, kind=Kind.TRAIN, model=run * 64, model_bytes=1, secure=None, **FIELDS)
     site.record.add_assignment(assignment)
-    site.memory.reach(assignment.id, stage)
     site.models.path(assignment).touch()
     return assignment
 
@@ -61,32 +62,35 @@ def stored_rounds(site: AgentState, run: str) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("answer", "rounds"),
+    ("answer", "rounds", "has_model"),
     [
-        (OpenRound(round=5, attempt=1), [1, 2, 3, 4]),
-        (OpenRound(), [3, 4]),
-        (OpenRound(is_finished=True), [4]),
-        (NotFound("a coordinator with an older database"), [1, 2, 3, 4]),
-        (Unavailable("an outage"), [1, 2, 3, 4]),
-        (DELETED, []),
+        (OpenRound(round=4, attempt=1, state_round=3), [3, 4], True),
+        (OpenRound(round=5, attempt=1, state_round=4), [4], True),
+        (OpenRound(round=2, attempt=1, state_round=1), [1, 2, 3, 4], True),  # a restored coordinator
+        (OpenRound(state_round=3), [3, 4], False),
+        (OpenRound(is_finished=True, state_round=3), [3, 4], False),  # the last update has not counted
+        (FINISHED, [4], False),
+        (NotFound("a coordinator with an older database"), [1, 2, 3, 4], True),
+        (Unavailable("an outage"), [1, 2, 3, 4], True),
+        (DELETED, [], False),
     ],
 )
 def test_states_and_models_stay_while_their_run_can_use_them(
-    site: AgentState, answer: OpenRound | MurmurError, rounds: list[int]
+    site: AgentState, answer: OpenRound | MurmurError, rounds: list[int], has_model: bool
 ) -> None:
     assignment = train(site, "a")
     other = train(site, "b")
     hear(site, {"a": answer, "b": OpenRound(round=5, attempt=1)})
 
     assert stored_rounds(site, "a") == rounds
-    assert site.models.path(assignment).exists() == bool(rounds)
+    assert site.models.path(assignment).exists() == has_model
     assert stored_rounds(site, "b") == [1, 2, 3, 4] and site.models.path(other).exists()
 
 
 @pytest.mark.parametrize("tensor", ["local/head", "state/of_an_algorithm", "control/of_scaffold"])
 def test_states_that_nothing_replaces_stay_until_the_run_is_deleted(site: AgentState, tensor: str) -> None:
     train(site, "a", tensor=tensor)
-    hear(site, {"a": OpenRound(is_finished=True)})
+    hear(site, {"a": FINISHED})
     assert stored_rounds(site, "a") == [1, 2, 3, 4]
 
     hear(site, {"a": DELETED})
@@ -94,10 +98,19 @@ def test_states_that_nothing_replaces_stay_until_the_run_is_deleted(site: AgentS
     assert hear(site, {}) == []
 
 
-def test_a_finished_run_keeps_the_state_before_an_update_that_has_not_counted(site: AgentState) -> None:
-    train(site, "a", stage=Stage.DELIVERED)
-    hear(site, {"a": OpenRound(is_finished=True)})
-    assert stored_rounds(site, "a") == [3, 4]
+def test_an_older_state_stays_while_an_evaluation_reads_it(site: AgentState) -> None:
+    train(site, "a")
+    with site.local_state.holding(site.local_state.before("a", 3)):
+        hear(site, {"a": FINISHED})
+        site.local_state.give_up_spare_states(1 << 40)
+    assert stored_rounds(site, "a") == [2, 4]
+
+
+def test_a_job_frees_the_states_before_its_own(site: AgentState) -> None:
+    assignment = train(site, "a").model_copy(update={"round": 5, "state_round": 4})
+    work = WorkStore(site.settings.workdir, resume=True).create(assignment, "digest")
+    assert make_job(assignment, site, work, site.models.path(assignment)).own.name == "a.4.safetensors"
+    assert stored_rounds(site, "a") == [4]
 
 
 def test_the_states_of_a_deleted_run_count_as_lost_from_its_first_round(site: AgentState) -> None:
@@ -109,7 +122,7 @@ def test_the_states_of_a_deleted_run_count_as_lost_from_its_first_round(site: Ag
 
 def test_a_freed_state_counts_as_lost_after_a_restore(site: AgentState) -> None:
     train(site, "a")
-    hear(site, {"a": OpenRound(is_finished=True)})
+    hear(site, {"a": FINISHED})
     assert site.local_state.lost_before("a", 3)
     assert site.local_state.lost_before("a", 5) is None
 
@@ -117,7 +130,7 @@ def test_a_freed_state_counts_as_lost_after_a_restore(site: AgentState) -> None:
 def test_the_files_of_an_offered_script_stay_until_its_run_is_deleted(site: AgentState) -> None:
     checkpoint = create_run_folder(site.settings, "a") / "final.pt"
     checkpoint.touch()
-    hear(site, {"a": OpenRound(is_finished=True)})
+    hear(site, {"a": FINISHED})
     assert checkpoint.exists()
     hear(site, {"a": DELETED})
     assert not checkpoint.parent.exists()

@@ -82,3 +82,17 @@ def test_a_cancelled_download_of_a_change_starts_no_other(tmp_path: Path) -> Non
     with pytest.raises(TooLate):
         cache.fetch(coordinator.second, coordinator)
     assert coordinator.downloads == ["old", "change"]
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_runs_previous_model_goes_unless_another_run_has_it(is_shared: bool, tmp_path: Path) -> None:
+    coordinator = Coordinator(tmp_path)
+    cache = ModelCache(tmp_path / "cache")
+    cache.fetch(coordinator.first, coordinator)
+    if is_shared:
+        cache.fetch(coordinator.first.model_copy(update={"run": "other"}), coordinator)
+    cache.fetch(coordinator.second, coordinator)
+    assert cache.path(coordinator.first).exists() == is_shared
+
+    cache.forget(coordinator.first.run, cache.hashes())
+    assert cache.hashes() == ({coordinator.first.model} if is_shared else set())

@@ -56,7 +56,8 @@ def test_the_cache_keeps_the_users_models(tmp_path: Path):
 
     for number in range(MAX_CACHED_MODELS + 1):
         content = bytes([number])
-        assignment = A.model_copy(update={"model": hashlib.sha256(content).hexdigest(), "model_bytes": 1})
+        model = {"model": hashlib.sha256(content).hexdigest(), "model_bytes": 1}
+        assignment = A.model_copy(update={"run": f"run{number}", **model})
         cache.keep(assignment, b64(content))
         cache.fetch(assignment, link=None)
 

@@ -231,14 +231,14 @@ def test_a_recipe_that_the_policy_refuses_is_red(tmp_path: Path, policy: Any, ta
     assert right.ok
 
 
-@pytest.mark.parametrize(("free", "level"), [(1000, "red"), (20_000, "yellow"), (10**9, "green")])
+@pytest.mark.parametrize(("free", "level"), [(10_499, "red"), (20_000, "yellow"), (10**9, "green")])
 def test_needed_disk_space_is_computed_from_the_model(monkeypatch: pytest.MonkeyPatch, free: int, level: str):
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: type("Usage", (), {"free": free}))
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: type("Usage", (), {"free": 16_000_000 + free}))
     report = Report()
     report.facts |= {"model_bytes": 1000, "update_bytes": 1000}
     checking.check_room(SiteUnderCheck(entry=TaskEntry(reference=WARD), recipe=recipe()), report)
-    # 4 models, an update, its upload of 48 bits, 2 checkpoints of model and optimizer: 4 + 1 + 1.5 + 2 * 3 thousand
-    assert report.facts["disk_needed_bytes"] == 12_500
+    # 2 models, an update, its upload of 48 bits, 2 checkpoints of model and optimizer: 2 + 1 + 1.5 + 2 * 3 thousand
+    assert report.facts["disk_needed_bytes"] == 16_000_000 + 10_500
     memory, disk = report.findings
     assert "with auto" in memory.said
     assert disk.level == level

@@ -443,4 +443,4 @@ def test_a_site_that_fails_after_its_upload_keeps_the_local_state_of_that_round(
     world.store.assignments.fail(leaving.assignment.id, 1, "unavailable: the agent is stopping")
     world.tick()
     assert world.store.runs.versions(run)[0].who == ("a", "b")
-    assert world.store.assignments.last_counted("a", world.store.rounds.open()[0]) == 1
+    assert world.store.assignments.last_counted("a", world.store.rounds.open()[0].run) == 1
