@@ -24,6 +24,7 @@ from murmur.protocol.system.files import FULL, file_sha256, sync_tree, whole_fil
 from murmur.protocol.system.folders import is_empty
 
 from .blobs import Blobs, FolderBlobs, open_blobs
+from .blobs.backup_marks import marking_backup
 from .blobs.disk import Disk
 from .blobs.folder import blob_file
 from .data_folder import LAST_SETTINGS, LOCK, UNRECORDED_RESTORE, lock_data_folder
@@ -91,7 +92,8 @@ def backup(settings: Settings, to: Path, *, incomplete: bool = False) -> int:
     if to.exists():
         raise OperatorError(f"{to} already exists: choose a new folder")
 
-    with _staging_folder(to.with_name(f"{to.name}.partial")) as staging:
+    blobs = open_blobs(settings.blobs_location, settings.data / "cache")
+    with _staging_folder(to.with_name(f"{to.name}.partial")) as staging, marking_backup(blobs):
         # These come before the database, because a tracker's position must not be ahead of the events.
         _copy_small_folders(settings.data, staging)
         last_settings = settings.data / LAST_SETTINGS
@@ -100,7 +102,6 @@ def backup(settings: Settings, to: Path, *, incomplete: bool = False) -> int:
 
         # A running coordinator may delete blobs after the snapshot, such as the updates of a finished round. So repeat
         # until nothing is missing, or the same blobs are missing twice.
-        blobs = open_blobs(settings.blobs_location, settings.data / "cache")
         copies = FolderBlobs(staging / "blobs")
         if database.id:
             copies.set_id(database.id)

@@ -25,6 +25,7 @@ class Mark(StrEnum):
     UPDATE = "updates"  # only one round needs it: a site's update, or the change between two versions
     DISCARDED = "discarded"  # no run will use it, such as a round's result that will never be committed
     UNRECORDED = "unrecorded"  # the database has had no record of it since the mark was made
+    BACKUP = "backups"  # not of a blob: a backup is reading the store, and has made up this hash
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -132,6 +133,10 @@ class Blobs(Protocol):
 
     def delete(self, sha256: str) -> None:
         """Delete a blob, if it exists, and its mark as an update."""
+        ...
+
+    def delete_unused(self, sha256: str, *, since: float) -> bool:
+        """Delete a blob unless it was created or used since a time, as `sweep` does; return whether it was deleted."""
         ...
 
     def mark(self, mark: Mark, sha256: str) -> None:

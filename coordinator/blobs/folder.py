@@ -229,6 +229,14 @@ class FolderBlobs:
         self._disk.unlink(self._blob_path(sha256))
         self.unmark(Mark.UPDATE, [sha256])
 
+    @reporting_denial()
+    def delete_unused(self, sha256: str, *, since: float) -> bool:
+        with self._collection_lock():
+            for path, _ in _last_used_before([self._blob_path(sha256)], since):
+                self._disk.unlink(path)
+                return True
+        return False
+
     def mark(self, mark: Mark, sha256: str) -> None:
         path = self._mark_path(mark, sha256)
         with self._disk.reporting_errors(size=0, folder=self.root):
@@ -265,18 +273,15 @@ class FolderBlobs:
         """
         cutoff = now - grace_s
         garbage_paths = map(self._blob_path, choose_garbage(self.stored()))
-        old_garbage = {path.name for path, _ in _last_used_before(garbage_paths, cutoff)}
+        old_garbage = {path.name: size for path, size in _last_used_before(garbage_paths, cutoff)}
 
         deleted_blobs = 0
         freed_bytes = 0
-        for sha256 in sorted(old_garbage):
+        for sha256, size in sorted(old_garbage.items()):
             self.failpoint("before sweep")
-            with self._collection_lock():
-                # Check the age again, because the blob may have been renewed meanwhile.
-                for path, size in _last_used_before([self._blob_path(sha256)], cutoff):
-                    self._disk.unlink(path)
-                    deleted_blobs += 1
-                    freed_bytes += size
+            if self.delete_unused(sha256, since=cutoff):  # the blob may have been renewed meanwhile
+                deleted_blobs += 1
+                freed_bytes += size
 
         deleted_uploads = self._delete_abandoned_uploads(live_parts, cutoff)
         return Swept(blobs=deleted_blobs, bytes=freed_bytes, parts=deleted_uploads)

@@ -244,6 +244,10 @@ class S3Blobs:
         self._remove([_blob_key(sha256), _mark_key(Mark.UPDATE, sha256)])
         self._cache.drop(sha256)
 
+    def delete_unused(self, sha256: str, *, since: float) -> bool:
+        """A blob stays for 2 hours in any case, because its use within the first one leaves no trace."""
+        return self._delete_unless_renewed(sha256, min(since, time.time() - 2 * YOUNG_S))
+
     def mark(self, mark: Mark, sha256: str) -> None:
         with _translated_errors():
             obstore.put(self._store, _mark_key(mark, sha256), b"")

@@ -3,16 +3,17 @@
 import logging
 import shutil
 import time
-from contextlib import suppress
 from pathlib import Path
 
-from murmur.protocol.errors import Conflict, StorageDenied, StorageFull, Unavailable
+from murmur.protocol.errors import StorageDenied, StorageFull, Unavailable
 from murmur.protocol.reasons import Why
 
 from ..blobs import Blobs
 from ..blobs.access import check_access
 from ..store import Store
 from .garbage import Garbage
+from .round_space import pause_for_storage, require_round_space
+from .rounds import State
 from .simulation_locks import folders_without_process
 
 log = logging.getLogger(__name__)
@@ -49,8 +50,8 @@ class Janitor:
     def tend(self, *, is_summing: bool) -> None:
         """Run all maintenance that is due.
 
-        Every few seconds, this checks free space and simulations, and adds ended runs to the totals. Less often, it
-        deletes replaced states of the server optimizer, and collects garbage.
+        Every few seconds, this frees deleted versions, checks free space and simulations, and adds ended runs to the
+        totals. Less often, it deletes replaced states of the server optimizer, and collects garbage.
         """
         now = time.monotonic()
         if now - self._space_checked_at >= SPACE_CHECK_S:
@@ -61,6 +62,7 @@ class Janitor:
             # The totals are stored sums over ended runs, such as the done and lost assignments of each client.
             while self._store.tallies.add_ended() and time.monotonic() - now < TALLY_S:
                 pass  # each call adds one batch of runs
+            self.garbage.free_deleted_versions()
 
         if now - self._expired_at >= EXPIRE_S:
             self._expired_at = now
@@ -85,12 +87,6 @@ class Janitor:
         if ended_runs:
             self.garbage.delete_leftover_updates()
 
-    def pause(self, run: str, error: StorageFull | StorageDenied) -> None:
-        """Pause a run because the storage is full or denies access; it resumes automatically afterwards."""
-        with suppress(Conflict):  # it has just ended
-            if self._store.runs.pause(run, error.detail):
-                log.error("run paused", extra={"run": run, "why": error.detail})
-
     def require_access(self) -> None:
         """Raise StorageDenied if the storage denies access. Its other errors are left to those who need it."""
         try:
@@ -102,8 +98,10 @@ class Janitor:
         """Resume the runs that were paused for their storage, if it has enough space and grants access again."""
         for run, why in self._store.runs.paused_by_coordinator().items():
             try:
-                self._blobs.require(2 * self._store.runs.newest_bytes(run))  # space for a version and for updates
-                if why.code is Why.STORAGE_DENIED and not self._may_resume_after_denial(run):
+                if attempt := self._store.rounds.open_attempt_of(run):
+                    require_round_space(self._store, self._blobs, attempt)
+                is_denial = any(cause.code in (Why.STORAGE_DENIED, Why.QUOTA_USED) for cause in why.with_nested())
+                if is_denial and not self._may_resume_after_denial(run):
                     continue
             except Unavailable, StorageDenied:
                 continue
@@ -113,7 +111,7 @@ class Janitor:
     def _may_resume_after_denial(self, run: str) -> bool:
         """Return whether a run may try its storage again; raise StorageDenied if that still denies access.
 
-        The test can pass although one file or folder is denied, so the time between resumptions doubles.
+        The test can pass although one file is denied or exceeds a quota, so the time between resumptions doubles.
         """
         now = time.monotonic()
         resumed_at, gap_s = self._resumed_after_denial.get(run, (now, 0.0))
@@ -124,12 +122,15 @@ class Janitor:
         return True
 
     def _pause_runs_without_space(self) -> None:
-        """Pause runs without space for their next version; otherwise uploads would fail and clients time out."""
-        for run in sorted({key.run for key in self._store.rounds.open()}):
+        """Pause runs without space for their round; otherwise uploads would fail and clients time out."""
+        for key in self._store.rounds.open():
+            attempt = self._store.rounds.head_of(key)
+            if attempt.state == State.AGGREGATING:  # it is filling its space, and reports a lack itself
+                continue
             try:
-                self._blobs.require(self._store.runs.newest_bytes(run))
+                require_round_space(self._store, self._blobs, attempt)
             except StorageFull as error:
-                self.pause(run, error)
+                pause_for_storage(self._store, key.run, error)
 
     def _clean_up_simulations(self) -> None:
         """Mark simulations whose process was killed as interrupted, and delete files of ended ones."""

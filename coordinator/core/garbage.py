@@ -3,7 +3,8 @@
 | A file that nothing needs | Is deleted |
 |---|---|
 | an update, or the change between two versions | at once |
-| a version that a person or a rule has deleted, or a discarded result | a day after its last use |
+| a version that a person or a rule has deleted | within seconds, but after any running backup |
+| such a version that was used again, or a discarded result | a day after its last use |
 | any other | 30 days after it was first found without a record |
 
 The store itself marks updates and the time of that finding, so both survive if the database is set back. It also
@@ -13,19 +14,21 @@ retention rules and earlier deletions don't count, because the right database ma
 
 import logging
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from murmur.protocol.errors import StorageFull
 from murmur.protocol.messages import ModelChange
 
 from ..blobs import Blobs, Mark
+from ..blobs.backup_marks import is_backup_running
 from ..store import Store
 from ..store.attempts import Outcome
 
 log = logging.getLogger(__name__)
 
 GRACE_S = 86_400.0  # after a blob's last use: a model may be uploaded one day and its run started the next
+SETTLE_S = 5.0  # after a deletion, for the row of a run that was just starting from the same file
 UNRECORDED_DAYS = 30  # time for an admin to notice that the database is an older one
 
 
@@ -41,6 +44,7 @@ class Garbage:
         self._store = store
         self._blobs = blobs
         self._logged_unrecorded = set[str]()
+        self._freed_until = 0.0  # on the database's clock
 
     def delete(self, hashes: Collection[str]) -> None:
         """Delete blobs that the caller knows to be unneeded."""
@@ -74,6 +78,18 @@ class Garbage:
         self.delete(leftovers - referenced)
         self._blobs.unmark(Mark.UPDATE, leftovers & referenced)
 
+    def free_deleted_versions(self) -> None:
+        """Delete the files of the versions that were deleted since the last call, unless they were used after that."""
+        now = self._store.db.clock()
+        until = now - SETTLE_S
+        deleted_at = self._store.storage.deletion_times(max(self._freed_until, now - GRACE_S), until)
+        if deleted_at:
+            # A backup that starts after this check copies a database that no longer has these versions.
+            if is_backup_running(self._blobs):
+                return
+            self._delete_unless_used(deleted_at, clock_offset_s=time.time() - now)
+        self._freed_until = until
+
     def collect(self) -> None:
         """Apply the retention rules, then delete all files whose time has come, and abandoned uploads."""
         if not self._may_delete():
@@ -96,6 +112,19 @@ class Garbage:
             log.info("unused files deleted", extra={"blobs": swept.blobs, "parts": swept.parts, "bytes": swept.bytes})
         self.delete_leftover_updates()
 
+    def _delete_unless_used(self, deleted_at: Mapping[str, float], *, clock_offset_s: float) -> None:
+        lost_collection = self._lost_collection()
+        unneeded = deleted_at.keys() - self._store.rounds.referenced_blobs()
+        if not unneeded or not self._may_delete():
+            return
+
+        deleted_count = 0
+        for sha256 in sorted(unneeded):
+            if deleted_at[sha256] >= lost_collection:
+                deleted_count += self._blobs.delete_unused(sha256, since=deleted_at[sha256] + clock_offset_s)
+        if deleted_count:
+            log.info("files of deleted versions removed", extra={"blobs": deleted_count})
+
     def _lost_collection(self) -> int:
         """Return the time of a recent collection that only the store knows of; 0 unless the database was set back."""
         collected_at = self._blobs.collected_at()
@@ -106,7 +135,8 @@ class Garbage:
         """Return the stored models that may be deleted, and mark the other files that nothing needs."""
         unneeded = stored - self._store.rounds.referenced_blobs()
         deleted_models = self._store.storage.deleted_models(since=self._lost_collection())
-        if not self._may_delete():  # again, because listing a large store takes a while
+        # The ids are compared again, because listing a large store takes a while.
+        if not self._may_delete() or is_backup_running(self._blobs):
             return set()
 
         discarded = set(self._blobs.marked(Mark.DISCARDED))

@@ -182,6 +182,8 @@ class Starting(Studies):
 
         run = self._check_new_run(recipe, sha256, profile=profile, clone_of=clone_of, values=values)
         start = Start(recipe=run.start.recipe, sha256="", bytes=0) if run.progress.model else run.start
+        if model := run.progress.model or start.sha256:  # its run may have been deleted during the checks
+            self._blobs.keep(model)
         self._store.runs.start(
             run_id,
             start.recipe,

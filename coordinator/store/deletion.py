@@ -1,6 +1,6 @@
 """Deleting runs and model files, by hand or by rule. Rows stay: budgets, manifests and the audit log need them.
 
-Versions are only marked as deleted here. The next garbage collection removes their files, if nothing else needs them.
+Versions are only marked as deleted here. The leader then removes their files, if nothing else needs them.
 """
 
 from typing import assert_never

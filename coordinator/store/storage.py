@@ -4,12 +4,13 @@ import secrets
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from sqlalchemy import Connection, and_, func, insert, inspect, select, update
+from sqlalchemy import Connection, and_, case, func, insert, inspect, select, update
 
 from murmur.protocol.messages import ModelChange
 
 from . import tables
-from .attempts import same_attempt
+from .assignments import part_name
+from .attempts import IS_MISSING, Key, in_attempt, same_attempt
 from .sql.database import Database
 from .tables import assignment, attempt, round_, storage, upload, version
 
@@ -90,6 +91,30 @@ class Storage:
         query = select(version.c.sha256, version.c.optimizer).where(is_deleted)
         with self._db.read() as connection:
             return {blob for row in connection.execute(query) for blob in row if blob}
+
+    def deletion_times(self, since: float, until: float) -> dict[str, float]:
+        """Return the models and server states of the versions deleted in a period, each with the time of that."""
+        audit = tables.audit
+        query = select(version.c.sha256, version.c.optimizer, version.c.deleted_at).order_by(version.c.deleted_at)
+        with self._db.read() as connection:
+            # The audit log has each deletion, and its last entry is much faster to read than all versions.
+            if (connection.scalar(select(audit.c.at).order_by(audit.c.n.desc()).limit(1)) or 0.0) < since:
+                return {}
+            rows = connection.execute(query.where(version.c.deleted_at.between(since, until)))
+            return {blob: row.deleted_at for row in rows for blob in (row.sha256, row.optimizer) if blob}
+
+    def awaited_upload_bytes(self, key: Key) -> int:
+        """Return the size of all updates that an attempt still expects; 0 until a site has announced one."""
+        query = select(func.sum(case((IS_MISSING, 1), else_=0)), func.max(upload.c.size))
+        with self._db.read() as connection:
+            count, size = connection.execute(query.outerjoin_from(assignment, upload).where(*in_attempt(key))).one()
+        return int(count or 0) * int(size or 0)
+
+    def awaited_parts(self, key: Key) -> list[str]:
+        """Return the names of the part files that receive those updates."""
+        query = select(upload.c.assignment, upload.c.sha256).join(assignment).where(IS_MISSING, *in_attempt(key))
+        with self._db.read() as connection:
+            return [part_name(*row) for row in connection.execute(query)]
 
     def updates_among(self, blobs: Collection[str]) -> set[str]:
         """Return those of the blobs that a site has announced or delivered as its update."""

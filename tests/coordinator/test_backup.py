@@ -13,6 +13,8 @@ import pytest
 from sqlalchemy import select
 
 from murmur.coordinator.backup import backup, record_settings, restore
+from murmur.coordinator.blobs import FolderBlobs
+from murmur.coordinator.blobs.backup_marks import is_backup_running
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import tables
 from murmur.coordinator.store.attempts import Key
@@ -66,6 +68,20 @@ def test_a_backup_in_mid_round_finishes_the_run_with_the_same_model(world: World
         assert world.store.runs.detail(run).run.version == 2
         world.store.close()
     assert models[0] == models[1]
+
+
+def test_a_backup_marks_the_store_while_it_reads(world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    world.start()
+    was_marked: list[bool] = []
+    path_of = FolderBlobs.path
+
+    def note_and_return_path(blobs: FolderBlobs, sha256: str) -> Path:
+        was_marked.append(is_backup_running(world.blobs))
+        return path_of(blobs, sha256)
+
+    monkeypatch.setattr(FolderBlobs, "path", note_and_return_path)
+    backup(Settings(data=tmp_path / "data"), tmp_path / "copy")
+    assert was_marked == [True] and not is_backup_running(world.blobs)
 
 
 def test_a_backup_and_a_restore_overwrite_nothing(world: World, tmp_path: Path):

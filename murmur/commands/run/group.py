@@ -480,7 +480,7 @@ def prune_runs(
     freed_bytes = sum(pruned.bytes for pruned in pruned_runs)
     if json_:
         return print_json({"versions": file_count, "bytes": freed_bytes})
-    out.print(f"{many(file_count, 'model file')} deleted, {freed_bytes:,} bytes; the space is free within a day")
+    out.print(f"{many(file_count, 'model file')} deleted, {freed_bytes:,} bytes")
 
 
 @run.command("delete")

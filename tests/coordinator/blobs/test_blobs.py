@@ -272,6 +272,16 @@ def test_another_process_opens_the_same_blobs(blobs: Blobs, place: Place):
     assert copy.copy(blobs).path(HELLO).read_bytes() == b"hello"  # like an argument of a process pool
 
 
+def test_a_blob_is_only_deleted_if_it_was_not_used_since_a_time(blobs: Blobs, place: Place):
+    upload(blobs, b"hello")
+    an_hour_ago = time.time() - 3600
+    place.age(DAY_S)
+    blobs.keep(HELLO)
+    assert not blobs.delete_unused(HELLO, since=an_hour_ago) and blobs.has(HELLO)
+    place.age(DAY_S)
+    assert blobs.delete_unused(HELLO, since=an_hour_ago) and not blobs.has(HELLO)
+
+
 def test_a_collection_deletes_old_unreferenced_blobs(blobs: Blobs, place: Place):
     upload(blobs, b"hello")
     upload(blobs, b"world!")

@@ -11,8 +11,9 @@ import pytest
 from sqlalchemy import select, update
 
 from murmur.coordinator.blobs import FolderBlobs, Mark
+from murmur.coordinator.blobs.backup_marks import marking_backup
 from murmur.coordinator.core import cleanup, first_model
-from murmur.coordinator.core.garbage import Garbage
+from murmur.coordinator.core.garbage import SETTLE_S, Garbage
 from murmur.coordinator.pairing import force_pair
 from murmur.coordinator.settings import Settings
 from murmur.coordinator.store import tables
@@ -178,6 +179,73 @@ def test_a_deleted_run_does_not_wait_30_days(world: World):
     assert collect(world), "a new run may be about to start from the same model"
     pass_days(world, 1.1)
     assert collect(world) == set()
+
+
+def delete_a_run(world: World) -> str:
+    """Start, stop and delete a run, whose files are older than that, and return its model."""
+    run = world.start()
+    model = world.store.runs.versions(run)[0].sha256
+    world.store.runs.stop(run, by="ada")
+    pass_days(world, 0.01)
+    world.store.deletion.delete(run, by="ada")
+    return model
+
+
+def test_a_deleted_run_frees_its_space_within_seconds(world: World, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(cleanup, "SPACE_CHECK_S", 0)
+    model = delete_a_run(world)
+    world.tick()
+    assert world.blobs.has(model), "a run may be just starting from it"
+    world.tick(seconds=SETTLE_S)
+    assert not world.blobs.has(model)
+
+
+@pytest.mark.parametrize("need", ["another run has it", "it was used again", "another database's store"])
+def test_the_file_of_a_deleted_run_stays_if_it_may_be_needed(world: World, need: str):
+    model = delete_a_run(world)
+    if need == "another run has it":
+        world.store.runs.start("again", parse_recipe({"name": "t", "task": "t"}), sha256=model, size=1, by="ada")
+    elif need == "it was used again":
+        world.blobs.keep(model)
+    else:
+        world.blobs.set_id("other", replace=True)
+    world.now += SETTLE_S
+    Garbage(world.store, world.blobs).free_deleted_versions()
+    assert world.blobs.has(model)
+
+
+@pytest.mark.parametrize("backup", ["ends", "is killed"])
+def test_the_file_of_a_deleted_run_waits_for_a_backup(world: World, backup: str):
+    garbage = Garbage(world.store, world.blobs)
+    model = delete_a_run(world)
+    pass_days(world, 2)
+    world.now += SETTLE_S
+    with marking_backup(world.blobs):
+        garbage.free_deleted_versions()
+        assert collect(world) == {model}
+        if backup == "is killed":
+            pass_days(world, 0.01)
+            garbage.free_deleted_versions()
+            assert not world.blobs.has(model)
+    garbage.free_deleted_versions()
+    assert not world.blobs.has(model) and not world.blobs.marked(Mark.BACKUP)
+
+
+def test_a_sum_is_repeated_if_its_version_was_deleted_with_an_identical_run(world: World, agents: list[Agent]):
+    run = start_round(world, agents, rounds=2)
+    has, deleted = world.blobs.has, list[str]()
+
+    def delete_first_result(sha256: str) -> bool:
+        known = {*world.store.rounds.referenced_blobs(), *world.blobs.marked(Mark.UPDATE)}
+        if has(sha256) and sha256 not in known and not deleted:
+            deleted.append(sha256)
+            world.blobs.delete(sha256)
+        return has(sha256)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(FolderBlobs, "has", lambda _, sha256: delete_first_result(sha256))
+        finish_round(world, agents)
+    assert world.store.runs.versions(run, n=1)[0].sha256 in deleted and has(deleted[0])
 
 
 @pytest.mark.parametrize("marks", ["kept", "lost"])
