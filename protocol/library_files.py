@@ -6,6 +6,7 @@ from pathlib import Path
 
 from .errors import BadUpdate, OperatorError
 from .library import library_of, unpack
+from .system.whole_folders import whole_folder
 from .tensors import Layout, TensorSpec, read_layout
 
 CARD = "README.md"
@@ -39,18 +40,12 @@ def library_files(version: Path, card: str) -> dict[str, Iterator[bytes]]:
 def write_library_folder(version: Path, card: str, folder: Path) -> None:
     """Write these files into a new or empty folder. Raises as `library_files` does."""
     files = library_files(version, card)
-    require_empty(folder)
-    for name, pieces in files.items():
-        path = folder / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with path.open("wb") as file:
-            file.writelines(pieces)
-
-
-def require_empty(folder: Path) -> None:
-    """Raise OperatorError if the folder exists and is not empty."""
-    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise OperatorError(f"{folder} is not empty: choose another folder")
+    with whole_folder(folder) as content:
+        for name, pieces in files.items():
+            path = content / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with path.open("wb") as file:
+                file.writelines(pieces)
 
 
 def _unpacked(packed: str) -> Iterator[bytes]:

@@ -150,7 +150,8 @@ def _write_by_task(tuned: OpenedVersion, card: str, to: Path, merged: bool) -> s
     from murmur.commands.model.hub_folder import write_folder
     from murmur.engine.model.local_state import load_model
     from murmur.engine.task.task import load_task, optional
-    from murmur.protocol.library_files import CARD, require_empty
+    from murmur.protocol.library_files import CARD
+    from murmur.protocol.system.whole_folders import require_empty
 
     task = load_task(tuned.reference, tuned.options) if tuned.reference else None
     lineage = tuned.lineage

@@ -15,7 +15,8 @@ from murmur.engine.model.files import map_tensors, named_tensors
 from murmur.engine.model.local_state import load_model
 from murmur.engine.task.task import Task
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.library_files import CARD, require_empty
+from murmur.protocol.library_files import CARD
+from murmur.protocol.system.whole_folders import require_empty, whole_folder
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views.registry import LineageView
 
@@ -48,13 +49,13 @@ def write_folder(version: Path, lineage: LineageView, card: str, to: Path, *, ta
     else:
         tensors = named_tensors(load_model(task, version).cpu())
 
-    to.mkdir(parents=True, exist_ok=True)
     metadata = {"format": "pt", "shared": layout.shared} if layout.shared else {"format": "pt"}
-    save_file({name: tensor.contiguous() for name, tensor in tensors.items()}, to / WEIGHTS, metadata=metadata)
-    _verify_weights(tensors, to / WEIGHTS)
-    (to / CONFIG).write_text(json.dumps(_make_config(lineage), indent=2) + "\n")
-    (to / CARD).write_text(card)
-    shutil.copymode(to / CARD, to / WEIGHTS)  # safetensors creates files that only their owner can read
+    with whole_folder(to) as folder:
+        save_file({name: tensor.contiguous() for name, tensor in tensors.items()}, folder / WEIGHTS, metadata=metadata)
+        _verify_weights(tensors, folder / WEIGHTS)
+        (folder / CONFIG).write_text(json.dumps(_make_config(lineage), indent=2) + "\n")
+        (folder / CARD).write_text(card)
+        shutil.copymode(folder / CARD, folder / WEIGHTS)  # safetensors creates files that only their owner can read
     return to
 
 

@@ -1,12 +1,12 @@
 """Delivers a version as the folder that its library loads."""
 
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from murmur.client import Client
 from murmur.commands.output import out, plain, print_warning
 from murmur.protocol.library import library_of
 from murmur.protocol.library_files import write_library_folder
+from murmur.protocol.system.whole_folders import scratch_folder
 from murmur.protocol.tensors import read_layout
 from murmur.protocol.views import VersionView
 from murmur.web.run.model_use import library_section
@@ -22,9 +22,8 @@ def pull(client: Client, version: VersionView, to: Path) -> None:
         client.pull(version.sha256, to)
         return
 
-    to.parent.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(dir=to.resolve().parent, prefix=".") as temporary:
-        file = Path(temporary, "model.safetensors")
+    with scratch_folder(to) as scratch:
+        file = scratch / "model.safetensors"
         client.pull(version.sha256, file)
         if has_library_folder(file) or to.is_dir():
             write_library_folder(file, client.card(version.run, version.n), to)
