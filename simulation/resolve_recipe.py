@@ -38,6 +38,9 @@ from .federation import Federation, recipe_file_in
 log = logging.getLogger(__name__)
 
 UNNAMED = {"name": "simulation", "task": "simulation"}  # for a federation without a recipe
+FEW_STEPS = (
+    "A client's epoch has about 1/{} of the script's steps, so the model needs more epochs than with the script alone."
+)
 Secure = Literal["real", "ideal", "off"] | bool | None
 
 
@@ -152,6 +155,8 @@ def resolve_recipe(
         provenance = provenance.model_copy(update={"warnings": ()})  # it gave them at its start, when it knew its task
     else:
         resolved = with_final_timetable(resolved, federation)
+        if federation.shared_start and resolved.cohort.size < sites:
+            provenance = provenance.model_copy(update={"notes": (*provenance.notes, FEW_STEPS.format(sites))})
     return Resolved(resolved.model_copy(update={"strategy": with_given}), provenance)
 
 

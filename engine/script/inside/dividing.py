@@ -226,9 +226,12 @@ class Dividing:
 
     def _random_share(self) -> Share:
         """Return the site's share of data that has no rows with labels."""
+        self.require_random()
+        return self._take_share()
+
+    def require_random(self) -> None:
         if self._share and self._share.partitioning != RANDOM:
             raise OperatorError(ONLY_AT_RANDOM).without_data()
-        return self._take_share()
 
     def has_divided(self, dataset: Any) -> bool:
         planned = (loader.dataset for number, loader in self._loaders.items() if number in self.plan.loaders)

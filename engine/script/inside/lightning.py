@@ -72,6 +72,7 @@ class _Rounds:
         self._counts_steps = False
         self._schedule = TrainerSchedule(())
         self._has_new_loader = False
+        self._own_loader: object = None
         self._min_epochs = 0
         self.patches = ExitStack()
 
@@ -83,6 +84,7 @@ class _Rounds:
             return loader
 
         self._has_new_loader = True
+        self._own_loader = loader  # only this one shows which data to divide, and a DataModule doesn't keep it
         loader = copy(loader)  # the script may validate on the same one
         epochs = trainer.max_epochs or 0
         most_rounds = wanted_rounds_per_epoch(epochs) if epochs > 0 and not _has_limit(trainer) else 1

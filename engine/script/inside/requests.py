@@ -481,6 +481,7 @@ class Requests:
             if script.dividing:
                 is_divided = script.dividing.divide_rest(script.loop)
                 if not is_divided and script.command.share:
+                    script.dividing.require_random()
                     script.findings.add(NOT_DIVIDED)
                 self._rows.leave_out_rest_of_training(is_divided=is_divided)
             self._rows.leave_out_held_out()

@@ -4,6 +4,7 @@ import ast
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
+from itertools import islice
 from pathlib import Path
 from types import FrameType
 
@@ -13,12 +14,14 @@ def tree_of(frame: FrameType) -> ast.Module:
 
 
 def statements_at(frame: FrameType) -> list[ast.stmt]:
-    """Return the statements of the frame's function or file that contain its current line, the outermost first."""
-    line = frame.f_lineno
+    """Return the statements of the frame's function or file that contain its current call, the outermost first."""
+    line, _, column, _ = next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))
+    place = (line or frame.f_lineno, column or 0)
     containing = [
         node
         for node in ast.walk(tree_of(frame))
-        if isinstance(node, ast.stmt) and node.lineno <= line <= (node.end_lineno or node.lineno)
+        if isinstance(node, ast.stmt)
+        and (node.lineno, node.col_offset) <= place < (node.end_lineno or 0, node.end_col_offset or 0)
     ]
     definitions = [place for place, node in enumerate(containing) if isinstance(node, ast.FunctionDef)]
     return containing[definitions[-1] :] if definitions else containing

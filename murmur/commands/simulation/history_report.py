@@ -11,7 +11,7 @@ MAX_TABLE_ROWS = 30  # a longer table of versions is sampled
 SAMPLED_ROWS = 20
 
 
-def show_history(history: History, *, ideal: bool, is_built_in: bool) -> None:
+def show_history(history: History, *, ideal: bool, may_vectorize: bool) -> None:
     """Print a simulation's versions, duration, best version, warnings and privacy cost.
 
     `ideal` says that it computed the result of secure aggregation without masks. The backend of a built-in task is not
@@ -24,7 +24,7 @@ def show_history(history: History, *, ideal: bool, is_built_in: bool) -> None:
 
     _show_versions(history, ideal=ideal)
     seconds = sum(round_.seconds for round_ in history.rounds)
-    why_not_vectorized = f": {plain(history.unsuited)}" if history.unsuited and not is_built_in else ""
+    why_not_vectorized = f": {plain(history.unsuited)}" if history.unsuited and may_vectorize else ""
     out.print(f"{_describe_rounds(history)} in {seconds:.1f} s, {history.backend}{why_not_vectorized}", soft_wrap=True)
     print_training(history.optimizer, history.recipe, history.provenance)
 

@@ -190,8 +190,9 @@ def simulate(
                 resume = _find_run_to_resume(run_store, total_rounds, resume, resume_command)
 
         on_round = None
-        if target in BUILT_IN and not json_:  # these tasks can take minutes for one round
+        if target in BUILT_IN and not json_:
             err.print("preparing the clients, then checking and training them")
+        if (target in BUILT_IN or names_script(target)) and not json_:  # these can take minutes for one round
             on_round = None if sys.stderr.isatty() else ProgressLines().show_round  # a terminal has a progress bar
         try:
             history = run_simulation(
@@ -216,7 +217,7 @@ def simulate(
 
     if json_:
         return print_json(history.to_json())
-    show_history(history, ideal=secure == "ideal", is_built_in=target in BUILT_IN)
+    show_history(history, ideal=secure == "ideal", may_vectorize=target not in BUILT_IN and not names_script(target))
     if history.baselines:
         out.print()
         print_section(baselines_section(history.baselines))

@@ -144,6 +144,13 @@ def test_data_that_cannot_be_divided_stays_whole_with_a_warning(data: str, tmp_p
     assert caplog.text.count("every site trains on all of it") == 1
 
 
+@pytest.mark.release
+def test_data_that_cannot_be_divided_is_refused_with_a_partition(tmp_path: Path):
+    script = write(tmp_path, COUNTING.format("data = numpy.arange(24); loader = [[data]]"))
+    with pytest.raises(OperatorError, match="a partition needs a DataLoader"):
+        simulate(script, clients=3, partition="quantity")
+
+
 def test_a_split_that_differs_in_each_start_is_refused(tmp_path: Path):
     set_up = "data = loader = DataLoader(Subset(Rows(), numpy.random.default_rng().permutation(24)), 4)"
     with pytest.raises(OperatorError, match="another order"):

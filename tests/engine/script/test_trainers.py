@@ -155,3 +155,37 @@ def test_the_short_pass_of_a_check_has_a_validation_for_early_stopping(tmp_path:
     script = Script(write(tmp_path, (EXAMPLES / "with_lightning.py").read_text().replace("logger", stop)), epochs=2)
     script.limit_examples(40)
     assert len(simulate({"a": script}).rounds) == 2
+
+
+WITH_DATA_MODULE = """
+import lightning, torch, murmur
+from torch.utils.data import DataLoader, TensorDataset
+
+class Data(lightning.LightningDataModule):
+    def setup(self, stage):
+        self.rows = TensorDataset(torch.randn(24, 2))
+
+    def train_dataloader(self):
+        return DataLoader(self.rows, 4)
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(2, 1)
+
+    def training_step(self, batch):
+        return self.layer(batch[0]).mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters())
+
+trainer = murmur.join(lightning.Trainer(max_epochs=1))
+data = Data(); trainer.fit(Model(), data)
+"""
+
+
+@pytest.mark.release
+def test_an_unshuffled_loader_of_a_data_module_is_divided(tmp_path: Path):
+    with closing(Script(write(tmp_path, WITH_DATA_MODULE))) as script:
+        script.take_share(0, 3)
+        assert len(script.data("train")) == 8
