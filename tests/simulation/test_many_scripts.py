@@ -144,10 +144,24 @@ def test_clients_share_their_start_until_they_use_their_data(tmp_path: Path):
     assert len(events(tmp_path, "own")) > 4
 
 
-def test_a_script_with_a_loggers_thread_is_copied_before_that(tmp_path: Path):
+def test_a_script_with_a_thread_is_copied_before_that(tmp_path: Path):
     lines = "from concurrent.futures import *\nlogger = ThreadPoolExecutor(1)\nlogger.submit(int).result()"
     simulate(with_lines(tmp_path, lines, "    logger.submit(int).result(20)"), clients=4, strategy=FEDAVG)
     assert len(events(tmp_path, "load")) == 3
+
+
+@pytest.mark.release
+def test_tensorboard_and_a_progress_bar_do_not_prevent_the_copy(tmp_path: Path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    before = """
+import rich.progress
+from torch.utils.tensorboard import SummaryWriter
+writer = SummaryWriter()
+rich.progress.Progress().start()
+"""
+    logging = "        for _ in range(20): writer.add_scalar('x', 1)"  # more than its queue holds
+    simulate(write(tmp_path, before + SCRIPT.format(data="Rows()") + logging), clients=4, strategy=FEDAVG)
+    assert len(events(tmp_path, "load")) == 2
 
 
 def test_a_late_client_does_not_resume_from_anothers_checkpoint(tmp_path: Path, monkeypatch):

@@ -22,9 +22,10 @@ from murmur.protocol.system.forks import (
 
 from ...machine.fork_server import wait_for_fork
 from ..link import Command
+from .library_threads import end_library_threads
 from .patches import Patch
 
-DISPENSABLE_THREADS = ("engine", "own processes", "tqdm_monitor")  # a fork starts the first two again
+OWN_THREADS = ("engine", "own processes")  # a fork starts these again
 
 
 class Forking:
@@ -96,8 +97,9 @@ class Forking:
 
 
 def _can_fork() -> bool:
-    """Return False if the script has something that a fork can't use, such as a GPU or a logger's thread."""
-    threads = {thread for thread in threading.enumerate() if thread.name not in DISPENSABLE_THREADS}
+    """Return False if the script has something that a fork can't use, such as a GPU or a thread."""
+    end_library_threads()
+    threads = {thread for thread in threading.enumerate() if thread.name not in OWN_THREADS}
     has_one_thread = threads == {threading.current_thread()}
     has_devices = torch.cuda.is_initialized() or dist.is_initialized()
     process = psutil.Process()
