@@ -106,7 +106,8 @@ def limits_of_auto(recipe: Recipe, profile: TaskProfile, sites: int, *, is_named
         )
     if loop and loop.has_opacus:
         yield "auto doesn't repeat the data of a script with Opacus, because that would exceed the script's epsilon"
-    elif loop and not loop.is_repeated and recipe.train.epochs == 1:  # a longer loop counts steps, and needs no repeats
+    # A longer loop counts steps, and needs no repeats.
+    elif loop and not loop.is_repeated and recipe.train.epochs == 1 and recipe.strategy.is_auto:
         yield (
             f"auto can't repeat the data of the loop in {loop.place}. If that trains in batches, the model may learn "
             "less than on pooled data: take them from one DataLoader, and give that to murmur.epochs"

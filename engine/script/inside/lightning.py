@@ -10,6 +10,7 @@ from copy import copy
 from functools import partial
 from importlib import import_module
 from itertools import count
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from murmur.protocol.errors import OperatorError
@@ -105,6 +106,7 @@ class _Rounds:
             if self._host.long_loaders.is_used:
                 self._follow_schedule(trainer, module)
             self._validate_after_short_pass(trainer)
+            self._use_own_log(trainer)
             self._numbers = self._host.enter(self._describe(trainer, module))
         if self._counts_steps:
             return
@@ -146,6 +148,17 @@ class _Rounds:
         if max_examples := self._host.command.max_examples:
             batch_size = batch_size_of(parts_of(trainer.train_dataloader)[0])
             trainer.val_check_batch = min(trainer.val_check_batch or math.inf, math.ceil(max_examples / batch_size))
+
+    def _use_own_log(self, trainer: Trainer) -> None:
+        """Simulated clients share a logger's folder, and a `CSVLogger` fails on columns that it has not written."""
+        command = self._host.command
+        for logger in trainer.loggers if command.shared_start else ():
+            if command.share and isinstance(logger, _package_of(trainer).loggers.CSVLogger):
+                file = Path(logger.experiment.metrics_file_path)
+                if command.share.place:
+                    file = file.with_stem(f"{file.stem}-{command.share.place}")
+                file.unlink(missing_ok=True)  # of the client's earlier start
+                logger.experiment.metrics_file_path = str(file)
 
     def _follow_schedule(self, trainer: Trainer, module: LightningModule) -> None:
         """Take the schedulers that move with each step. With manual optimization, only the script knows which do."""

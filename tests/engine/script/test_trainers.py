@@ -189,3 +189,12 @@ def test_an_unshuffled_loader_of_a_data_module_is_divided(tmp_path: Path):
     with closing(Script(write(tmp_path, WITH_DATA_MODULE))) as script:
         script.take_share(0, 3)
         assert len(script.data("train")) == 8
+
+
+@pytest.mark.release
+def test_simulated_clients_keep_their_csv_logs_apart(tmp_path: Path, caplog):
+    source = WITH_DATA_MODULE.replace("max_epochs=1", "max_epochs=1, logger=lightning.pytorch.loggers.CSVLogger('.')")
+    logging = "import os; trainer.logger.log_metrics({f'of_{os.getpid()}': 1}); trainer.logger.save()"
+    simulate(write(tmp_path, source + logging), clients=3, strategy={"name": "fedavg"})
+    assert "has failed" not in caplog.text
+    assert sorted(file.name for file in tmp_path.rglob("*.csv")) == ["metrics-1.csv", "metrics-2.csv", "metrics.csv"]
