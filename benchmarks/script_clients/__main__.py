@@ -20,7 +20,7 @@ from ..simulation_peers import peer_environment
 
 HERE = Path(__file__).parent
 LOOK_EVERY_S = 1.0  # reading a process's shared pages takes some milliseconds
-WORKS = {"dense": ("loop.py", 10), "cnn": ("loop.py", 4), "vit": ("trainer.py", 3)}  # each script, and its epochs
+WORKS = {"dense": ("loop.py", 10), "cnn": ("loop.py", 3), "vit": ("trainer.py", 3)}  # each script, and its epochs
 IN_PYTHON = """
 import json, sys, murmur
 clients, cohort, script, *arguments = sys.argv[1:]
@@ -55,17 +55,18 @@ def main() -> None:
 
 def measure(script: Path, arguments: list[str], folder: Path, *, in_python: bool) -> list[Figure]:
     def simulated(clients: int, cohort: int) -> Cost:
+        looks = cohort < clients
         if in_python:
-            return cost_of(["-c", IN_PYTHON, str(clients), str(cohort), str(script), *arguments], folder)
+            return cost_of(["-c", IN_PYTHON, str(clients), str(cohort), str(script), *arguments], folder, looks=looks)
         words = ["--clients", str(clients), "--cohort", str(cohort), "--strategy", "fedavg", "--no-store", "--json"]
-        return cost_of(["-m", "murmur", "simulate", str(script), *words, "--", *arguments], folder)
+        return cost_of(["-m", "murmur", "simulate", str(script), *words, "--", *arguments], folder, looks=looks)
 
     def compared(name: str, ratio: float, at_most: float, cost: Cost) -> Figure:
         note = f"{_describe(cost)}; alone {_describe(alone)}"
         return Figure(name=f"{network}_{name}", value=ratio, unit="x", at_most=at_most, note=note)
 
     def round_of(other: str) -> float:
-        cost_of([str(HERE / other), *arguments, "100", "10"], folder, peer_environment(folder, HERE))
+        cost_of([str(HERE / other), *arguments, "100", "10"], folder, peer_environment(folder, HERE), looks=False)
         return median(json.loads((folder / "rounds.json").read_text())[1:])
 
     network = arguments[1]
@@ -87,8 +88,13 @@ def measure(script: Path, arguments: list[str], folder: Path, *, in_python: bool
     return figures
 
 
-def cost_of(arguments: list[str], folder: Path, environment: Mapping[str, str] | None = None) -> Cost:
-    """Run Python, and return its time, and the peak of all processes in that folder. Shared pages count once."""
+def cost_of(
+    arguments: list[str], folder: Path, environment: Mapping[str, str] | None = None, *, looks: bool = True
+) -> Cost:
+    """Run Python, and return its time, and the peak of all processes in that folder. Shared pages count once.
+
+    It only `looks` at the memory if asked, because that slows a run with many processes.
+    """
     began = time.monotonic()
     peak_bytes = 0
     output, errors = folder / "output", folder / "errors"
@@ -96,7 +102,7 @@ def cost_of(arguments: list[str], folder: Path, environment: Mapping[str, str] |
         command = [sys.executable, *arguments]
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=stdout, stderr=stderr)
     while process.returncode is None:
-        if environment is None:  # looking would slow the others, whose memory is not compared
+        if looks:
             peak_bytes = max(peak_bytes, sum(_bytes_if_in(other, folder) for other in psutil.process_iter()))
         with suppress(subprocess.TimeoutExpired):
             process.wait(LOOK_EVERY_S)
@@ -113,7 +119,7 @@ def _bytes_if_in(process: psutil.Process, folder: Path) -> int:
 
 
 def _describe(cost: Cost) -> str:
-    return f"{cost.seconds:.0f} s and {cost.gigabytes:.2f} GB"
+    return f"{cost.seconds:.0f} s" + (f" and {cost.gigabytes:.2f} GB" if cost.gigabytes else "")
 
 
 if __name__ == "__main__":

@@ -3,6 +3,8 @@
 Each client is a bare fork that trains. One more measures. No weights are exchanged. It writes `rounds.json`.
 """
 
+# pyright: basic, reportMissingImports=false
+
 import json
 import os
 import sys

@@ -3,6 +3,8 @@
 Each core has an actor, which loads the data once. The server measures each version. It writes `rounds.json`.
 """
 
+# pyright: basic, reportMissingImports=false
+
 import json
 import os
 import sys

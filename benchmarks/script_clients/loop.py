@@ -1,5 +1,7 @@
 """A plain script: python loop.py DATA NETWORK EPOCHS"""
 
+# pyright: basic, reportMissingImports=false
+
 import sys
 
 import torch

@@ -1,5 +1,7 @@
 """A script with the Trainer of Hugging Face, and a small vision transformer: python trainer.py DATA vit EPOCHS"""
 
+# pyright: basic, reportMissingImports=false, reportCallIssue=false, reportArgumentType=false
+
 import sys
 
 import work
