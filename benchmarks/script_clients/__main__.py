@@ -20,7 +20,7 @@ from ..simulation_peers import peer_environment
 
 HERE = Path(__file__).parent
 LOOK_EVERY_S = 1.0  # reading a process's shared pages takes some milliseconds
-WORKS = {"dense": ("loop.py", 10), "cnn": ("loop.py", 3), "vit": ("trainer.py", 3)}  # each script, and its epochs
+WORKS = {"dense": ("loop.py", 10), "cnn": ("loop.py", 3), "vit": ("trainer.py", 2)}  # each script, and its epochs
 IN_PYTHON = """
 import json, sys, murmur
 clients, cohort, script, *arguments = sys.argv[1:]
@@ -97,7 +97,7 @@ def cost_of(
     """
     began = time.monotonic()
     peak_bytes = 0
-    output, errors = folder / "output", folder / "errors"
+    output, errors = folder / "stdout", folder / "stderr"
     with output.open("w") as stdout, errors.open("w") as stderr:
         command = [sys.executable, *arguments]
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=stdout, stderr=stderr)

@@ -7,7 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
 from dataclasses import replace
 from itertools import islice
@@ -36,19 +36,24 @@ def in_parallel(
 
     @contextmanager
     def unlocked() -> Generator[None]:
+        while_it_computes.set(nullcontext)  # the garbage collector may end another script meanwhile
         lock.release()
         try:
             yield
         finally:
             lock.acquire()
+            while_it_computes.set(unlocked)
 
     def run_in_turn(index: int) -> _Outcome:
         folder = update.parent / f"job-{index % most_ahead}"
         folder.mkdir(exist_ok=True)
-        while_it_computes.set(unlocked)
         late_metrics.set([])
         with lock:
-            return run(index, folder / update.name, has_ended.is_set), late_metrics.get()
+            while_it_computes.set(unlocked)
+            try:
+                return run(index, folder / update.name, has_ended.is_set), late_metrics.get()
+            finally:
+                while_it_computes.set(nullcontext)
 
     # The jobs restore the global generators in another order than they have seeded them.
     with seeded(0, CPU), ThreadPoolExecutor(workers, "client") as threads:

@@ -54,10 +54,11 @@ class SavedFiles:
     def hide(self, files: Collection[str], until: ExitStack) -> None:
         """Let these files seem absent. A simulated client that starts late must not resume from another's."""
 
-        def unless_hidden(function: Callable[..., Any], file: Any, *arguments: Any, **options: Any) -> Any:
+        def unless_hidden(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+            file = arguments[0] if arguments else None
             if isinstance(file, str | Path) and os.path.realpath(file) in files:
                 raise FileNotFoundError(errno.ENOENT, OF_ANOTHER_CLIENT, str(file))
-            return function(file, *arguments, **options)
+            return function(*arguments, **options)
 
         if files:
             until.enter_context(Patch.FILE_STATUS.replaced_by(unless_hidden))
