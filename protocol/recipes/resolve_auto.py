@@ -104,10 +104,11 @@ def limits_of_auto(recipe: Recipe, profile: TaskProfile, sites: int, *, is_named
             f"the trainer's {loop.length} steps have too few rows for two rounds of {LEAST_ROWS:,}: give it "
             "epochs instead of max_steps, with which a small site's rows are enough for a round"
         )
+    wants_repeats = recipe.strategy.is_auto or recipe.rounds < 2  # any other cause of FedAvg would remain
     if loop and loop.has_opacus:
         yield "auto doesn't repeat the data of a script with Opacus, because that would exceed the script's epsilon"
     # A longer loop counts steps, and needs no repeats.
-    elif loop and not loop.is_repeated and recipe.train.epochs == 1 and recipe.strategy.is_auto:
+    elif loop and not loop.is_repeated and recipe.train.epochs == 1 and wants_repeats:
         yield (
             f"auto can't repeat the data of the loop in {loop.place}. If that trains in batches, the model may learn "
             "less than on pooled data: take them from one DataLoader, and give that to murmur.epochs"

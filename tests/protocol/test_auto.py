@@ -143,6 +143,11 @@ def test_a_loop_that_is_not_repeated_keeps_its_epochs_and_is_named_at_the_start(
     assert warning in provenance.warnings[0]
 
 
+def test_a_run_with_a_cohort_does_not_ask_for_a_loader_that_auto_could_repeat():
+    _, provenance = resolved({"cohort": {"size": 3}}, length=5, whole_epochs=True, is_repeated=False)
+    assert not provenance.warnings
+
+
 @pytest.mark.parametrize(("steps", "per_round"), [(30, 30), (100, 34), (128, 32), (10_000, 100)])
 def test_each_round_of_a_trainer_that_counts_steps_has_a_thousand_rows(steps: int, per_round: int):
     assert resolved({}, length=steps, unit="step", examples_per_step=32).recipe.train.epochs == per_round
