@@ -1,7 +1,6 @@
 """Frees a site's disk of what its runs no longer need.
 
-    any run         keeps its local states from the last round that has counted, for the next round or an extension
-    an ended run    keeps no model
+    an ended run    keeps no model, and its local states only from the last round that has counted
     a deleted run   keeps no state either, and neither the output nor the files of its script
 
 The site's record, journal and privacy ledger stay. A run that the coordinator doesn't know is not a deleted one: the
@@ -68,8 +67,9 @@ class EndedRuns:
             if isinstance(error, NotFound) and error.facts.get("deleted"):
                 self._delete(run)
             return
-        self._site.local_state.free(run, counted=answer.state_round)
+        self._site.local_state.note_counted(run, answer.state_round)
         if not answer.round:
+            self._site.local_state.free(run, counted=answer.state_round)
             self._delete_models(run)
 
     def _delete(self, run: str) -> None:

@@ -21,7 +21,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
     policy = site.settings.policy
     # The state after this client's last round. Rounds after `state_round` did not count: their states are deleted.
     local_state = site.local_state.before(assignment.run, assignment.round, counted=assignment.state_round)
-    site.local_state.free(assignment.run, counted=assignment.state_round or 0)
+    site.local_state.note_counted(assignment.run, assignment.state_round or 0)
 
     disclosure_limits = dict[str, int]()
     # Only a run that evaluates a model has such a question. "shares" lets it name this site's own metrics.

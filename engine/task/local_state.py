@@ -1,9 +1,9 @@
 """A client's local state of a run between rounds, such as heads that stay at the site and control variates.
 
 The state after a round is stored as own/<run>.<round>.safetensors, and the last two of each run are kept. A repeated
-round therefore starts from the same file as its first attempt. Once a round has counted, an agent deletes the states
-before it, if a training recovers from their loss. It keeps the others while they fit, so that it can repeat the rounds
-that a restored coordinator has lost.
+round therefore starts from the same file as its first attempt. An agent also keeps older states while they fit, so that
+it can repeat the rounds that a restored coordinator has lost. If only one site repeated a round without its state, the
+difference of the two sums would be that site's. It frees these states when the run has ended.
 
 The empty file own/<run>.<round>.lost says that the state after this round is gone, if the run has one.
 
@@ -53,7 +53,7 @@ class LocalState:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._folder = folder
         self._spare_bytes = spare_bytes
-        self._counted_rounds: dict[str, int] = {}  # by run, as far as `free` has heard
+        self._counted_rounds: dict[str, int] = {}  # by run, as far as the agent has heard
         self._held: list[Path | None] = []
 
     @contextmanager
@@ -112,9 +112,12 @@ class LocalState:
         """Return the runs that have a state."""
         return {run for run, _ in self._all(_STATE)}
 
+    def note_counted(self, run: str, round: int) -> None:
+        """Note that only a restore needs the states before this round's."""
+        self._counted_rounds[run] = round
+
     def free(self, run: str, *, counted: int) -> None:
-        """Delete the states before that of a round that has counted, if a training recovers from their loss."""
-        self._counted_rounds[run] = counted
+        """Delete an ended run's states before that of its last counted round, if a training recovers from the loss."""
         older_rounds = sorted(round for round in self._stored_rounds(run) if round <= counted)[:-1]
         unused_rounds = [round for round in older_rounds if self._path(run, round) not in self._held]
         if freed_rounds := [round for round in unused_rounds if _is_dispensable(self._path(run, round))]:

@@ -99,7 +99,7 @@ def test_optional_files_go_before_a_run_waits(party: Party, disk: SimpleNamespac
         for round in range(1, 5):
             (state := site.settings.workdir / "state").write_text("ten bytes.")
             site.local_state.adopt(run, round, state)
-    site.local_state.free("counted", counted=4)
+    site.local_state.note_counted("counted", 4)
     used, unused = (A.model_copy(update={"model": digit * 64}) for digit in "12")
     for assignment in (used, unused):
         site.models.path(assignment).touch()

@@ -64,8 +64,8 @@ def stored_rounds(site: AgentState, run: str) -> list[int]:
 @pytest.mark.parametrize(
     ("answer", "rounds", "has_model"),
     [
-        (OpenRound(round=4, attempt=1, state_round=3), [3, 4], True),
-        (OpenRound(round=5, attempt=1, state_round=4), [4], True),
+        (OpenRound(round=4, attempt=1, state_round=3), [1, 2, 3, 4], True),
+        (OpenRound(round=5, attempt=1, state_round=4), [1, 2, 3, 4], True),  # a restore must give the same sums
         (OpenRound(round=2, attempt=1, state_round=1), [1, 2, 3, 4], True),  # a restored coordinator
         (OpenRound(state_round=3), [3, 4], False),
         (OpenRound(is_finished=True, state_round=3), [3, 4], False),  # the last update has not counted
@@ -106,10 +106,12 @@ def test_an_older_state_stays_while_an_evaluation_reads_it(site: AgentState) -> 
     assert stored_rounds(site, "a") == [2, 4]
 
 
-def test_a_job_frees_the_states_before_its_own(site: AgentState) -> None:
+def test_the_states_before_a_jobs_own_only_go_for_lack_of_space(site: AgentState) -> None:
     assignment = train(site, "a").model_copy(update={"round": 5, "state_round": 4})
     work = WorkStore(site.settings.workdir, resume=True).create(assignment, "digest")
     assert make_job(assignment, site, work, site.models.path(assignment)).own.name == "a.4.safetensors"
+    assert stored_rounds(site, "a") == [1, 2, 3, 4]
+    site.local_state.give_up_spare_states(1 << 40)
     assert stored_rounds(site, "a") == [4]
 
 
