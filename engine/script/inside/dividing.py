@@ -96,7 +96,7 @@ class Dividing:
         self._take_share = take_share
         self._may_wait = command.shared_start is not None and not command.divides_at_once
         self._until_loop = stack
-        self._rows_by_site: dict[tuple[int, int], list[Rows]] = {}
+        self._rows_by_site: dict[tuple[int, tuple[int, ...]], list[Rows]] = {}
         self._left_out = command.left_out.get("train", ())
         self._loaders = WeakValueDictionary[int, DataLoader[Any]]()
         self._replaced_loaders: list[DataLoader[Any]] = []  # Opacus plans with the length of one that it drops
@@ -220,9 +220,10 @@ class Dividing:
     def _rows_of_sites(self, drawn: Sequence[int], parts: Sequence[Any], length: int) -> list[Rows]:
         assert self._share is not None, "a real site has all rows"
         self._share.require_enough(length)
-        if (length, len(drawn)) not in self._rows_by_site:
-            self._rows_by_site[length, len(drawn)] = _divide(np.unique(drawn), parts, length, self._share)
-        return self._rows_by_site[length, len(drawn)]
+        key = (length, tuple(drawn))
+        if key not in self._rows_by_site:
+            self._rows_by_site[key] = _divide(np.unique(drawn), parts, length, self._share)
+        return self._rows_by_site[key]
 
     def _random_share(self) -> Share:
         """Return the site's share of data that has no rows with labels."""
