@@ -6,12 +6,14 @@ from typing import Any
 
 import numpy as np
 
-from murmur.protocol.system.files import whole_file
+from murmur.protocol.system.files import start_writeback, whole_file
 from murmur.protocol.tensors import DTYPES, Layout
 
 from .weighted_sum import Files
 
 Array = np.ndarray[Any, Any]
+
+_WRITEBACK_BYTES = 1 << 18  # a piece of this size goes to the disk while the next is computed
 
 
 class PieceReader:
@@ -37,5 +39,8 @@ class PieceWriter:
         self._file.write(layout.header())
 
     def write(self, name: str, first: int, values: Array) -> None:
-        self._file.seek(self._offsets[name] + first * values.itemsize)
+        offset = self._offsets[name] + first * values.itemsize
+        self._file.seek(offset)
         self._file.write(np.ascontiguousarray(values).data)
+        if values.nbytes >= _WRITEBACK_BYTES:
+            start_writeback(self._file.fileno(), offset, values.nbytes)

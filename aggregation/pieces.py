@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from murmur.protocol.errors import BadUpdate
-from murmur.protocol.system.threads import in_order, processors
+from murmur.protocol.system.threads import in_order
 from murmur.protocol.tensors import DTYPES, Layout, TensorSpec, check_file
 from murmur.protocol.wire import from_bf16
 
@@ -20,7 +20,6 @@ from .weighted_sum import CHUNK, Array, Contribution, RunningMean
 
 # Elements of a piece. A multiple of every processor's vector width, so torch computes it like a whole tensor.
 PIECE = 1 << 18
-MAX_THREADS = 4  # for the mean; more would only wait for the step, which has one
 
 
 class Piece(NamedTuple):
@@ -55,8 +54,7 @@ def mean_vector(updates: Sequence[Contribution], layout: Layout, *, chunk: int =
     for update in updates:
         check_file(update.path, layout)
 
-    threads = min(processors(), MAX_THREADS) if layout.float_numel > chunk else 1
-    yield from in_order(lambda: partial(_mean_of_chunk, updates), _chunks(layout, chunk), threads=threads)
+    yield from in_order(lambda: partial(_mean_of_chunk, updates), _chunks(layout, chunk))
 
 
 def _chunks(layout: Layout, size: int) -> Iterator[_Chunk]:

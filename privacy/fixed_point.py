@@ -292,7 +292,7 @@ def mean(sum_D: Array, *, weight: int, dtype: Any = np.float64, threads: int = 0
 
     mean_D = sum_D.view(dtype)[: len(sum_D)] if dtype == np.float32 else np.empty(len(sum_D), dtype)
 
-    if len(sum_D) <= CHUNK or mean_D.itemsize < sum_D.itemsize:  # a narrower mean overwrites earlier pieces
+    if mean_D.itemsize < sum_D.itemsize:  # a narrower mean overwrites earlier pieces
         threads = 1
 
     def convert_chunk(first: int) -> None:

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from murmur.protocol.system.threads import in_order
 
-CHUNK = 1 << 16  # elements; 256 KiB of a 32-bit vector, which fit a second-level cache
+CHUNK = 1 << 17  # elements. Larger chunks leave the second-level cache; with smaller ones, threads wait for the GIL
 RING = np.dtype("<u4")
 AUX = np.dtype("<u8")
 _PIECE_BYTES = CHUNK * RING.itemsize
@@ -40,7 +40,7 @@ class Keystream:
             self._cipher.update(_ZEROS[:bytes_into_block])
 
     def into(self, buffer: memoryview) -> None:
-        """Overwrite a buffer of at most 256 KiB with the next bytes of the keystream; nothing is allocated."""
+        """Overwrite a buffer of at most 512 KiB with the next bytes of the keystream; nothing is allocated."""
         self._cipher.update_into(memoryview(_ZEROS)[: len(buffer)], buffer)
 
 
@@ -102,5 +102,5 @@ def add_masks(keys: Sequence[tuple[bytes, bool]], values: Array, *, start: int =
         return mask_chunk
 
     # `in_order` is lazy, so the loop makes it run.
-    for _ in in_order(make_worker, range(0, len(values), CHUNK), threads=1 if len(values) <= CHUNK else threads):
+    for _ in in_order(make_worker, range(0, len(values), CHUNK), threads=threads):
         pass

@@ -58,7 +58,7 @@ def sent_layout(method: Method, version: Layout) -> Layout:
 def controls_file(method: Method, model: Layout) -> Layout:
     """Return the layout of the separate file, which sites download with each version after the first.
 
-    For a large model, `auto` has bfloat16 there. Its error of 0.2 % is the same at all sites, and fades.
+    For a large model, `auto` has bfloat16 there, and in what a site keeps of its correction. The error of 0.2 % fades.
     """
     variates = controls_for(model)
     if method.repeats_data and model.float_numel >= LARGE_MODEL:

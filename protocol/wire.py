@@ -27,8 +27,11 @@ def to_bf16(values: Array) -> Array:
     """
     bits = np.ascontiguousarray(values, "<f4").view("<u4")
     # Add just under half of the last kept bit, and one more if that bit is set: this rounds ties to even.
-    rounded = (bits + (0x7FFF + ((bits >> 16) & 1))) >> 16
-    return np.where(np.isnan(values), _BF16_NAN, rounded).astype("<u2")
+    rounded = bits >> 16
+    rounded &= 1
+    rounded += 0x7FFF
+    rounded += bits
+    return _upper_halves(rounded, values)
 
 
 def to_dithered_bf16(values: Array, first: int, round: int) -> Array:
@@ -40,7 +43,15 @@ def to_dithered_bf16(values: Array, first: int, round: int) -> Array:
     places = np.arange(first, first + bits.size, dtype=np.uint64).reshape(bits.shape)
     # Multiples of the golden ratio spread evenly, over the places and over the rounds.
     dither = ((places + np.uint64(round)) * np.uint64(_GOLDEN_RATIO) >> np.uint64(48)).astype("<u4")
-    return np.where(np.isnan(values), _BF16_NAN, (bits + dither) >> 16).astype("<u2")
+    return _upper_halves(bits + dither, values)
+
+
+def _upper_halves(bits: Array, values: Array) -> Array:
+    """Return the bfloat16 in these bits of float32, which are overwritten; NaN where `values` has one."""
+    bits >>= 16
+    halves = bits.astype("<u2")
+    np.copyto(halves, _BF16_NAN, where=np.isnan(values))
+    return halves
 
 
 def from_bf16(bits: Array) -> Array:

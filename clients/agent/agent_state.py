@@ -78,6 +78,7 @@ class AgentState(SiteCode):
         self._require_of_sums(policy)
         self.models = ModelCache(settings.workdir / "models")
         self.local_state = LocalState(settings.workdir / "own", spare_bytes=SPARE_BYTES)
+        self.local_state.recover()
         self.local_state.delete_expired()
         self.disk = DiskSpace(settings, self.models, self.local_state)
         self.ledger = SiteLedger(settings.directory / LEDGER)

@@ -69,6 +69,7 @@ class EndedRuns:
             return
         self._site.local_state.note_counted(run, answer.state_round)
         if not answer.round:
+            self._site.local_state.sync(run)
             self._site.local_state.free(run, counted=answer.state_round)
             self._delete_models(run)
 

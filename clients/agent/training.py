@@ -337,6 +337,8 @@ class Training:
             self._show_that_it_works()
             return
 
+        if not self._reported_step:  # the job has read its files, so the disk is idle
+            threading.Thread(target=self._site.local_state.sync, args=(self.assignment.run,), daemon=True).start()
         self._reported_step = step = progress.step
         steps = progress.steps
         self._site.reporter.clear_wait(self.assignment.run)

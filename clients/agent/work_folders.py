@@ -17,7 +17,6 @@ import os
 import shutil
 import threading
 import time
-import zlib
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -26,6 +25,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from murmur.engine.task.job import Result
+from murmur.engine.task.local_state import may_sync_later
 from murmur.engine.task.task_code import code_digest
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.encoding import sha256_hex
@@ -34,7 +34,7 @@ from murmur.protocol.messages import Assignment, Kind, Progress
 from murmur.protocol.omitted import Omitted
 from murmur.protocol.recipes.short_form import short_form
 from murmur.protocol.run_kinds import RunKind
-from murmur.protocol.system.files import sync_file, whole_file, write_json
+from murmur.protocol.system.files import file_checksum, sync_file, whole_file, write_json
 
 from ..settings import Settings
 
@@ -43,7 +43,6 @@ log = logging.getLogger(__name__)
 PROGRESS = "progress.json"
 DURABLE_S = 10.0  # after a power loss, a shorter job is simply done again
 STALE_S = 60.0  # older progress is not of current work, which writes it about once a second
-_PIECE_WORDS = 1 << 15  # of 8 bytes, which a checksum reads at a time; they fit the processor's cache
 _FACTS = "work.json"
 _FOLDERS = "*.d"  # of assignments; the working folder may also have the user's own files
 
@@ -72,6 +71,7 @@ class ResumableWork:
 
     Attributes:
         lasting: Whether the folder outlives the agent.
+        unsynced_checksum: That of the kept result's local state, if the round doesn't wait until it is on disk.
     """
 
     def __init__(self, folder: Path, facts: WorkFacts, *, lasting: bool) -> None:
@@ -84,6 +84,7 @@ class ResumableWork:
         self.local_state = folder / "own"
         self.controls = folder / "controls"
         self.sent_marker = folder / "sent"
+        self.unsynced_checksum: int | None = None
         self._result_file = folder / "result.json"
         self._saving = threading.Lock()
         self._syncing = threading.Lock()
@@ -136,11 +137,16 @@ class ResumableWork:
         is_long = self._is_long(result)
         with self._ignoring_disk_errors():
             self.save_facts(durable=is_long)
-            stored = {"digest": self.digest, "checksums": self._checksums(), "result": result.to_json()}
+            checksums = self._checksums()
+            stored = {"digest": self.digest, "checksums": checksums, "result": result.to_json()}
             _write(self._result_file, stored, durable=is_long)
+            if may_sync_later(self.local_state):
+                self.unsynced_checksum = checksums[self.local_state.name]
 
     def settle(self, result: Result) -> None:
         """Wait until a result is on disk, and then delete its checkpoints. Its update may be sent meanwhile."""
+        if self.unsynced_checksum is not None:  # the checkpoints go with the folder
+            return
         with suppress(OperatorError), self._ignoring_disk_errors():  # the delivery reports the former
             self.sync_local_state()
             if not self._result_file.exists():
@@ -150,10 +156,10 @@ class ResumableWork:
             shutil.rmtree(self.checkpoint, ignore_errors=True)
 
     def sync_local_state(self) -> None:
-        """Wait until the local state is on disk, if there is one. Raises OperatorError if that has ever failed."""
+        """Wait until the local state is on disk, if the round must. Raises OperatorError if that has ever failed."""
         with self._syncing:
             try:
-                if self.local_state.exists():
+                if self.local_state.exists() and self.unsynced_checksum is None:
                     sync_file(self.local_state)
             except OSError as error:
                 self._sync_error = error  # Linux reports it only once
@@ -190,7 +196,7 @@ class ResumableWork:
         return result.seconds >= DURABLE_S or self.has_checkpoint  # the seconds are those since its last start
 
     def _checksums(self) -> dict[str, int]:
-        return {path.name: _checksum(path) for path in (self.update, self.local_state) if path.exists()}
+        return {path.name: file_checksum(path) for path in (self.update, self.local_state) if path.exists()}
 
     @contextmanager
     def _ignoring_disk_errors(self) -> Generator[None]:
@@ -297,23 +303,6 @@ def _installed_task(assignment: Assignment, settings: Settings) -> dict[str, Any
 
 def _digest(inputs: dict[str, Any]) -> str:
     return sha256_hex(json.dumps(inputs, sort_keys=True, default=str).encode())
-
-
-def _checksum(path: Path) -> int:
-    """Return a number that changes with accidental damage to a file: a CRC of the sums of its pieces.
-
-    That takes little more time than reading the file, unlike a CRC of all its bytes.
-    """
-    import numpy as np  # which an idle agent avoids
-
-    words = np.empty(_PIECE_WORDS, "<u8")
-    piece = words.view(np.uint8)
-    checksum = 0
-    with path.open("rb") as file:
-        while count := file.readinto(piece.data):
-            piece[count:] = 0
-            checksum = zlib.crc32(words.sum().tobytes() + count.to_bytes(4), checksum)
-    return checksum
 
 
 def _write(path: Path, values: Any, *, durable: bool) -> None:

@@ -36,16 +36,6 @@ class Disk:
             written = os.write(file, remaining)
             remaining = remaining[written:]
 
-    def start_writeback(self, file: int, offset: int, size: int) -> None:
-        """Start writing these bytes to disk without waiting, so that `sync` is faster.
-
-        For 1 GiB, `sync` takes 0.00 s instead of 0.25 s; fdatasync every 64 MiB would make the whole upload 40 %
-        slower. On Linux, POSIX_FADV_DONTNEED starts writing; the pages stay cached, because they are dirty at the time
-        of the call.
-        """
-        if hasattr(os, "posix_fadvise"):
-            os.posix_fadvise(file, offset, size, os.POSIX_FADV_DONTNEED)
-
     def truncate(self, file: int, size: int) -> None:
         os.ftruncate(file, size)
 

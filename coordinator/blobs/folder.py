@@ -18,7 +18,7 @@ from typing import Any
 
 from murmur.protocol.encoding import DIGEST
 from murmur.protocol.errors import BadUpdate, NotFound, TooLarge, WrongOffset
-from murmur.protocol.system.files import file_sha256, whole_file
+from murmur.protocol.system.files import file_sha256, start_writeback, whole_file
 
 from .contract import (
     COLLECTED_FILE,
@@ -159,7 +159,7 @@ class FolderBlobs:
             if hashing:
                 hashing.result()
 
-        self._disk.start_writeback(file, size, len(data))
+        start_writeback(file, size, len(data))
         if hasher:
             self._digests.put(part, file, hasher)
 

@@ -151,7 +151,10 @@ class Correction(LocalRule):
             elif self._steps[place]:
                 own[name] = self._sums[name].div_(self._steps[place])
 
-        kept = own | {name + OFFSET: self._offsets[name] for name in own}
+        # The shared mean decides the precision: a large model's has bfloat16.
+        dtypes = {spec.name: TORCH_DTYPES[spec.dtype] for spec in controls_file(self._job.method, self._layout).tensors}
+        kept = {name: values.to(dtypes[name]) for name, values in own.items()}
+        kept |= {name + OFFSET: self._offsets[name].to(dtypes[name]) for name in own}
         kept[CORRECTED_ROUND] = torch.tensor(self._job.round)
         if self._distances.any():
             kept[_HALF_STEPS] = torch.tensor(True)
@@ -208,17 +211,18 @@ class Correction(LocalRule):
         return self._offsets[name]
 
     def _offset(self, name: str, device: torch.device) -> Tensor:
+        spec = self._specs[name]
+        dtype = TORCH_DTYPES[spec.dtype]
         if name not in self._stored:
-            spec = self._specs[name]
-            return torch.zeros(spec.shape, dtype=TORCH_DTYPES[spec.dtype], device=device)
+            return torch.zeros(spec.shape, dtype=dtype, device=device)
 
         # The sites that have not trained the parameter add zeros to both the shared mean and its gain.
         place = self._places[name]
         gain = float(self._gains[place])
-        offset = self._stored[name + OFFSET].to(device)  # a stored tensor is read into new memory
+        offset = self._stored[name + OFFSET].to(device).to(dtype)  # a stored tensor is read into new memory
         strength, share = (SGD_STRENGTH, SGD_SHARE) if _HALF_STEPS in self._stored else (STRENGTH, 1.0)
         if self._was_in_last_sum and gain > LEAST_GAIN:
-            difference = self._stored[name].to(device).mul_(-float(self._users[place]))
+            difference = self._stored[name].to(device).to(dtype).mul_(-float(self._users[place]))
             offset.add_(difference.add_(self._shared[name].to(device)), alpha=share / gain)
         return offset.mul_(strength)
 

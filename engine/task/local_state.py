@@ -7,13 +7,18 @@ difference of the two sums would be that site's. It frees these states when the 
 
 The empty file own/<run>.<round>.lost says that the state after this round is gone, if the run has one.
 
+own/<run>.<round>.unsynced has the checksum of a state that may not be on disk yet. A round doesn't wait for a large
+state that a training can do without. A power loss may then cost that state, but not the one before.
+
 own/<run>.<round>.<attempt>.aside is the state after a round that the coordinator no longer knows. It may know the round
 again, because it was started with an older database by mistake, or because a newer backup is restored.
 """
 
 import glob
+import logging
 import os
 import re
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Generator, Iterable
@@ -22,7 +27,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from murmur.protocol.errors import BadUpdate
-from murmur.protocol.system.files import sync_file, sync_folder
+from murmur.protocol.system.files import file_checksum, sync_file, sync_folder, write_json
+
+log = logging.getLogger(__name__)
 
 KEPT = "kept/"  # the prefix of a loop's objects, such as its optimizer
 SCALER = "scaler/"  # that of the loss scale
@@ -31,7 +38,9 @@ STATES_PER_RUN = 2  # the states before and after the newest round
 SPARE_BYTES = 1 << 30  # what an agent keeps of older states, for all runs together
 MOST_SPARE_STATES = 2_000  # each round lists the folder
 RETENTION_S = 90 * 86_400.0  # how long the states of inactive runs are kept
+LARGE_STATE_BYTES = 1 << 24  # a smaller state is on disk before its update is uploaded
 _STATE = ".safetensors"
+_UNSYNCED = ".unsynced"
 _LOST = ".lost"
 _FILE_NAME = re.compile(r".+\.\d+\.(safetensors|lost|aside)")
 
@@ -55,6 +64,7 @@ class LocalState:
         self._spare_bytes = spare_bytes
         self._counted_rounds: dict[str, int] = {}  # by run, as far as the agent has heard
         self._held: list[Path | None] = []
+        self._syncing = threading.Lock()
 
     @contextmanager
     def holding(self, state: Path | None) -> Generator[None]:
@@ -87,20 +97,46 @@ class LocalState:
         earlier_rounds = [stored_round for stored_round in self._stored_rounds(run) if stored_round < round]
         return self._path(run, max(earlier_rounds)) if earlier_rounds else None
 
-    def adopt(self, run: str, round: int, path: Path) -> None:
-        """Move a complete file here as the state after this round, and delete the states that are no longer kept."""
-        sync_file(path)
+    def adopt(self, run: str, round: int, path: Path, *, checksum: int | None = None) -> None:
+        """Move a complete file here as the state after this round, and delete the states that are no longer kept.
+
+        With the file's `checksum`, it leaves the waits for the disk to `sync`. See `may_sync_later`.
+        """
+        self.sync(run)
+        if checksum is None:
+            sync_file(path)
+        else:
+            write_json(self._path(run, round, _UNSYNCED), checksum)
         path.replace(self._path(run, round))
         sync_folder(self._folder)
 
         # Later rounds can only be those that a restored coordinator has lost.
         self._counted_rounds.pop(run, None)
-        stored_rounds = self._stored_rounds(run)
-        self.forget(run, [later for later in stored_rounds if later > round])
-        if self._spare_bytes:
-            self._trim_spare_states(self._spare_bytes)
-        else:
-            self.forget(run, sorted(kept for kept in stored_rounds if kept <= round)[:-STATES_PER_RUN])
+        self.forget(run, [later for later in self._stored_rounds(run) if later > round])
+        if checksum is None:
+            self._delete_old_states(run)
+
+    def sync(self, run: str) -> None:
+        """Wait until the run's states are on disk. One that the disk fails to store counts as lost."""
+        with self._syncing:
+            for round in self._stored_rounds(run, _UNSYNCED):
+                try:
+                    sync_file(self._path(run, round))
+                except FileNotFoundError:  # its round has not counted
+                    pass
+                except OSError as error:
+                    self._lose(run, round, why=error.strerror)
+                self._path(run, round, _UNSYNCED).unlink()
+                self._delete_old_states(run)
+
+    def recover(self) -> None:
+        """Finish what an earlier agent has left to `sync`. A state that a power loss has damaged counts as lost."""
+        for run, round in self._all(_UNSYNCED):
+            checksum = int(self._path(run, round, _UNSYNCED).read_text())
+            state = self._path(run, round)
+            if state.exists() and file_checksum(state) != checksum:
+                self._lose(run, round, why="it was not on disk when the machine stopped")
+            self.sync(run)
 
     def forget(self, run: str, rounds: Iterable[int]) -> None:
         """Delete the states after these rounds."""
@@ -141,6 +177,7 @@ class LocalState:
 
     def set_aside(self, run: str, round: int, attempt: int) -> None:
         """Stop using the state after this round, if there is one, and keep it for `bring_back` with this attempt."""
+        self.sync(run)
         with suppress(FileNotFoundError):
             self._path(run, round).replace(self._aside_path(run, round, attempt))
         self._path(run, round, _LOST).unlink(missing_ok=True)
@@ -163,6 +200,17 @@ class LocalState:
         lost = max((earlier for earlier in self._stored_rounds(run, _LOST) if earlier < round), default=0)
         stored = max((earlier for earlier in self._stored_rounds(run) if earlier < round), default=0)
         return lost if lost > stored else None
+
+    def _lose(self, run: str, round: int, *, why: str | None) -> None:
+        log.warning("local state lost", extra={"run": run, "round": round, "why": why})
+        self.forget(run, [round])
+        self.expect(run, round)
+
+    def _delete_old_states(self, run: str) -> None:
+        if self._spare_bytes:
+            self._trim_spare_states(self._spare_bytes)
+        else:
+            self.forget(run, sorted(self._stored_rounds(run))[:-STATES_PER_RUN])
 
     def _trim_spare_states(self, most_bytes: int) -> None:
         """Delete the spare states, except for the newest that fit."""
@@ -222,9 +270,12 @@ class IndexedLocalState(LocalState):
         """Notice the files that another process has added."""
         self._index = None
 
-    def adopt(self, run: str, round: int, path: Path) -> None:
+    def adopt(self, run: str, round: int, path: Path, *, checksum: int | None = None) -> None:
         self._rounds_by_run()[run].add(round)
         super().adopt(run, round, path)
+
+    def sync(self, run: str) -> None:
+        """Do nothing, because `adopt` has waited for the disk."""
 
     def _stored_rounds(self, run: str, suffix: str = _STATE) -> list[int]:
         if suffix != _STATE:
@@ -239,6 +290,11 @@ class IndexedLocalState(LocalState):
             for run, round in self._all(_STATE):
                 self._index[run].add(round)
         return self._index
+
+
+def may_sync_later(state: Path) -> bool:
+    """Return whether a round may count before this state is on disk."""
+    return state.exists() and state.stat().st_size >= LARGE_STATE_BYTES and _is_dispensable(state)
 
 
 def _is_dispensable(state: Path) -> bool:

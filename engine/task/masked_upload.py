@@ -266,7 +266,7 @@ class _WeightedValues(_Values):
 
         piece = piece.copy()
         for name, view in tensor_views(piece, position, self._widened_spans):
-            np.ldexp(view, -STEP_BITS * self._terms.widening[name], out=view)
+            view *= 2.0 ** (-STEP_BITS * self._terms.widening[name])
         return piece
 
     def _take_statistics(self, piece: Array, position: int) -> Array:

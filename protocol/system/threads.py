@@ -4,7 +4,10 @@ import os
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import chain, islice
 from threading import local
+
+MOST_THREADS = 4  # by default; more would only wait for the GIL, and take memory
 
 
 def processors() -> int:
@@ -25,10 +28,16 @@ def in_order[Piece, Output](
     Args:
         make: A function that creates a worker: a function of one piece, with its own buffers. Each thread has one.
         pieces: The arguments for the workers.
-        threads: The number of threads; 0 for one per processor, 1 for only the caller's.
+        threads: The number of threads; 0 for one per processor, up to `MOST_THREADS`. With 1, or with a single piece,
+            the caller's thread does the work.
     """
-    threads = threads or processors()
-    if threads == 1:
+    threads = threads or min(processors(), MOST_THREADS)
+    pieces = iter(pieces)
+    first_pieces = [] if threads == 1 else [*islice(pieces, 2)]
+    is_parallel = len(first_pieces) > 1
+    pieces = chain(iter(first_pieces), pieces)
+    del first_pieces  # so that they are freed once they are done
+    if not is_parallel:
         yield from map(make(), pieces)
         return
 
