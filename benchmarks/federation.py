@@ -5,6 +5,7 @@ weight. Everything else is real: policy, record, journal, masks and uploads.
 """
 
 import itertools
+import math
 import os
 import signal
 import subprocess
@@ -37,7 +38,7 @@ def federation(
 
     task: the reference of a real task, which gets the option `site`; by default, the agents do not train.
     mbit_s: the speed of each site's line in both directions; by default, there is no limit.
-    lines: gets these lines.
+    lines: gets a line of the first site, which counts its bytes.
     """
     from murmur.clients.settings import SitePolicy, TaskEntry
     from murmur.commands.local.federation import admit
@@ -53,9 +54,9 @@ def federation(
             policy = SitePolicy(require_secure=False)
             entry = TaskEntry(reference=task or "benchmarks.federation:NoTraining", options={"site": site})
             admit(admin, folder / name, name=name, tasks={"bench": entry}, policy=policy, processes=1)
-            if mbit_s:
+            if mbit_s or (lines is not None and site == 0):
                 settings = folder / name / "client.toml"
-                line = Line(coordinator.port, mbit_s)
+                line = Line(coordinator.port, mbit_s or math.inf)
                 if lines is not None:
                     lines.append(line)
                 settings.write_text(settings.read_text().replace(f":{coordinator.port}", f":{line.port}"))

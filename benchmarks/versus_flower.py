@@ -32,7 +32,7 @@ from .process import Coordinator, free_port
 from .versus import work
 
 CLIENTS = 4
-WIDTHS = {"tiny": "48", "12m": "3450 3450", "25m": "5000 5000"}  # 770, 12 million and 25 million parameters
+WIDTHS = {"tiny": "48", "12m": "3450 3450", "25m": "5000 5000", "110m": "10480 10480"}  # by their parameters
 PATIENCE_S = 900.0
 TOLERANCE = 1e-4  # of a weight; Flower's masks round to 4e-6 in each round
 ON_ONE_MACHINE = {"OMP_NUM_THREADS": "1", "NO_PROXY": "127.0.0.1,localhost", "no_proxy": "127.0.0.1,localhost"}
@@ -51,6 +51,7 @@ def main() -> None:
     figures = list[report.Figure]()
     os.environ |= ON_ONE_MACHINE
     sizes: list[str] = options.only or ["tiny", "25m"]
+    flare_s: dict[str, float] = {}  # by size
     for size, mode, mbit in itertools.product(sizes, options.modes, options.mbit):
         os.environ |= {"BENCH_WIDTHS": WIDTHS[size], "BENCH_MASKED": str(int(mode == "masked"))}
         os.environ["BENCH_MBIT"] = str(mbit)
@@ -67,6 +68,11 @@ def main() -> None:
             figures.append(report.Figure(name=name, value=seconds[system], unit="s"))
             if system != "murmur" and "murmur" in seconds:
                 figures.append(report.Figure(name=f"{name}_ratio", value=seconds[system] / seconds["murmur"], unit="x"))
+        if "flare" in seconds:
+            flare_s[size] = seconds["flare"]
+        if mode == "masked" and not mbit and size in flare_s and "murmur" in seconds:
+            ratio = flare_s[size] / seconds["murmur"]
+            figures.append(report.Figure(name=f"{size}_masked_against_flare", value=ratio, unit="x", at_least=4))
     packages = (*report.PACKAGES, "flwr")
     result = report.document(figures, folder=Path(options.dir), quick=options.quick, packages=packages)
     report.print_report(result, options.form)
@@ -76,6 +82,8 @@ def _rounds(system: str, size: str) -> int:
     """Flower's rounds are too long for more. Murmur downloads changes only from the fourth on."""
     if system == "flower":
         return 2 if size == "12m" else 3
+    if system == "flare" and size == "110m":
+        return 4
     return 21 if system.startswith("murmur") and size == "tiny" else 8
 
 

@@ -1,1 +1,1 @@
-"""What a masked round of a large script costs: `python -m benchmarks.script_round`."""
+"""How long a script waits between masked rounds, and what they cost: `python -m benchmarks.script_round`."""

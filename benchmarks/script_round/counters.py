@@ -15,14 +15,12 @@ class Counters:
     Attributes:
         role: "server" or "worker" at the coordinator; "agent" or "trainer" at a site. Scripts count as trainers.
         written_bytes: What it has written to files.
-        cancelled_bytes: What it has deleted of files before they had reached the disk.
         peak_bytes: Its largest resident memory since `forget_peaks`, with shared libraries.
     """
 
     role: str
     cpu_s: float
     written_bytes: int
-    cancelled_bytes: int
     peak_bytes: int
 
     @property
@@ -46,7 +44,6 @@ def read_counters(coordinator: int) -> dict[int, Counters]:
                 role=role,
                 cpu_s=cpu_s_of(pid),
                 written_bytes=io["write_bytes"],
-                cancelled_bytes=io["cancelled_write_bytes"],
                 peak_bytes=1024 * _numbers_in(f"/proc/{pid}/status")["VmHWM"],
             )
     return counters

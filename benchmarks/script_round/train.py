@@ -1,6 +1,7 @@
-"""The workload: dense layers with a million parameters each, Adam, and one batch for each site.
+"""The workload: dense layers, Adam, and one batch for each site.
 
-BENCH_LAYERS and BENCH_EPOCHS have its size. Each step adds its CPU seconds to the file BENCH_STEPS.
+BENCH_MODEL has the number of layers, their width and the rank of any adapters, and BENCH_EPOCHS the script's length.
+Each step adds the times of its start and its end to the file BENCH_STEPS.
 """
 
 import argparse
@@ -13,13 +14,25 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import murmur
 
-WIDTH = 1024
+LAYERS, WIDTH, RANK = map(int, os.environ["BENCH_MODEL"].split())
 ROWS = 16
 
 
 class Block(nn.Linear):
     def forward(self, input: Tensor) -> Tensor:
-        return input + 0.1 * super().forward(input).tanh()
+        return input + 2.5 / max(25, LAYERS) * super().forward(input).tanh()
+
+
+class AdaptedBlock(Block):
+    """LoRA: the block is frozen, and two small matrices train."""
+
+    def __init__(self) -> None:
+        super().__init__(WIDTH, WIDTH)
+        self.requires_grad_(False)
+        self.adapter = nn.Sequential(nn.Linear(WIDTH, RANK, bias=False), nn.Linear(RANK, WIDTH, bias=False))
+
+    def forward(self, input: Tensor) -> Tensor:
+        return super().forward(input) + 0.1 * self.adapter(input)
 
 
 def random_loader() -> DataLoader[tuple[Tensor, ...]]:
@@ -31,7 +44,7 @@ parser.add_argument("--site", type=int, default=0)
 site = parser.parse_args().site
 
 torch.manual_seed(0)
-blocks = [Block(WIDTH, WIDTH) for _ in range(int(os.environ["BENCH_LAYERS"]))]
+blocks = [AdaptedBlock() if RANK else Block(WIDTH, WIDTH) for _ in range(LAYERS)]
 model = nn.Sequential(*blocks, nn.Linear(WIDTH, 10))
 optimizer = torch.optim.Adam(model.parameters(), 1e-4)
 
@@ -41,9 +54,9 @@ test_loader = random_loader()
 
 for _ in murmur.epochs(range(int(os.environ["BENCH_EPOCHS"])), model, loader, test=test_loader):
     for inputs, labels in loader:
-        began = time.process_time()
+        began = time.time()
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(inputs), labels).backward()
         optimizer.step()
         with open(os.environ["BENCH_STEPS"], "a") as steps:
-            print(time.process_time() - began, file=steps)
+            print(began, time.time(), file=steps)
