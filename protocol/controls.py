@@ -6,6 +6,7 @@ versions are ordinary models.
 
 from collections.abc import Collection
 from dataclasses import replace
+from functools import lru_cache
 from pathlib import Path
 
 from .methods import Method
@@ -23,6 +24,7 @@ def controls(layout: Layout) -> tuple[TensorSpec, ...]:
     return tuple(spec for spec in layout.tensors if spec.name.startswith(CONTROL) and spec.name in layout.buffers)
 
 
+@lru_cache(maxsize=2)  # needed several times in each round, like the layouts below
 def controls_for(model: Layout) -> tuple[TensorSpec, ...]:
     """Return a control variate for each parameter: F32, or F64 if the parameter is."""
     return tuple(
@@ -42,6 +44,7 @@ def version_layout(method: Method, model: Layout) -> Layout:
     return with_controls(model) if method.has_controls_in_version else model
 
 
+@lru_cache(maxsize=2)
 def sent_layout(method: Method, version: Layout) -> Layout:
     """Return the layout of the tensors that a site sends after training a version of this layout."""
     if method.has_controls_file:
@@ -55,6 +58,7 @@ def sent_layout(method: Method, version: Layout) -> Layout:
     return replace(version, tensors=model_tensors, buffers=version.buffers - derived)
 
 
+@lru_cache(maxsize=2)
 def controls_file(method: Method, model: Layout) -> Layout:
     """Return the layout of the separate file, which sites download with each version after the first.
 

@@ -395,15 +395,15 @@ def _takes_any_keyword(module: nn.Module) -> bool:
     return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
 
 
-def map_tensors(path: Path, layout: Layout) -> dict[str, Tensor]:
+def map_tensors(path: Path, layout: Layout, is_wanted: Callable[[str], bool] = lambda name: True) -> dict[str, Tensor]:
     """Memory-map the tensors of a checked file: pages are read on access, and writing changes a private copy."""
-    offset = len(layout.header())
+    offsets = layout.offsets()
     file_bytes = torch.from_file(str(path), shared=False, size=layout.file_bytes, dtype=torch.uint8)
-    tensors: dict[str, Tensor] = {}
-    for spec in layout.tensors:
-        tensors[spec.name] = file_bytes[offset : offset + spec.nbytes].view(TORCH_DTYPES[spec.dtype]).view(spec.shape)
-        offset += spec.nbytes
-    return tensors
+    return {
+        spec.name: file_bytes.narrow(0, offsets[spec.name], spec.nbytes).view(TORCH_DTYPES[spec.dtype]).view(spec.shape)
+        for spec in layout.tensors
+        if is_wanted(spec.name)
+    }
 
 
 def write_tensors(

@@ -3,7 +3,7 @@
 Prefixes of names show the kind of tensor: `local/` for the parts of the model that stay at the site.
 """
 
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -45,9 +45,8 @@ def read_local(module: nn.Module, path: Path, parts: TensorRoles) -> None:
 
 def read_local_state(path: Path, prefix: str) -> dict[str, Tensor]:
     """Memory-map the tensors of a client's local state whose names have this prefix, and remove it from the names."""
-    with _explaining_damage():
-        stored = map_tensors(path, read_layout(path))
-    return {name.removeprefix(prefix): tensor for name, tensor in stored.items() if name.startswith(prefix)}
+    stored = _map_local_state(path, lambda name: name.startswith(prefix))
+    return {name.removeprefix(prefix): tensor for name, tensor in stored.items()}
 
 
 def open_local_state(path: Path) -> TensorFile:
@@ -71,8 +70,8 @@ def replace_local_state(job: Job, tensors_by_prefix: Mapping[str, Mapping[str, T
     """
     # Start from what this job has already written, or else from the state that it began with.
     source = job.own_after if job.own_after.exists() else job.own
-    stored = read_local_state(source, prefix="") if source is not None else {}
-    state = {name: tensor for name, tensor in stored.items() if not name.startswith((*tensors_by_prefix,))}
+    replaced_prefixes = (*tensors_by_prefix,)
+    state = {} if source is None else _map_local_state(source, lambda name: not name.startswith(replaced_prefixes))
 
     for prefix, tensors in tensors_by_prefix.items():
         for name, tensor in tensors.items():
@@ -101,6 +100,11 @@ def load_model(task: Task, version: Path | str, own: Path | str | None = None) -
     if own is not None:
         read_local(module, Path(own), parts)
     return module.eval()
+
+
+def _map_local_state(path: Path, is_wanted: Callable[[str], bool]) -> dict[str, Tensor]:
+    with _explaining_damage():
+        return map_tensors(path, read_layout(path), is_wanted)
 
 
 @contextmanager

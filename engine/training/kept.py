@@ -12,7 +12,7 @@ from torch import Tensor
 from murmur.aggregation.algorithm.files import DTYPE_NAMES
 
 from ..data.loader_state import state_from_tensors, state_to_tensors
-from ..model.local_state import read_local_state
+from ..model.local_state import open_local_state, read_local_state
 from ..task.local_state import KEPT
 
 _FIELDS = "fields"  # the tensor with the JSON
@@ -33,9 +33,9 @@ class Kept:
     """
 
     def __init__(self, local_state: Path | None = None) -> None:
-        self._tensors = read_local_state(local_state, KEPT) if local_state is not None else {}
+        self._file = local_state
         self._objects: list[Stateful] = []
-        self.round = int(self._tensors[_ROUND]) if self._tensors else 0
+        self.round = 0 if local_state is None else int(open_local_state(local_state).get(KEPT + _ROUND, 0))
 
     def add(self, kept: Stateful) -> None:
         """Store an object after this round. First give it the stored state of its place."""
@@ -50,7 +50,8 @@ class Kept:
 
     @cached_property
     def states(self) -> list[Any]:
-        return state_from_tensors(self._tensors, _FIELDS) if self._tensors else []
+        tensors = {} if self._file is None else read_local_state(self._file, KEPT)
+        return state_from_tensors(tensors, _FIELDS) if tensors else []
 
 
 def kept_state(states: list[Any], round: int) -> dict[str, dict[str, Tensor]]:
