@@ -39,7 +39,8 @@ def site_needs(method: Method, model_bytes: int, update_bytes: int, *, is_script
     # These count vectors of an update's size. A correction has an offset and a mean gradient.
     correction = 2 if method.has_controls else 0
     sent = 2 if method.sends_controls else 1
-    state = correction + (_MOMENTS if is_script else 0)  # a task's optimizer starts again in each round
+    kept_correction = 1 if method.repeats_data else correction  # `auto` keeps a large one in bfloat16
+    state = kept_correction + (_MOMENTS if is_script else 0)  # a task's optimizer starts again in each round
     checkpoint = 0 if is_script else 1 + _MOMENTS + correction
 
     # Each round allocates its correction anew, and the allocator may still hold the memory of the last one.

@@ -8,7 +8,7 @@ difference of the two sums would be that site's. It frees these states when the 
 The empty file own/<run>.<round>.lost says that the state after this round is gone, if the run has one.
 
 own/<run>.<round>.unsynced has the checksum of a state that may not be on disk yet. A round doesn't wait for a large
-state that a training can do without. A power loss may then cost that state, but not the one before.
+state that a training can do without. A power loss may then cost that state, but never an earlier one.
 
 own/<run>.<round>.<attempt>.aside is the state after a round that the coordinator no longer knows. It may know the round
 again, because it was started with an older database by mistake, or because a newer backup is restored.
@@ -103,11 +103,12 @@ class LocalState:
         With the file's `checksum`, it leaves the waits for the disk to `sync`. See `may_sync_later`.
         """
         self.sync(run)
-        if checksum is None:
-            sync_file(path)
-        else:
-            write_json(self._path(run, round, _UNSYNCED), checksum)
-        path.replace(self._path(run, round))
+        with self._syncing:
+            if checksum is None:
+                sync_file(path)
+            else:
+                write_json(self._path(run, round, _UNSYNCED), checksum)
+            path.replace(self._path(run, round))
         sync_folder(self._folder)
 
         # Later rounds can only be those that a restored coordinator has lost.

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from murmur.clients.agent import conversation as conversation_module
+from murmur.clients.agent import work_folders
 from murmur.clients.agent.agent_state import coarse_progress
 from murmur.clients.trainer.trainer import TrainerFailed
 from murmur.engine.task.job import JobProgress
@@ -227,6 +228,18 @@ def test_what_a_client_keeps_of_a_run_waits_at_its_site_for_the_next_round(doubl
     assert second.name == "run1.1.safetensors" and second.read_text() == "1"
     assert party.sites["beta"].local_state.before("run1", 3).read_text() == "12"
     assert party.trainers["alpha"].jobs[-1].own is None
+
+
+def test_a_round_does_not_wait_for_a_large_state_but_for_that_of_the_round_before(double, party, monkeypatch):
+    monkeypatch.setattr(work_folders, "may_sync_later", Path.exists)
+    party.trainers["beta"].keeps = True
+    for round in (1, 2):
+        party.talk(double(round=round))
+        marks = party.sites["beta"].settings.workdir.glob("own/*.unsynced")
+        assert [path.name for path in marks] == [f"run1.{round}.unsynced"]
+
+    party.sites["beta"].local_state.recover()
+    assert party.sites["beta"].local_state.before("run1", 3).read_text() == "12"
 
 
 def test_a_trainer_gets_the_algorithm_and_its_sites_time_limit(double, party):

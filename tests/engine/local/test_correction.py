@@ -13,7 +13,7 @@ from torch import nn
 from murmur.aggregation.auto_step import auto_step
 from murmur.aggregation.pieces import Piece
 from murmur.engine.local.choose import rule_for
-from murmur.engine.local.correction import SGD_STRENGTH, Correction
+from murmur.engine.local.correction import SGD_STRENGTH, STRENGTH, Correction
 from murmur.engine.model.files import write_tensors
 from murmur.engine.script.inside.own_steps import applying
 from murmur.engine.task.job import Job
@@ -21,6 +21,7 @@ from murmur.protocol.controls import GAINS
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.recipe import parse_recipe
 from murmur.protocol.recipes.training import Parallel, Train
+from murmur.protocol.tensors import LARGE_MODEL
 
 AUTO = parse_recipe({"name": "t", "task": "t", "strategy": {"name": "auto"}})
 SITES = 4
@@ -144,3 +145,24 @@ def test_a_site_that_has_left_fades(tmp_path: Path):
 def test_a_site_that_has_missed_a_round_does_not_use_its_outdated_gradient(tmp_path: Path):
     seen = sums_of([EVERYONE, range(3), EVERYONE], constant, tmp_path)
     assert seen[1::2, 0] == pytest.approx([1, FIRST_OFFSET, (3 * SGD_STRENGTH * FIRST_OFFSET + 4) / 4])
+
+
+def test_a_large_model_keeps_its_correction_in_bfloat16_and_corrects_in_float32(tmp_path: Path):
+    write_tensors({"w": torch.zeros(LARGE_MODEL)}, tmp_path / "model")
+    weight = nn.Parameter(torch.zeros(LARGE_MODEL))
+    groups = torch.optim.Adam([weight]).param_groups
+    gradient = torch.linspace(1, 2, LARGE_MODEL)
+
+    first = Correction(job_for(tmp_path, round=1), {"w": weight})
+    weight.grad = gradient.clone()
+    first.after_clipping(groups)
+    outcome = first.finish(1)
+    assert torch.equal(outcome.tensors["control/w"], gradient)
+    assert {outcome.local_state[name].dtype for name in ("control/w", "control/w/offset")} == {torch.bfloat16}
+
+    write_tensors(outcome.local_state, tmp_path / "own")
+    write_tensors({"control/w": torch.zeros(LARGE_MODEL).bfloat16(), GAINS: torch.ones(1)}, tmp_path / "controls")
+    second = Correction(job_for(tmp_path, own=tmp_path / "own", controls=tmp_path / "controls"), {"w": weight})
+    weight.grad = torch.zeros(LARGE_MODEL)
+    second.after_clipping(groups)
+    assert torch.equal(weight.grad, -STRENGTH * gradient.bfloat16().float())

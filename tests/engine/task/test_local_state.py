@@ -1,7 +1,14 @@
+import errno
 import os
 import time
 
-from murmur.engine.task.local_state import RETENTION_S, IndexedLocalState, LocalState
+import numpy as np
+import pytest
+
+from murmur.engine.task import local_state
+from murmur.engine.task.local_state import RETENTION_S, IndexedLocalState, LocalState, may_sync_later
+from murmur.protocol.system.files import file_checksum
+from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
 
 def left(folder):
@@ -110,3 +117,57 @@ def test_older_states_are_kept_while_they_fit_and_those_of_lost_rounds_are_delet
     assert [adopt(round) for round in range(1, 7)][-1] == [3, 4, 5, 6]
     assert adopt(4) == [3, 4]
     assert adopt(1) == [1]
+
+
+def keep_unsynced(own, tmp_path, round):
+    path = tmp_path / "new"
+    path.write_text(f"r after {round}")
+    own.adopt("r", round, path, checksum=file_checksum(path))
+
+
+def test_a_state_that_syncs_later_is_on_disk_before_the_next_is_adopted(tmp_path, monkeypatch):
+    synced = []
+    monkeypatch.setattr(local_state, "sync_file", lambda path: synced.append(path.name))
+    own = LocalState(tmp_path / "own")
+    keep_unsynced(own, tmp_path, 1)
+    assert own.before("r", 2).read_text() == "r after 1"
+    assert synced == []
+
+    keep_unsynced(own, tmp_path, 2)
+    keep_unsynced(own, tmp_path, 3)
+    assert synced == ["r.1.safetensors", "r.2.safetensors"]
+    own.sync("r")
+    assert left(tmp_path / "own") == ["r.2.safetensors", "r.3.safetensors"]
+
+
+@pytest.mark.parametrize(("on_disk", "lost"), [("r after 2", None), ("", 2), ("r \0\0\0\0\0 2", 2)])
+def test_a_killed_agent_keeps_an_unsynced_state_unless_a_power_loss_has_damaged_it(tmp_path, on_disk, lost):
+    own = LocalState(tmp_path / "own")
+    keep_unsynced(own, tmp_path, 1)
+    keep_unsynced(own, tmp_path, 2)
+    own.before("r", 3).write_text(on_disk)
+
+    restarted = LocalState(tmp_path / "own")
+    restarted.recover()
+    assert restarted.lost_before("r", 3) == lost
+    assert restarted.before("r", 3).read_text() == ("r after 1" if lost else "r after 2")
+    assert not [*tmp_path.glob("own/*.unsynced")]
+
+
+def test_a_state_that_the_disk_fails_to_store_counts_as_lost(tmp_path, monkeypatch):
+    def fail(path):
+        raise OSError(errno.EIO, "Input/output error")
+
+    own = LocalState(tmp_path / "own")
+    keep_unsynced(own, tmp_path, 1)
+    monkeypatch.setattr(local_state, "sync_file", fail)
+    own.sync("r")
+    assert (own.before("r", 2), own.lost_before("r", 2)) == (None, 1)
+
+
+@pytest.mark.parametrize(
+    ("name", "size", "expected"), [("kept/m", 1 << 24, True), ("kept/m", 1000, False), ("local/head", 1 << 24, False)]
+)
+def test_only_a_large_state_that_a_training_can_do_without_syncs_later(tmp_path, name, size, expected):
+    write_file(tmp_path / "own", {name: np.zeros(size, np.uint8)}, Layout((TensorSpec(name, "U8", (size,)),)))
+    assert may_sync_later(tmp_path / "own") is expected

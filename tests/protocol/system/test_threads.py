@@ -89,3 +89,7 @@ def test_only_this_module_asks_for_the_affinity():
     )
     found = [p for folder in folders for p in (root / folder).rglob("*.py") if "os.sched_getaffinity" in p.read_text()]
     assert found == []
+
+
+def test_a_single_piece_starts_no_thread() -> None:
+    assert [*in_order(lambda: lambda _: threading.get_ident(), [0], threads=4)] == [threading.get_ident()]
