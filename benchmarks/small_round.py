@@ -103,7 +103,7 @@ async def _masked(agent: Agent, work: dict[str, Any]) -> None:
     integers = np.zeros(0, np.int64)
     aux = block.encode(weight=1, clipped=0, metrics={"train_loss": (1.0, 1)}, integers=integers)
     masked = session.mask([np.zeros(context.dim, np.float32)], weight=1, aux=aux)
-    update = masked_layout(context.dim, context.aux).header() + b"".join(bytes(piece) for piece in masked)
+    update = masked_layout(context.dim, context.aux, context.ring_bits).header() + b"".join(masked)
     accepted = await agent.deliver(work, update, hashlib.sha256(update).hexdigest(), None, "?after=inbox")
     survivors = _expect(await _next(agent, work, "inbox", accepted), "survivors")
     # Unmasking starts when enough clients have revealed. The others find the round finished, or are late.

@@ -1,4 +1,4 @@
-"""Accuracy of compressed models on Fashion-MNIST: `python -m benchmarks.compression --data fashion_mnist.npz`.
+"""Accuracy of compressed models: `python -m benchmarks.compressed_models --data fashion_mnist.npz`.
 
 Compares rounding after training (PTQ) with training for it (QAT), by Murmur and by torchao, for the same number of
 steps, and a student with an eighth of the channels. See docs/contributing/design.md.
@@ -32,7 +32,7 @@ BATCH = 64
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.compression", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.compressed_models", description=__doc__)
     parser.add_argument("--data", required=True, help="fashion_mnist.npz")
     parser.add_argument("--images", type=int, default=8000, help="to train on [%(default)s]")
     parser.add_argument("--base", help="a version's file to begin with and to teach; else two epochs are trained first")
