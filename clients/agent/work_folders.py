@@ -145,7 +145,7 @@ class ResumableWork:
 
     def settle(self, result: Result) -> None:
         """Wait until a result is on disk, and then delete its checkpoints. Its update may be sent meanwhile."""
-        if self.unsynced_checksum is not None:  # the checkpoints go with the folder
+        if self.unsynced_checksum is not None and not self._is_long(result):
             return
         with suppress(OperatorError), self._ignoring_disk_errors():  # the delivery reports the former
             self.sync_local_state()
@@ -156,10 +156,10 @@ class ResumableWork:
             shutil.rmtree(self.checkpoint, ignore_errors=True)
 
     def sync_local_state(self) -> None:
-        """Wait until the local state is on disk, if the round must. Raises OperatorError if that has ever failed."""
+        """Wait until the local state is on disk, if there is one. Raises OperatorError if that has ever failed."""
         with self._syncing:
             try:
-                if self.local_state.exists() and self.unsynced_checksum is None:
+                if self.local_state.exists():
                     sync_file(self.local_state)
             except OSError as error:
                 self._sync_error = error  # Linux reports it only once

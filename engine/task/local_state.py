@@ -14,6 +14,7 @@ own/<run>.<round>.<attempt>.aside is the state after a round that the coordinato
 again, because it was started with an older database by mistake, or because a newer backup is restored.
 """
 
+import errno
 import glob
 import logging
 import os
@@ -27,7 +28,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from murmur.protocol.errors import BadUpdate
-from murmur.protocol.system.files import file_checksum, sync_file, sync_folder, write_json
+from murmur.protocol.system.files import FULL, file_checksum, sync_file, sync_folder, write_json
 
 log = logging.getLogger(__name__)
 
@@ -117,8 +118,9 @@ class LocalState:
         if checksum is None:
             self._delete_old_states(run)
 
-    def sync(self, run: str) -> None:
-        """Wait until the run's states are on disk. One that the disk fails to store counts as lost."""
+    def sync(self, run: str) -> list[int]:
+        """Wait until the run's states are on disk. Return the rounds of those that it has failed to store, and lost."""
+        lost_rounds: list[int] = []
         with self._syncing:
             for round in self._stored_rounds(run, _UNSYNCED):
                 try:
@@ -126,9 +128,13 @@ class LocalState:
                 except FileNotFoundError:  # its round has not counted
                     pass
                 except OSError as error:
+                    if error.errno not in (errno.EIO, *FULL):  # the file is intact
+                        raise
                     self._lose(run, round, why=error.strerror)
+                    lost_rounds.append(round)
                 self._path(run, round, _UNSYNCED).unlink()
                 self._delete_old_states(run)
+        return lost_rounds
 
     def recover(self) -> None:
         """Finish what an earlier agent has left to `sync`. A state that a power loss has damaged counts as lost."""
@@ -222,7 +228,7 @@ class LocalState:
                 state.path.unlink(missing_ok=True)
 
     def _spare_states(self) -> list[_Spare]:
-        """Return the unused states before each run's last two, or before its last one if that has counted."""
+        """Return the unused states before each run's last two, or before a last one that is counted and on disk."""
         rounds_by_run: defaultdict[str, list[int]] = defaultdict(list)
         for run, round in sorted(self._all(_STATE)):
             rounds_by_run[run].append(round)
@@ -230,7 +236,8 @@ class LocalState:
         spare: list[_Spare] = []
         for run, rounds in rounds_by_run.items():
             is_last_counted = rounds[-1] <= self._counted_rounds.get(run, 0)
-            for round in rounds[: -1 if is_last_counted else -STATES_PER_RUN]:
+            is_last_on_disk = not self._path(run, rounds[-1], _UNSYNCED).exists()
+            for round in rounds[: -1 if is_last_counted and is_last_on_disk else -STATES_PER_RUN]:
                 path = self._path(run, round)
                 with suppress(FileNotFoundError):  # another run's thread has deleted it
                     stat = path.stat()
@@ -275,8 +282,9 @@ class IndexedLocalState(LocalState):
         self._rounds_by_run()[run].add(round)
         super().adopt(run, round, path)
 
-    def sync(self, run: str) -> None:
+    def sync(self, run: str) -> list[int]:
         """Do nothing, because `adopt` has waited for the disk."""
+        return []
 
     def _stored_rounds(self, run: str, suffix: str = _STATE) -> list[int]:
         if suffix != _STATE:

@@ -161,7 +161,7 @@ def test_a_state_that_the_disk_fails_to_store_counts_as_lost(tmp_path, monkeypat
     own = LocalState(tmp_path / "own")
     keep_unsynced(own, tmp_path, 1)
     monkeypatch.setattr(local_state, "sync_file", fail)
-    own.sync("r")
+    assert own.sync("r") == [1]
     assert (own.before("r", 2), own.lost_before("r", 2)) == (None, 1)
 
 
@@ -171,3 +171,28 @@ def test_a_state_that_the_disk_fails_to_store_counts_as_lost(tmp_path, monkeypat
 def test_only_a_large_state_that_a_training_can_do_without_syncs_later(tmp_path, name, size, expected):
     write_file(tmp_path / "own", {name: np.zeros(size, np.uint8)}, Layout((TensorSpec(name, "U8", (size,)),)))
     assert may_sync_later(tmp_path / "own") is expected
+
+
+def test_the_state_before_an_unsynced_one_is_not_given_up(tmp_path):
+    own = LocalState(tmp_path / "own", spare_bytes=1)
+    keep_unsynced(own, tmp_path, 1)
+    keep_unsynced(own, tmp_path, 2)
+    own.note_counted("r", 2)
+    own.give_up_spare_states(1 << 30)
+    assert own.before("r", 2).read_text() == "r after 1"
+
+    own.sync("r")
+    assert left(tmp_path / "own") == ["r.2.safetensors"]
+
+
+def test_a_state_that_cannot_be_opened_for_a_moment_is_not_lost(tmp_path, monkeypatch):
+    def fail(path):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    own = LocalState(tmp_path / "own")
+    keep_unsynced(own, tmp_path, 1)
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="Too many"):
+        patch.setattr(local_state, "sync_file", fail)
+        own.sync("r")
+    assert own.sync("r") == []
+    assert own.before("r", 2).read_text() == "r after 1"
