@@ -82,8 +82,8 @@ def _rounds(system: str, size: str) -> int:
     """Flower's rounds are too long for more. Murmur downloads changes only from the fourth on."""
     if system == "flower":
         return 2 if size == "12m" else 3
-    if system == "flare" and size == "110m":
-        return 4
+    if system == "flare" and size == "110m":  # in a fourth, it ran out of our 25 GB of memory
+        return 3
     return 21 if system.startswith("murmur") and size == "tiny" else 8
 
 

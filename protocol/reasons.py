@@ -275,8 +275,8 @@ class Why(Enum):
     )
     TASK_NOT_INSTALLED = "the task {task!r} is not installed at this site (installed: {here})"
     DIVERGED = (
-        "training ended in NaN or infinity ({name!r}): lower train.lr, set train.clip_norm, or look for such values in "
-        "the data"
+        "training ended in NaN or infinity ({name!r}): lower the learning rate, clip the gradients, or look for such "
+        "values in the data. A task has train.lr and train.clip_norm for that"
     )
     LOCAL_PART_DIVERGED = "training ended in NaN or infinity ({name!r}), in a part that stays at the site"
     UPDATE_NOT_FINITE = "element {n} of the update is {value}, in the tensor {name}: training diverged"
@@ -351,6 +351,8 @@ class Why(Enum):
     VERSION_ALIASED = "an alias points or pointed to this version, so its file is kept for rollbacks"
     FILE_DELETED = "the file of {version} was deleted"
     NO_RETENTION_RULE = "there is no such retention rule"
+    OTHER_FINGERPRINT = "{client} now has another key than the one that you saw: compare its fingerprint again"
+    ALIAS_MOVED = "{alias} has changed since you opened the page: reload and try again"
     NO_CLIENT = "no site named {client!r}"
     NO_MODEL = "no run is named {model!r}, so there is no such model"
     NO_USER = "no user named {user!r}"
@@ -460,8 +462,8 @@ OFFER_WAITS = frozenset(
 )
 # What a site reports of a reason whose values could reveal its data.
 WITHOUT_VALUES = {
-    Why.DIVERGED: "training ended in NaN or infinity: lower train.lr, set train.clip_norm, or look for such values in "
-    "the data",
+    Why.DIVERGED: "training ended in NaN or infinity: lower the learning rate, clip the gradients, or look for such "
+    "values in the data. A task has train.lr and train.clip_norm for that",
     Why.LOCAL_PART_DIVERGED: "training ended in NaN or infinity, in a part that stays at the site",
     Why.UPDATE_NOT_FINITE: "the update contains NaN or infinity: training diverged",
     Why.LOSS_NOT_FINITE: "the loss is NaN or infinite: look for such values in the data and the criterion, or lower "

@@ -1,6 +1,8 @@
 """How many rounds a run is expected to take, and how much time it has left."""
 
 from datetime import datetime
+from itertools import pairwise
+from statistics import median_low
 
 from .families import LINEAR
 from .run_kinds import ANALYSIS, RunKind
@@ -47,7 +49,8 @@ def remaining_s(detail: RunDetail, now: datetime) -> float | None:
     if run.state != "running" or is_waiting or len(recent_ends) < 2:
         return None
 
-    pace_s = (recent_ends[-1] - recent_ends[0]).total_seconds() / (len(recent_ends) - 1)
+    # The median ignores a pause, and the time before further rounds were added.
+    pace_s = median_low((later - earlier).total_seconds() for earlier, later in pairwise(recent_ends))
     # A round that takes longer than usual does not delay the estimated end.
     current_round_s = min((now - recent_ends[-1]).total_seconds(), pace_s)
     return max(0.0, pace_s * (expected_rounds(run) - run.round) - current_round_s)

@@ -40,6 +40,10 @@ def is_batch_size(name: str) -> bool:
     return _matches(_BATCH, name)
 
 
+def is_learning_rate(name: str) -> bool:
+    return _matches("((base|init|initial|start|max|peak)_)?(lr|learning_rate)", name)
+
+
 def why_unusual(name: str, value: Value, min_people: int) -> str:
     """Return what a usual argument takes instead of a value that could give a few rows a step; "" if it is harmless."""
     is_whole = not isinstance(value, str) and value == int(value)

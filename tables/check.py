@@ -1,7 +1,7 @@
 """Whether a site's table fits a study: green, yellow or red for each column, with what to do about it."""
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -105,7 +105,20 @@ def check_site(mapping: Mapping, study: Study) -> tuple[Table, list[ColumnCheck]
 
 def check_table(table: Table, study: Study, mapping: Mapping) -> list[ColumnCheck]:
     """Check each of the study's columns in a table that has them all, in the study's order."""
-    return [_check_column(table, study, name, mapping.source(name)) for name in study.columns]
+    names_by_origin: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    for name in study.columns:
+        names_by_origin[_origin(mapping, name)].append(name)
+
+    checks: list[ColumnCheck] = []
+    for name in study.columns:
+        twins = [other for other in names_by_origin[_origin(mapping, name)] if other != name]
+        checks.append(_check_column(table, study, name, mapping.source(name), twins))
+    return checks
+
+
+def _origin(mapping: Mapping, name: str) -> tuple[str, str]:
+    """Return what is equal for two of a study's columns if they get the same cells."""
+    return clean(mapping.name_in_table(name)).casefold(), mapping.source(name).pick
 
 
 def refuse_red_columns(checks: Sequence[ColumnCheck], map_file: Path) -> None:
@@ -172,8 +185,11 @@ def other_units(
     return [] if any(candidate.unit == mapped_unit for candidate in fitting) else fitting
 
 
-def _check_column(table: Table, study: Study, name: str, source: Source) -> ColumnCheck:
-    """Convert one column, and rate it: red if a value is refused, yellow if anything is in doubt, or else green."""
+def _check_column(table: Table, study: Study, name: str, source: Source, twins: Sequence[str]) -> ColumnCheck:
+    """Convert one column, and rate it: red if a value is refused, yellow if anything is in doubt, or else green.
+
+    `twins` are the study's other columns that come from the same column of the table.
+    """
     column = study.columns[name]
     cells = table.columns[name]
     try:
@@ -197,6 +213,7 @@ def _check_column(table: Table, study: Study, name: str, source: Source) -> Colu
     # Each doubt is a message, or "". The coordinator may learn that a column is yellow, except for the private doubt.
     doubts = (
         guess_doubt,
+        f"the same column of the table also serves {', '.join(twins)}" if twins and not source.confirmed else "",
         "" if source.confirmed else _naming_doubt(name, column, source, table),
         _reversed_answers_doubt(name, column, source, table.labels.get(name, {})),
         table.doubts.get(name, ""),

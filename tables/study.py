@@ -156,6 +156,27 @@ def change_mapping(path: Path, changes: Dict[str, Any]) -> None:
         file.write(mapping_text(mapping, {}).encode())
 
 
+def follow_dictionary(path: Path, accepted: Study, study: Study) -> None:
+    """Change map.toml so that its table means the same under a new dictionary, without the columns that are gone.
+
+    A column without a unit of its own is in the old one. If that was mmol/L and changes, it gets `unit = "mmol/L"`.
+    """
+    mapping = load_mapping(path)
+    sources = {name: source for name, source in mapping.columns.items() if name in study.columns}
+    for name, old_column in accepted.columns.items():
+        old_unit = old_column.unit
+        if name not in study.columns or old_unit in ("", study.columns[name].unit):
+            continue
+        source = mapping.source(name)
+        changes: dict[str, Any] = {"unit": source.unit or old_unit}
+        if source.times != 1:
+            changes |= {"confirmed": False, "guess": f"the factor {source.times:g} was for {old_unit}"}
+        sources[name] = source.model_copy(update=changes)
+
+    if sources != mapping.columns:
+        change_mapping(path, {"columns": sources})
+
+
 def change_column(path: Path, name: str, changes: Dict[str, Any]) -> None:
     """Set keys of one column in study.toml."""
     with _editing(path) as document:

@@ -104,7 +104,7 @@ def enrol(
         join_command = command_line("murmur", "client", "join", dir=directory)
         raise OperatorError(
             f"{directory / FILE} already exists: this client is enrolled. Add a task with `{add_command}`, "
-            f"or start its agent with `{join_command}`"
+            f"or start its agent with `{join_command}`. If its key was revoked, repeat this command with --new-key"
         )
 
     _make_directory(directory)

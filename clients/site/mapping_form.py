@@ -13,7 +13,7 @@ from murmur.tables.columns import Column, Source
 from murmur.tables.grid import clean, find
 from murmur.tables.study import Mapping, Study, change_mapping, load_mapping, load_study
 from murmur.tables.suggest import propose
-from murmur.tables.values import convert
+from murmur.tables.values import Codes, convert
 from murmur.web.text.language import _
 
 MOST_CODES = 64  # distinct values of a table's column that the form checks
@@ -31,6 +31,7 @@ class ColumnField:
         there: The name of the matching column in the site's table, or empty.
         examples: A few values from that column; none if it identifies people.
         codes: The table's codes, each with the study's value, or with "" if it still needs one.
+        obvious: Those of them that mean this without a replacement.
         suggested: Whether `source` is a suggestion that has not been saved.
         doubt: What a person should check about the suggestion.
     """
@@ -41,6 +42,7 @@ class ColumnField:
     there: str
     examples: list[str]
     codes: dict[str, str]
+    obvious: dict[str, str]
     suggested: bool
     doubt: str
 
@@ -84,6 +86,9 @@ def mapping_form(path: Path) -> MappingForm:
         name_in_table = names[positions[0]] if positions else ""
         distinct_cells = dict.fromkeys(table.columns.get(name_in_table, ()))
         distinct_values = [cell for cell in map(clean, distinct_cells) if cell]
+        meanings = _meanings(column, source, distinct_values)
+        replacements = Codes(source.values)
+        obvious = {code: meaning for code, meaning in meanings.items() if replacements.get(code) is None}
         fields.append(
             ColumnField(
                 name=name,
@@ -91,7 +96,8 @@ def mapping_form(path: Path) -> MappingForm:
                 source=source,
                 there=name_in_table,
                 examples=distinct_values[:EXAMPLES] if name != study.person else [],
-                codes=_code_replacements(column, source, distinct_values),
+                codes=source.values | obvious,
+                obvious=obvious,
                 suggested=name in suggestion.columns,
                 doubt=suggestion.question(name),
             )
@@ -113,14 +119,23 @@ def save_mapping(path: Path, form: FormData) -> None:
         raise Conflict(_("The mapping or the dictionary has changed since you opened the form. Open it again."))
 
     # A column for which the form names no column of the table gets no entry.
-    columns = {
-        name: _submitted_source(form, index) for index, name in enumerate(study.columns) if form.get(f"{index}.from")
-    }
+    columns: dict[str, dict[str, Any]] = {}
+    for index, name in enumerate(study.columns):
+        if form.get(f"{index}.from"):
+            columns[name] = _submitted_source(form, index)
+            if saved.source(name).confirmed and _is_other_match(saved, name, columns[name]):
+                columns[name] |= {"confirmed": False, "guess": "changed since it was checked"}
     changes = {"sheet": str(form.get("sheet", "")), "rows": form.get("rows", saved.rows), "columns": columns}
     try:
         change_mapping(path, changes)
     except OperatorError as error:
         raise BadRequest(error.detail) from None
+
+
+def _is_other_match(saved: Mapping, name: str, submitted: dict[str, Any]) -> bool:
+    """Return whether a column comes from another column of the table, or one of its codes has another meaning."""
+    is_same_column = find([submitted["from"]], saved.name_in_table(name))
+    return not is_same_column or submitted["values"] != saved.source(name).values
 
 
 def _submitted_source(form: FormData, index: int) -> dict[str, Any]:
@@ -144,23 +159,24 @@ def _submitted_source(form: FormData, index: int) -> dict[str, Any]:
 
     # "values" maps the table's codes to the study's values, and "missing" lists the codes that mean "not known".
     replacements = zip(texts("code"), texts("value"), strict=False)
-    source["values"] = {code: value for code, value in replacements if code and value}
+    obvious = dict(zip(texts("obvious_code"), texts("obvious_value"), strict=False))
+    source["values"] = {code: value for code, value in replacements if code and value not in ("", obvious.get(code))}
     missing_codes = ";".join(texts("missing")).split(";")
     source["missing"] = [code.strip() for code in missing_codes if code.strip()]
     return source
 
 
-def _code_replacements(column: Column, source: Source, distinct_values: Sequence[str]) -> dict[str, str]:
-    """Return the saved replacements of codes, and "" for each code of a category that is not understood yet."""
-    replacements = dict(source.values)
-    if not column.categories:
-        return replacements
-    for code in distinct_values[:MOST_CODES]:
+def _meanings(column: Column, source: Source, distinct_values: Sequence[str]) -> dict[str, str]:
+    """Return the category for each code of a table that is not one for missing values; "" if it has none yet."""
+    meanings: dict[str, str] = {}
+    for code in distinct_values[:MOST_CODES] if column.categories else ():
         try:
-            convert("", column, [code], [0], source)
+            (category,) = convert("", column, [code], [0], source)
         except OperatorError:
-            replacements[code] = ""
-    return replacements
+            category = ""
+        if category is not None:
+            meanings[code] = str(category)
+    return meanings
 
 
 def _digest(mapping: Mapping, study: Study) -> str:

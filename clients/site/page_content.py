@@ -32,7 +32,7 @@ STATES = TranslatedLabels(
         "waiting": ("Waiting for your approval", "warn"),
         "working": ("In progress", "live"),
         "delivered": ("Delivered", "ok"),
-        "late": ("The round went on", "mute"),
+        "late": ("Ended without this site", "mute"),
         "refused": ("Refused", "warn"),
         "failed": ("Failed", "bad"),
     }

@@ -52,7 +52,8 @@ from .receipt import make_receipt
 
 REFRESH_S = 0.5  # between two checks for changes on an open page
 PING_S = 15.0  # between two pings that keep a stream of changes open
-MAPPING_FIELDS = 50_000  # about ten for each of a study's columns
+MAPPING_FIELDS = 50_000  # about ten for each of a study's columns, and four for each code
+MAPPING_BYTES = 1 << 20
 HERE = "the site's page"  # recorded as the origin of a stop
 # The macros of site_parts.html that are updated live, on the first page and on a run's page.
 PARTS = ("site_head", "site_notice", "site_sent", "site_runs", "site_budgets", "site_code")
@@ -109,7 +110,7 @@ class _Site:
             Route("/studies/{study}/accept/{sha256}", self._handler(self.accept), methods=["POST"]),
             Route("/runs/{run}/result", self._handler(self.result)),
             Route("/studies", self._handler(self.studies)),
-            Route("/studies/{study}", self._handler(self.mapping), methods=["GET", "POST"]),
+            Route("/studies/{study}", self._handler(self.mapping, form_bytes=MAPPING_BYTES), methods=["GET", "POST"]),
             Route("/code", self._handler(self.code)),
             Route("/code/{sha256}", self._handler(self.offered_code), methods=["GET", "POST"]),
             Route("/receipt", self._handler(self.receipt)),

@@ -6,7 +6,7 @@ from pathlib import Path
 from murmur.protocol.errors import MurmurError
 from murmur.protocol.system import toml
 from murmur.protocol.system.files import whole_file
-from murmur.tables.study import Study, change_mapping, load_mapping, load_study, read_study, study_text
+from murmur.tables.study import Study, follow_dictionary, load_mapping, load_study, read_study, study_text
 from murmur.web.text.language import TranslatedLabels
 
 from ..agent.coordinator_api import Link
@@ -93,18 +93,11 @@ def _comparable_entries(study: Study, other: Study) -> dict[str, str]:
 
 
 def accept(path: Path, study: Study) -> None:
-    """Replace the accepted dictionary, and remove the mappings of columns that it no longer has."""
-    mapping = load_mapping(path)
-    with whole_file(Path(mapping.study)) as file:
+    """Replace the accepted dictionary of the map.toml at `path`."""
+    dictionary = Path(load_mapping(path).study)
+    follow_dictionary(path, load_study(dictionary), study)
+    with whole_file(dictionary) as file:
         file.write(study_text(study).encode())
-
-    if mapping.columns.keys() - study.columns.keys():
-        remaining_columns = {
-            name: source.model_dump(by_alias=True, exclude_defaults=True)
-            for name, source in mapping.columns.items()
-            if name in study.columns
-        }
-        change_mapping(path, {"columns": remaining_columns})
 
 
 def reports(maps: dict[str, Path], studies: SiteStudies) -> list[StudyReport]:

@@ -10,6 +10,8 @@ from .sql.database import Database
 from .sql.times import utc
 from .tables import event
 
+_DISMISSED = "alerts dismissed"
+
 
 class Events:
     """Reads the event log, and appends the events that have no transaction of their own."""
@@ -34,7 +36,7 @@ class Events:
     def dismiss_alerts(self, *, by: str) -> None:
         """Mark the earlier events as seen."""
         with self._db.write() as transaction:
-            transaction.append_event("audit", action="alerts dismissed", by=by)
+            transaction.append_event("audit", action=_DISMISSED, by=by)
 
     def since(self, after: int, run: str | None = None, limit: int = 500) -> list[EventView]:
         """Return the events with an id above `after`, oldest first."""
@@ -43,9 +45,17 @@ class Events:
             query = query.where(event.c.run == run)
         return self._read_views(query)
 
-    def recent(self, run: str | None = None, limit: int = 100) -> list[EventView]:
-        """Return the newest events, newest last."""
+    def last_dismissal(self) -> EventView | None:
+        """Return the event with which the alerts were last dismissed, if any."""
+        is_dismissal = event.c.run.is_(None), event.c.kind == "audit", event.c.data["action"].as_string() == _DISMISSED
+        newest = self._read_views(select(event).where(*is_dismissal).order_by(event.c.id.desc()).limit(1))
+        return newest[0] if newest else None
+
+    def recent(self, run: str | None = None, limit: int = 100, before: int = 0) -> list[EventView]:
+        """Return the newest events, newest last. With `before`, only those with a lower id count."""
         query = select(event).order_by(event.c.id.desc()).limit(limit)
+        if before:
+            query = query.where(event.c.id < before)
         if run is not None:
             query = query.where(event.c.run == run)
         return self._read_views(query)[::-1]

@@ -177,6 +177,21 @@ class Registry:
             last_target = VersionRef(run=newest["run"], n=newest["version"])
             _append_move(transaction, model, name, newest, last_target, before=0, action="removed", by=by)
 
+    def undo(self, model: str, name: str, *, by: str, seen: int) -> None:
+        """Take back a rollback or a removal, which is the change `seen`. Rollbacks then have their earlier targets.
+
+        Raises:
+            Conflict: That is not the alias's newest change, or the file of its earlier version was deleted.
+        """
+        with self._db.write() as transaction:
+            newest = _newest_move(transaction, model, name)
+            if newest is None or newest["n"] != seen or newest["action"] == "promoted":
+                raise Conflict(Why.ALIAS_MOVED(alias=name))
+
+            earlier = transaction.execute(select(alias).where(*_is_alias(model, name), alias.c.n == seen - 1)).one()
+            target = VersionRef(run=earlier.run, n=earlier.version)
+            _append_move(transaction, model, name, newest, target, before=earlier.before, action="promoted", by=by)
+
     def spent(self, run_id: str, n: int) -> dict[str, Any] | None:
         """Return the epsilon recorded when version n was created, as fields of a PrivacyView; None if there is none."""
         query = select(event.c.data).where(event.c.run == run_id, event.c.kind == "privacy")

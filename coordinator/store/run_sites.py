@@ -85,6 +85,9 @@ class RunSites:
                 changes = [*changes, {"site": name, "round": round_n, "code": code}]
             code_ran = is_confirmed or code == run_code
             change_facts(transaction, run_id, code=run_code, code_ran=code_ran, code_changes=changes)
+            if name in facts.get("other_code", {}) and not is_known_to_differ:  # its poll was out of date
+                others = {site: other for site, other in facts.get("other_code", {}).items() if site != name}
+                change_facts(transaction, run_id, other_code=others)
 
     def add_job(self, run_id: str, name: str, report: RanWith) -> None:
         """Record a site's arguments, and the facts about its data."""

@@ -489,9 +489,12 @@ class Client(Transport):
         """List the privacy that each run has spent, and the forecast for its remaining rounds."""
         return self._get_many(RunBudget, "/privacy")
 
-    def approve(self, client: str) -> None:
-        """Let an enrolled client take part. Compare its key fingerprint with the organization first."""
-        self._request_json("POST", f"/clients/{client}/approve")
+    def approve(self, client: str, fingerprint: str = "") -> None:
+        """Let an enrolled client take part. Compare its key's fingerprint with the organization first.
+
+        With the `fingerprint` that you have compared, any other key is refused.
+        """
+        self._request_json("POST", f"/clients/{client}/approve", params={"fingerprint": fingerprint})
 
     def suspend(self, client: str) -> None:
         """Keep a site out of all rounds until `reinstate`. Runs that need it wait."""

@@ -3,6 +3,7 @@
 import os
 import shutil
 import threading
+import time
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from urllib.parse import urlsplit
@@ -325,6 +326,11 @@ def test_an_organization_is_invited_enrols_and_is_approved(
     page.get_by_role("button", name="Copied").wait_for()
     assert "murmur://" in page.evaluate("navigator.clipboard.readText()")
 
+    (invitation,) = (each for each in federation.service.invitations() if each.name == "bay-view")
+    federation.now += 5
+    page.reload()
+    assert invitation in federation.service.invitations()
+
     federation.add_client("bay-view", "pending", online=False)
     page.get_by_text("2 sites wait for approval").wait_for()
     assert page.get_by_role("button", name="Approve bay-view").count() == 0  # the queue only changes on reload
@@ -555,3 +561,22 @@ def test_a_table_gets_the_focus_only_while_it_scrolls(window: Callable, address:
     page.locator(".scroll[tabindex='0']").first.wait_for()
     page.set_viewport_size({"width": 1600, "height": 800})
     page.locator(".scroll[tabindex]").first.wait_for(state="detached")
+
+
+def test_a_double_click_sends_a_form_once(window: Callable, address: str, federation: Federation, monkeypatch) -> None:
+    started: list[str] = []
+
+    def start_slowly(recipe, *_, **__) -> str:
+        started.append(recipe.name)
+        time.sleep(0.5)
+        return "heart-pilot"
+
+    monkeypatch.setattr(federation.service, "start_run", start_slowly)
+    page = window()
+    page.goto(address + "/runs/new?name=twice")
+    page.get_by_role("button", name="Review estimate").click()
+    page.get_by_role("button", name="Start this run").evaluate(
+        "button => { button.click(); setTimeout(() => button.click(), 80); }"
+    )
+    page.wait_for_url("**/runs/heart-pilot")
+    assert started == ["twice"]

@@ -57,7 +57,7 @@ def alerts(
         running: The runs in progress.
         runs: The runs that the events are about.
         clients: All clients.
-        events: The recent events, newest last. Those before the last dismissal of alerts are ignored.
+        events: Those since the last dismissal of alerts, newest last.
         notices: The coordinator's warnings for its operator.
         now: The current time. Without it, silent clients cause no alert.
     """
@@ -70,10 +70,8 @@ def alerts(
     if offline:
         current.append(_offline_alert(list(offline.values())))
 
-    last_dismissal = max((event.id for event in events if event.data.get("action") == "alerts dismissed"), default=0)
-    new_events = [event for event in events if event.id > last_dismissal]
     runs_by_id = {run.id: run for run in runs}
-    past = [replace(alert, past=True) for alert in _past_alerts(new_events, runs_by_id)]
+    past = [replace(alert, past=True) for alert in _past_alerts(events, runs_by_id)]
 
     return _merge_by_incident([*current, *past])[:MAX_ALERTS]
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property, partial
 from typing import Any
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 from murmur.protocol.views import (
     AssignmentView,
@@ -36,16 +36,17 @@ from ..run.alone import AloneBars, baseline_bars
 from ..run.world import WorldFigures, world
 from ..text.events import is_step
 from . import run_table, study_results
-from .alerts import Alert, alerts
+from .alerts import MAX_ALERTS, Alert, alerts
 from .latest_results import LatestResult, latest_results
 from .model_choice import ModelChoice, model_choice
 from .run_curves import Curves, by_model, curves
 from .run_labels import labels_within_models
 from .run_table import Choice, RunColumn
-from .waiting import Waiting, waiting
+from .waiting import Waiting, waiting, what_it_waits_for
 
-LOG_LINES = 40
-EVENTS_READ = 400  # the newest events, from which the log's lines and the alerts are taken
+LOG_LINES = 40  # of the routine steps of rounds
+FAILURE_EVENTS = 50  # the last ones of a failed run, which say why it has failed
+EVENTS_READ = 400  # for a page of a log, and for the alerts about runs that have not failed
 PAGE_ROWS = 50
 ENDED_SHOWN = 6  # the newest invitations that are listed even if they have ended
 ENDED_READ = 12  # the newest ended runs, among which the overview finds its curves and results
@@ -126,23 +127,31 @@ class Activity:
     """The board of the overview's log.
 
     Attributes:
+        older: The address of the next page, or "".
         run_names: By id, the names of the runs that the log mentions.
         planned: By id, the planned number of rounds of those runs.
     """
 
     log: list[EventView]
+    older: str
     run_names: dict[str, str]
     planned: dict[str, int]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Runs:
-    """The board of the list of runs. `curves` has the best listed runs of the first task."""
+    """The board of the list of runs.
+
+    Attributes:
+        curves: The best listed runs of the first task.
+        waits: By id, what the first running runs wait for.
+    """
 
     now: datetime
     page: RunPage
     choice: Choice
     curves: Curves | None
+    waits: dict[str, str]
 
     @property
     def labels(self) -> dict[str, str]:
@@ -158,7 +167,8 @@ class Run:
     """The board of a run's tabs. Each tab reads only what it shows.
 
     Attributes:
-        log: The run's events.
+        log: A page of the run's events.
+        older: The address of their next page, or "".
         log_scale: Whether the y axes of its charts are logarithmic.
         baselines: Its comparison with training alone, if it has one.
         page: The page of its list of rounds, from 1.
@@ -167,6 +177,7 @@ class Run:
     now: datetime
     detail: RunDetail
     log: Sequence[EventView] = ()
+    older: str = ""
     log_scale: bool = False
     world: WorldFigures | None = None
     baselines: AloneBars | None = None
@@ -371,7 +382,7 @@ def overview(console: Console, _: str) -> Overview:
     latest_models = list(by_model([*in_progress.runs, *ended]).values())[:CURVES_SHOWN]
     clients = console.clients()
     studies = console.studies()
-    events, mentioned_runs = _read_events(console)
+    events = _undismissed_events(console)
 
     return Overview(
         now=console.now(),
@@ -382,38 +393,54 @@ def overview(console: Console, _: str) -> Overview:
         results=latest_results(console, ended, studies),
         waiting=waiting(running, clients, studies),
         clients=clients,
-        alerts=alerts(running, mentioned_runs, clients, events, console.notices(), now=console.now()),
+        alerts=alerts(running, _runs_of(console, events), clients, events, console.notices(), now=console.now()),
     )
 
 
-def activity(console: Console, _: str) -> Activity:
-    """Read the newest events of all runs and sites."""
-    events, mentioned_runs = _read_events(console)
+def _undismissed_events(console: Console) -> list[EventView]:
+    """Return the newest events since the alerts were dismissed, and the last ones of each run that has failed since."""
+    dismissal = console.last_dismissal()
+    events = console.recent_events(run=None, limit=EVENTS_READ)
+    for failed in console.run_page(RunQuery(state="failed", limit=MAX_ALERTS)).runs:
+        if dismissal is None or (failed.finished_at and failed.finished_at >= dismissal.at):
+            events += console.recent_events(failed.id, FAILURE_EVENTS)
+    by_id = {event.id: event for event in events if dismissal is None or event.id > dismissal.id}
+    return [by_id[id] for id in sorted(by_id)]
+
+
+def activity(console: Console, _: str, before: int = 0) -> Activity:
+    """Read a page of the events of all runs and sites: the newest, or those before this id."""
+    events, older = _read_log(console, None, before)
+    mentioned_runs = _runs_of(console, events)
     without_model = {run.id for run in mentioned_runs if not run.recipe.run_kind.rules.produces_model}
-    log = [event for event in events if not (event.kind == "model" and event.run in without_model)]
+    log = [
+        event
+        for event in events
+        if event.kind != "secure" and not (event.kind == "model" and event.run in without_model)
+    ]
     return Activity(
-        log=_shorten_log(log),
+        log=_with_few_steps(log, before),
+        older=older and f"/activity?before={older}",
         run_names={run.id: run.name for run in mentioned_runs},
         planned={run.id: run.recipe.total_rounds for run in mentioned_runs},
     )
 
 
-def _read_events(console: Console) -> tuple[list[EventView], list[RunView]]:
-    """Return the newest events, and the runs that they mention."""
-    events = [
-        event
-        for event in console.recent_events(run=None, limit=EVENTS_READ)
-        # Clients' progress reports and messages of secure aggregation are too frequent for this log.
-        if event.kind not in ("progress", "secure")
-    ]
-    run_ids = dict.fromkeys(event.run for event in events if event.run)
-    return events, console.runs_by_ids(list(run_ids))
+def _read_log(console: Console, run: str | None, before: int) -> tuple[list[EventView], str]:
+    """Return a page of events without progress reports, and the `before` of the next page; "" if it is the last."""
+    events = console.recent_events(run, EVENTS_READ, before)
+    older = str(events[0].id) if len(events) == EVENTS_READ else ""
+    return [event for event in events if event.kind != "progress"], older
 
 
-def _shorten_log(events: list[EventView]) -> list[EventView]:
-    """Return the newest events, after earlier ones that are no routine steps of a round; up to `LOG_LINES` of each."""
-    earlier_milestones = [event for event in events[:-LOG_LINES] if not is_step(event)]
-    return earlier_milestones[-LOG_LINES:] + events[-LOG_LINES:]
+def _runs_of(console: Console, events: Iterable[EventView]) -> list[RunView]:
+    return console.runs_by_ids([*dict.fromkeys(event.run for event in events if event.run)])
+
+
+def _with_few_steps(events: list[EventView], before: int) -> list[EventView]:
+    """Return the events without the routine steps of rounds, except among the newest of the first page."""
+    newest = [] if before else events[-LOG_LINES:]
+    return [event for event in events[: len(events) - len(newest)] if not is_step(event)] + newest
 
 
 def runs(console: Console, address: str) -> Runs:
@@ -423,7 +450,9 @@ def runs(console: Console, address: str) -> Runs:
     measured_runs = [run for run in page.runs if run.metric and run.recipe.run_kind.rules.produces_model]
     of_first_task = [run for run in measured_runs if run.recipe.task == measured_runs[0].recipe.task]
     best_curves = curves(console, of_first_task, best=True) if of_first_task else None
-    return Runs(now=console.now(), page=page, choice=choice, curves=best_curves)
+    running = [run for run in page.runs if run.state == "running"][:RUNNING_SHOWN]
+    waits = {run.id: what_it_waits_for(console.run(run.id, rounds=0)) for run in running}
+    return Runs(now=console.now(), page=page, choice=choice, curves=best_curves, waits=waits)
 
 
 def run(console: Console, id: str, *, log_scale: bool = False) -> Run:
@@ -452,9 +481,14 @@ def run_rounds(console: Console, id: str, page: int = 1) -> Run:
     return Run(now=console.now(), detail=console.run(id, rounds=row_count, before=newest_on_page + 1), page=page)
 
 
-def run_events(console: Console, id: str) -> Run:
-    events = [event for event in console.recent_events(id, EVENTS_READ) if event.kind != "progress"]
-    return Run(now=console.now(), detail=console.run(id, rounds=0), log=_shorten_log(events))
+def run_events(console: Console, id: str, before: int = 0) -> Run:
+    events, older = _read_log(console, id, before)
+    return Run(
+        now=console.now(),
+        detail=console.run(id, rounds=0),
+        log=_with_few_steps(events, before),
+        older=older and f"/runs/{quote(id, safe='')}/events?before={older}",
+    )
 
 
 def run_recipe(console: Console, id: str) -> Run:

@@ -29,7 +29,7 @@ def has_folder(console: Console, version: VersionView) -> bool:
 
 def download_version(console: Console, version: VersionView) -> Response:
     file = console.version_file(version.sha256)
-    name = f"{version.run_name}-v{version.n}"
+    name = f"{version.run}-v{version.n}"
     if not has_folder(console, version):
         return FileResponse(file, filename=f"{name}.safetensors")
 

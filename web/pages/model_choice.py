@@ -1,4 +1,4 @@
-"""The versions of a model that one could use, each with the evidence for it: the promoted ones, and the newest."""
+"""The versions of a model that one could use, with their evidence: the promoted ones, the best and the newest."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -34,6 +34,7 @@ class Candidate:
     version: VersionView
     run: RunView
     aliases: list[str]
+    is_best: bool
     is_newest: bool
     run_label: str
     evaluation: Evaluation | None
@@ -55,8 +56,10 @@ def model_choice(console: Console, model: ModelView, aliases: Sequence[AliasView
     references = list(dict.fromkeys(alias.version for alias in own_aliases))[:MOST_PROMOTED]
 
     newest = VersionRef(run=model.newest.id, n=model.newest.version)
-    if newest.n and newest not in references:
-        references.append(newest)
+    best = model.best and VersionRef(run=model.best.run, n=model.best.n)
+    for reference in (best, newest):
+        if reference and reference.n and reference not in references:
+            references.append(reference)
 
     lineages = [console.lineage(reference.run, reference.n) for reference in references]
     run_labels = labels_within_models({lineage.run.id: lineage.run for lineage in lineages}.values())
@@ -69,6 +72,7 @@ def model_choice(console: Console, model: ModelView, aliases: Sequence[AliasView
                 version=lineage.version,
                 run=lineage.run,
                 aliases=[alias.alias for alias in own_aliases if alias.version == reference],
+                is_best=reference == best,
                 is_newest=reference == newest,
                 run_label=run_labels.get(reference.run, ""),
                 evaluation=evaluation,

@@ -16,7 +16,8 @@ from murmur.protocol.errors import BadRequest, NotFound
 from murmur.protocol.evaluation.question import Request as EvaluationRequest
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.offers import Offer
-from murmur.protocol.views.registry import ALIAS_RULE, Alias, AliasView, LineageView, Retention, VersionRef
+from murmur.protocol.views import RunView
+from murmur.protocol.views.registry import ALIAS_RULE, Alias, AliasView, LineageView, Retention
 from murmur.protocol.views.roles import Right
 from murmur.protocol.views.run_lists import RunQuery
 
@@ -30,6 +31,7 @@ from ..run.site_warnings import omitted_warnings
 from ..text.language import _
 from .differences import differences_between
 from .downloads import download_code, download_version, has_folder
+from .run_labels import labels_within_models, run_labels
 from .start_run import Fields
 
 ALIAS: TypeAdapter[str] = TypeAdapter(Alias)
@@ -63,6 +65,7 @@ def routes(console: Console, html: Callable[..., Response]) -> Iterator[tuple[st
     yield "/models/difference", pages.difference, "GET"
     yield "/models/named/{name}/rollback", pages.rollback, "POST"
     yield "/models/named/{name}/remove", pages.remove, "POST"
+    yield "/models/named/{name}/undo", pages.undo, "POST"
 
 
 class Registry:
@@ -95,6 +98,7 @@ class Registry:
             "ancestors": ancestors,
             "more": ancestors[-1].n if ancestors else 0,  # the number of ancestors that are not shown
             "card": card_text,
+            "other_results": self._other_results(lineage.run),
             "has_folder": has_folder(self._console, lineage.version),
             "may_delete": is_allowed(self._console, request.state.account, Right.DELETE, id=id),
             "names": sorted({*USUAL_ALIASES, *(alias.alias for alias in aliases)}),
@@ -196,9 +200,10 @@ class Registry:
             "name": name,
             "aliases": self._console.aliases(name),
             "moves": moves,
-            "undo": _undo_targets(moves),
+            "undo": _moves_to_restore(moves),
             "most": MOVES_SHOWN,
             "runs": runs,
+            "run_labels": labels_within_models(runs.runs),
             "best": best if best and best.n else None,  # not an untrained one
         }
         return self._html(request, "model.html", **values)
@@ -252,20 +257,29 @@ class Registry:
         self._console.remove_alias(name, alias, request.state.account.name, seen)
         return _redirect_to_model(name)
 
+    def undo(self, request: Request, name: str, alias: NameField, seen: SeenChange) -> Response:
+        self._console.undo_alias_change(name, alias, request.state.account.name, seen)
+        return _redirect_to_model(name)
 
-def _undo_targets(moves: Sequence[AliasView]) -> dict[str, VersionRef]:
-    """Return, for each alias whose last change was a removal or a rollback, the version that it pointed to before.
+    def _other_results(self, run: RunView) -> dict[str, str]:
+        """Return the models of the task's other finished runs, each as RUN@N with its label."""
+        finished = self._console.run_page(RunQuery(task=run.recipe.task, state="finished")).runs
+        others = [
+            other
+            for other in finished
+            if other.id != run.id and other.version and other.recipe.run_kind.rules.produces_model
+        ]
+        label_of = run_labels([run, *others])
+        return {f"{other.id}@{other.result_version}": label_of[other.id] for other in others}
 
-    `moves` has the changes of a model's aliases, newest first. A removal records the alias's last target. A rollback
-    records the new target, so the version to restore is that of the change before it.
+
+def _moves_to_restore(moves: Sequence[AliasView]) -> list[AliasView]:
+    """Return, for each alias whose last change was a removal or a rollback, the change before it.
+
+    `moves` has the changes of a model's aliases, newest first.
     """
-    targets: dict[str, VersionRef] = {}
-    newest_moves: dict[str, AliasView] = {}
-    for move in moves:
-        newest = newest_moves.setdefault(move.alias, move)
-        if newest.action == "removed" or (newest.action == "rolled_back" and move is not newest):
-            targets.setdefault(move.alias, move.version)
-    return targets
+    newest = {move.alias: move for move in reversed(moves)}
+    return [move for move in moves if newest[move.alias].action != "promoted" and move.n == newest[move.alias].n - 1]
 
 
 def _check_version_number(id: str, n: int) -> int:

@@ -291,7 +291,9 @@ def values_of(texts: Mapping[str, str]) -> dict[str, Any]:
         for name in field.path[:-1]:
             table = table.setdefault(name, {})
 
-        if field.kind == "list":
+        if field.key == "strategy.name":  # the pages write "FedAvg"
+            table[field.name] = text.lower()
+        elif field.kind == "list":
             table[field.name] = [word.strip() for word in text.split(",") if word.strip()]
         elif field.raw:
             table[field.name] = text

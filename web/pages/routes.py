@@ -16,7 +16,7 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, HTMLResponse, RedirectResponse, Response, StreamingResponse
 
 from murmur.protocol.encoding import DIGEST, b64
-from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound
+from murmur.protocol.errors import BadRequest, Conflict, MurmurError, NotAuthenticated, NotFound, OperatorError
 from murmur.protocol.joining import enroll_command
 from murmur.protocol.mistakes import in_one_line
 from murmur.protocol.recipes.base import Name
@@ -53,6 +53,7 @@ SIGNED_OUT = b"event: signed-out\ndata: -\n\n"  # the last message of a live pag
 MAX_ID = (1 << 63) - 1  # the range of SQL integers
 Cursor = Annotated[str, Query(max_length=400)]
 Search = Annotated[str, Query(max_length=64)]
+EventId = Annotated[int, Query(ge=0, le=MAX_ID)]
 PageNumber = Annotated[int, Query(ge=1, le=1 << 24)]
 Text = Annotated[str, Form(max_length=2000)]
 Line = Annotated[str, Form(max_length=200, pattern=r"^[^\x00-\x1f]*$")]
@@ -151,6 +152,7 @@ class Pages:
         add("/runs/{id}/model", self.newest_model, read)
         add("/alerts/dismiss", self.dismiss_alerts, administer, "POST")
 
+        add("/invitations", self.clients, read)
         add("/invitations", self.invite, administer, "POST")
         add("/invitations/{name}/withdraw", self.withdraw_invitation, administer, "POST")
 
@@ -254,7 +256,9 @@ class Pages:
         return RedirectResponse("/login" + query, 303)
 
     def _render_problem(self, request: Request, error: MurmurError) -> Response:
-        response = self._html(request, "problem.html", error.status, error=error, title=_(error.title))
+        is_refused_form = request.method == "POST" and isinstance(error, Conflict | BadRequest | OperatorError)
+        title = _("Nothing was changed") if is_refused_form else _(error.title)
+        response = self._html(request, "problem.html", error.status, error=error, title=title)
         return with_retry_after(response, error)
 
     def unknown(self, request: Request) -> Response:
@@ -322,7 +326,9 @@ class Pages:
     def overview(self, request: Request) -> Response:
         return self._read_live_page(request, "overview", "overview.html")
 
-    def activity(self, request: Request) -> Response:
+    def activity(self, request: Request, before: EventId = 0) -> Response:
+        if before:  # only the first page is live
+            return self._html(request, "activity.html", b=content.activity(self.console, "", before))
         return self._read_live_page(request, "activity", "activity.html")
 
     def run(
@@ -365,13 +371,24 @@ class Pages:
             return self._html(request, "rounds.html", b=content.run_rounds(self.console, id, page))
         return self._read_live_page(request, "run-rounds", "rounds.html", id)
 
-    def run_events(self, request: Request, id: str) -> Response:
+    def run_events(self, request: Request, id: str, before: EventId = 0) -> Response:
+        if before:  # only the first page is live
+            return self._html(request, "run_events.html", b=content.run_events(self.console, id, before))
         return self._read_live_page(request, "run-events", "run_events.html", id)
 
     def run_recipe(self, request: Request, id: str) -> Response:
-        may_delete = is_allowed(self.console, request.state.account, Right.DELETE, id=id)
-        about_deletion = {"may_delete": may_delete, "rollback_targets": self.console.rollback_targets(id)}
-        return self._read_live_page(request, "run-recipe", "run_recipe.html", id, **about_deletion)
+        return self._recipe_page(request, id)
+
+    def _recipe_page(self, request: Request, id: str, **outcome: Any) -> Response:
+        """Render a run's recipe. After a refused form, `outcome` has the status, what was `entered`, and `wrong`."""
+        values: dict[str, Any] = {
+            "may_delete": is_allowed(self.console, request.state.account, Right.DELETE, id=id),
+            "rollback_targets": self.console.rollback_targets(id),
+            "aliases": [alias.alias for alias in self.console.aliases() if alias.version.run == id],
+            "entered": {},
+            "wrong": {},
+        }
+        return self._read_live_page(request, "run-recipe", "run_recipe.html", id, **values | outcome)
 
     def round(self, request: Request, id: str, n: int) -> Response:
         """One round with its timeline."""
@@ -402,10 +419,14 @@ class Pages:
         return Response(self.console.manifest(id, n), media_type="application/json", headers=headers)
 
     def clients(self, request: Request) -> Response:
+        return self._clients_page(request)
+
+    def _clients_page(self, request: Request, **outcome: Any) -> Response:
+        """Render the list of sites, with the outcome of one of its forms."""
         event_id = self._newest_event_id()
         board = content.clients(self.console, request.url.query)
-        values: dict[str, Any] = {"subject": board.address(), "invited": None, "problem": ""}
-        return self._live_page(request, "clients", "clients.html", board, event_id, **values)
+        values: dict[str, Any] = {"invited": None, "problem": "", "refusal": "", "entered": {}} | outcome
+        return self._live_page(request, "clients", "clients.html", board, event_id, subject=board.address(), **values)
 
     def client(self, request: Request, id: str) -> Response:
         clients = self.console.clients()
@@ -472,7 +493,13 @@ class Pages:
         return RedirectResponse(f"/runs/{quote(id, safe='')}", 303)
 
     def resume(self, request: Request, id: str, rounds: Annotated[int | None, Form(ge=1)] = None) -> Response:
-        self.console.resume_run(id, request.state.account.name, rounds)
+        try:
+            self.console.resume_run(id, request.state.account.name, rounds)
+        except (Conflict, OperatorError) as error:
+            if rounds is None:
+                raise
+            wrong = {"rounds": [translate_reason(error.detail)]}
+            return self._recipe_page(request, id, status=error.status, entered={"rounds": rounds}, wrong=wrong)
         return RedirectResponse(f"/runs/{quote(id, safe='')}", 303)
 
     def prune(self, request: Request, id: str) -> Response:
@@ -483,8 +510,11 @@ class Pages:
         self.console.delete_run(id, request.state.account.name, force=force)
         return RedirectResponse("/runs", 303)
 
-    def approve(self, request: Request, id: str) -> Response:
-        self.console.approve(id, request.state.account.name)
+    def approve(self, request: Request, id: str, fingerprint: Annotated[str, Form(min_length=1)]) -> Response:
+        try:
+            self.console.approve(id, request.state.account.name, fingerprint)
+        except Conflict as error:
+            return self._clients_page(request, status=error.status, refusal=translate_reason(error.detail))
         return RedirectResponse("/clients", 303)
 
     def suspend(self, request: Request, id: str) -> Response:
@@ -508,7 +538,8 @@ class Pages:
         fields = {"description": description.strip(), "tags": tags.replace(",", " ").split()}
         recipe, mistakes = recipe_form.validate_recipe({"name": "run", "task": "task", **fields})
         if recipe is None:
-            raise BadRequest("; ".join(map(str, mistakes)))
+            entered = {"description": description, "tags": tags}
+            return self._recipe_page(request, id, status=422, entered=entered, wrong=recipe_form.by_field(mistakes))
 
         self.console.describe_run(id, recipe.description, recipe.tags, request.state.account.name)
         return RedirectResponse(f"/runs/{quote(id, safe='')}", 303)
@@ -553,9 +584,8 @@ class Pages:
         except Conflict as error:
             problem = translate_reason(error.detail)
 
-        return self._read_live_page(
-            request, "clients", "clients.html", invited=invited, problem=problem, **instructions
-        )
+        entered = {"name": name, "task": task, "display_name": display_name, "contact": contact} if problem else {}
+        return self._clients_page(request, invited=invited, problem=problem, entered=entered, **instructions)
 
     def withdraw_invitation(self, request: Request, name: str) -> Response:
         self.console.withdraw_invitation(name, request.state.account.name)
@@ -574,7 +604,7 @@ class Pages:
         request: Request,
         page: str,
         run: str = "",
-        after: Annotated[int, Query(ge=0, le=MAX_ID)] = 0,
+        after: EventId = 0,
         last_event_id: Annotated[str, Header()] = "",
     ) -> Response:
         # This is the stream of server-sent events that keeps an open page up to date. `run` is what the page is about:

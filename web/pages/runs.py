@@ -19,6 +19,7 @@ from ..text import labels
 from ..text.language import _
 from . import compare, content, recipe_form, run_table
 from .run_curves import MAX_RUNS, best_scores, inks, standings
+from .run_labels import labels_within_models
 from .tagged_runs import compare_tagged
 
 RUNS_OFFERED = 60  # newest runs that can be selected for comparison
@@ -122,6 +123,7 @@ class Listing:
             left_out=left_out,
             differing=compare.differing_settings(runs),
             offered=offered,
+            offered_labels=labels_within_models(offered),
             by=by,
             scale=scale,
             axes=compare.AXES,

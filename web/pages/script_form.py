@@ -13,7 +13,7 @@ from murmur.protocol.task_references import names_script
 from murmur.protocol.views import ClientView
 
 from ..text.language import _
-from .recipe_form import ARGUMENTS_SECTION, Field, FormSection, form_sections
+from .recipe_form import ARGUMENTS_SECTION, PRESETS, Field, FormSection, form_sections
 
 # A script's epochs are one of its arguments.
 HIDDEN_SETTINGS = (*InputKind.SCRIPT.ignored_settings, "train.total_epochs")
@@ -29,7 +29,7 @@ def sections_for(
         wrong: The keys of the fields with errors, which are never hidden.
     """
     sites = _sites_with(task, clients)
-    is_script = names_script(offer.reference) if offer else is_script_at(task, clients)
+    is_script = runs_script(task, offer, clients)
     entered = [key.removeprefix(ARGUMENTS) for key, text in texts.items() if key.startswith(ARGUMENTS) and text]
     if not is_script and not entered:
         return form_sections()
@@ -42,11 +42,29 @@ def sections_for(
     of_script = FormSection(key=ARGUMENTS_SECTION, title=_("Arguments of the script"), help="", fields=fields)
 
     hidden = {*HIDDEN_SETTINGS} - {*wrong} if is_script else set[str]()
+    if is_script and not texts.get("rounds"):  # they follow from its epochs, unless a clone or a recipe has set them
+        hidden |= {"rounds"} - {*wrong}
     basic, *others = (
         replace(section, fields=tuple(field for field in section.fields if field.key not in hidden))
         for section in form_sections()
     )
     return (basic, of_script, *(section for section in others if section.fields))
+
+
+def presets_for(is_script: bool) -> Mapping[str, Mapping[str, str]]:
+    """Return the presets that work. A script has its own length, and takes its own steps."""
+    if not is_script:
+        return PRESETS
+    presets: dict[str, Mapping[str, str]] = {}
+    for name, changes in PRESETS.items():
+        settings = {key: text for key, text in changes.items() if key not in (*HIDDEN_SETTINGS, "rounds")}
+        if settings and settings.get("dp.mode") != "local":
+            presets[name] = settings
+    return presets
+
+
+def runs_script(task: str, offer: Offer | None, clients: Sequence[ClientView]) -> bool:
+    return names_script(offer.reference) if offer else is_script_at(task, clients)
 
 
 def is_script_at(task: str, clients: Sequence[ClientView]) -> bool:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Annotated, Any, NamedTuple
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
 from fastapi import Depends
 from starlette.datastructures import UploadFile
@@ -28,7 +28,7 @@ from ..security import MAX_FORM_BYTES
 from ..text.language import _
 from . import recipe_form
 from .offered_script import offer_of_upload
-from .script_form import is_script_at, sections_for
+from .script_form import is_script_at, presets_for, runs_script, sections_for
 
 SITES_KEY = "cohort.clients"
 SCRIPT_KEY = "script"  # the field for uploads
@@ -143,6 +143,12 @@ class Starting:
             draft.fields = {key: text for key, text in draft.fields.items() if not key.startswith(ARGUMENTS)}
             return self._render(request, draft)
 
+        presets = self._presets(draft)
+        if preset := presets.get(form.fields.get("preset", "")):  # it replaces an earlier one, and keeps all else
+            cleared = {key: "" for changes in presets.values() for key in changes}
+            draft.fields = {**draft.fields, **cleared, **preset}
+            return self._render(request, draft)
+
         # Any values can be shown as text, but only a valid recipe can be shown as fields.
         if action == "text" and values is not None:
             return self._render(
@@ -252,7 +258,7 @@ class Starting:
             status,
             draft=draft,
             sections=sections,
-            presets=[(name, urlencode(changes)) for name, changes in recipe_form.PRESETS.items()],
+            presets=self._presets(draft),
             models=models,
             # The text of the field for a SHA-256 that is not in the list.
             other="" if is_model_listed else draft.model,
@@ -267,6 +273,9 @@ class Starting:
             placeholders=self._placeholders(draft),
             open=[section.key for section in sections if _is_open(section, draft)],
         )
+
+    def _presets(self, draft: Draft) -> Mapping[str, Mapping[str, str]]:
+        return presets_for(runs_script(draft.fields.get("task", ""), self._offered(draft), self._console.clients()))
 
     def _placeholders(self, draft: Draft) -> dict[str, str]:
         """Return what the run would have in each empty field. For an invalid draft, only its task counts."""

@@ -39,6 +39,11 @@ def waiting(running: Sequence[RunDetail], clients: Sequence[ClientView], studies
     return [*_new_clients(clients), *_held_runs(running), *_unready_studies(studies, clients)]
 
 
+def what_it_waits_for(detail: RunDetail) -> str:
+    """Return the first reason why a running run doesn't continue, or ""."""
+    return next((reason for held in _held_runs([detail]) for reason in held.reasons), "")
+
+
 def _new_clients(clients: Sequence[ClientView]) -> Iterator[Waiting]:
     if names := [client.full_name for client in clients if client.state == "pending"]:
         text = _("New sites wait for an admin to approve their keys: {names}", names=refusals.names(names))

@@ -5,9 +5,11 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from urllib.parse import quote, urlencode
 
+from murmur.protocol.arguments import ARGUMENTS
 from murmur.protocol.metrics import finds_almost_nothing, is_no_better_than_majority
 from murmur.protocol.reasons import Why
 from murmur.protocol.recipe import Recipe
+from murmur.protocol.usual_arguments import is_learning_rate
 from murmur.protocol.views import AssignmentView, RoundView, RunView
 
 from ..text import refusals
@@ -134,7 +136,7 @@ def retry(run: RunView) -> Retry | None:
     for causes, remedy in _REMEDIES:
         if not codes & causes:
             continue
-        changes = remedy(run.recipe)
+        changes = remedy(run)
         if changes:
             description = ", ".join(f"{key} = {value}" for key, value in changes.items())
             return Retry(
@@ -143,23 +145,28 @@ def retry(run: RunView) -> Retry | None:
     return None
 
 
-def _halve_micro_batch(recipe: Recipe) -> Mapping[str, str]:
-    """Halve the micro-batch, so that a step needs less memory for the same result. Change nothing if it is 1."""
-    micro_batch = recipe.train.micro_batch
-    size = recipe.train.batch_size if micro_batch in (0, "auto") else int(micro_batch)
-    return {"train.micro_batch": str(size // 2)} if size > 1 else {}
+def _halve_micro_batch(run: RunView) -> Mapping[str, str]:
+    """Halve the micro-batch, so that a step needs less memory for the same result. A script has none."""
+    train = run.recipe.train
+    size = train.batch_size if train.micro_batch in (0, "auto") else int(train.micro_batch)
+    return {"train.micro_batch": str(size // 2)} if size > 1 and not run.is_script else {}
 
 
-def _lower_learning_rate(recipe: Recipe) -> Mapping[str, str]:
-    return {"train.lr": f"{recipe.train.lr / 10:g}"}
+def _lower_learning_rate(run: RunView) -> Mapping[str, str]:
+    """Divide the rate by ten. A script's is among its arguments, if a run may set it."""
+    if not run.is_script:
+        return {"train.lr": f"{run.recipe.train.lr / 10:g}"}
+    arguments = {**run.arguments, **run.recipe.args}
+    rates = {name: value for name, value in arguments.items() if is_learning_rate(name)}
+    return {ARGUMENTS + name: f"{rate / 10:g}" for name, rate in rates.items() if isinstance(rate, int | float)}
 
 
-def _double_patience(recipe: Recipe) -> Mapping[str, str]:
-    return {"cohort.patience_s": f"{2 * recipe.cohort.patience_s:g}"}
+def _double_patience(run: RunView) -> Mapping[str, str]:
+    return {"cohort.patience_s": f"{2 * run.recipe.cohort.patience_s:g}"}
 
 
-def _enable_masking(recipe: Recipe) -> Mapping[str, str]:
-    return {} if recipe.secure.on else {"secure.on": "true"}
+def _enable_masking(run: RunView) -> Mapping[str, str]:
+    return {} if run.recipe.secure.on else {"secure.on": "true"}
 
 
 _DIVERGED = (Why.DIVERGED, Why.LOCAL_PART_DIVERGED, Why.ALGORITHM_DIVERGED, Why.UPDATE_NOT_FINITE, Why.STEP_DIVERGED)

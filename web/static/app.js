@@ -160,6 +160,21 @@ for (const button of document.querySelectorAll("[data-copy]")) {
   });
 }
 
+// A form acts once. A second click while its answer is on the way does nothing.
+const SLOWEST_ANSWER_MS = 30000;
+const sentAt = new Map();
+addEventListener("submit", (event) => {
+  const form = event.target;
+  if (form.method !== "post") return;
+  if (event.timeStamp - (sentAt.get(form) ?? -Infinity) < SLOWEST_ANSWER_MS) event.preventDefault();
+  else sentAt.set(form, event.timeStamp);
+});
+addEventListener("pageshow", () => sentAt.clear());
+
+// Nor does a reload send it again, if its answer names an address.
+const canonical = document.querySelector("link[rel=canonical]");
+if (canonical) history.replaceState(null, "", canonical.href + location.hash);
+
 for (const select of document.querySelectorAll("select[data-submit]")) {
   select.form.querySelector("button").hidden = true;
   select.addEventListener("change", () => select.form.submit());

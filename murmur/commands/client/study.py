@@ -197,7 +197,7 @@ def _download_dictionary(settings: Settings, name: str, *, tries: int = 5) -> St
 
 def _write_dictionary(folder: Path, study: Study) -> list[str]:
     """Write study.toml unless it is current, and return lines that say how it differs from the one it replaces."""
-    from murmur.tables.study import load_study, study_text
+    from murmur.tables.study import follow_dictionary, load_study, study_text
 
     path = folder / DICTIONARY_FILE
     notes: list[str] = []
@@ -210,6 +210,8 @@ def _write_dictionary(folder: Path, study: Study) -> list[str]:
         notes.append(f"accepted a new dictionary; new or changed: {plain(', '.join(changed) or 'none')}")
         if removed:
             notes.append(f"no longer needed: {plain(', '.join(removed))}")
+        if (folder / MAP_FILE).exists():
+            follow_dictionary(folder / MAP_FILE, previous, study)
 
     path.write_text(study_text(study), encoding="utf-8")
     return notes

@@ -128,24 +128,24 @@ def approve(name: Name, others: Others = None, data: Data = None) -> None:
     """Approve sites. Compare their key fingerprints with them first: for several, it shows each and asks."""
     names = [*dict.fromkeys([name, *(others or ())])]
     with exit_on_error(), connected(data) as client:
-        confirmed = names if len(names) == 1 else _confirmed_sites(names, client.clients())
-        for site in confirmed:
-            client.approve(site)
+        confirmed = {name: ""} if len(names) == 1 else _confirmed_fingerprints(names, client.clients())
+        for site, fingerprint in confirmed.items():
+            client.approve(site, fingerprint)
             out.print(f"{plain(site)} is active")
-    if confirmed != names:
+    if len(confirmed) < len(names):
         raise typer.Exit(FAILED)
 
 
-def _confirmed_sites(names: Sequence[str], sites: Sequence[ClientView]) -> list[str]:
-    """Return the names that have enrolled, without those whose fingerprint the admin does not confirm."""
+def _confirmed_fingerprints(names: Sequence[str], sites: Sequence[ClientView]) -> dict[str, str]:
+    """Return, by name, the fingerprints of these sites that the admin confirms."""
     enrolled = {site.id: site for site in sites if site.state != "revoked"}
-    confirmed: list[str] = []
+    confirmed: dict[str, str] = {}
     for name in names:
         site = enrolled.get(name)
         if site is None:
             err.print(f"[yellow]{plain(name)} has not enrolled[/], so it is not approved")
         elif site.state == "active" or confirms(f"Has {name} told you the fingerprint {site.fingerprint}?"):
-            confirmed.append(name)
+            confirmed[name] = site.fingerprint
         else:
             err.print(f"[yellow]{plain(name)} is not approved.[/] If its fingerprint differs, revoke it.")
     return confirmed

@@ -77,6 +77,7 @@ NEEDS = {
     },
     Right.ADMINISTER: {
         "POST /clients/{id}/approve",
+        "POST /models/named/{name}/undo",
         "POST /clients/{id}/revoke",
         "POST /clients/{id}/suspend",
         "POST /clients/{id}/reinstate",

@@ -131,7 +131,7 @@ def test_a_run_that_cannot_continue_says_why(world: World, agents: list[Agent]):
     with pytest.raises(Conflict, match="only a run that has ended"):
         service(world).resume_run(run, "ada", 5)
     play(world, agents, 1, 0)
-    with pytest.raises(Conflict, match="name a larger number with --rounds"):
+    with pytest.raises(Conflict, match="name a larger total of rounds"):
         service(world).resume_run(run, "ada")
     service(world).delete_version(run, 1, "ada")
     with pytest.raises(Conflict, match=f"the file of {run}@1 was deleted"):

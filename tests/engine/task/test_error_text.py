@@ -69,7 +69,7 @@ def test_a_murmur_error_raised_by_a_task_is_reported_by_its_type(task: Path) -> 
 
 def test_murmurs_own_message_is_reported_without_its_values() -> None:
     said = public_text(error_of(lambda: refuse_diverged(CELL)))
-    assert said.startswith("training ended in NaN or infinity: lower train.lr, set train.clip_norm, or look")
+    assert said.startswith("training ended in NaN or infinity: lower the learning rate, clip the gradients")
     error = error_of(lambda: parse_recipe({"name": "a", "task": "a", CELL: 1}))
     assert CELL in headline(error) and CELL not in public_text(error)
 

@@ -49,7 +49,7 @@ def test_one_press_rolls_back_and_the_same_press_again_does_not(admin: TestClien
     assert str(console.aliases("heart-disease")[0].version) == "heart-disease@16"
     again = admin.post(f"{MODEL}/rollback", data=dict(hidden))
     assert again.status_code == 409 and "reload and try again" in again.text
-    assert "Undo: point production to version 17 again" in text_of(admin.get(MODEL).text)
+    assert "Undo: point production to heart-disease@17 again" in text_of(admin.get(MODEL).text)
     assert str(console.aliases("heart-disease")[0].version) == "heart-disease@16"
 
 
@@ -200,7 +200,7 @@ def test_two_versions_are_compared_by_metrics_settings_and_clients(viewer: TestC
 def test_a_removed_alias_can_be_restored(admin: TestClient, console: Service) -> None:
     console.remove_alias("heart-disease", "staging", "ada")
     page = admin.get(MODEL).text
-    assert "Undo: point staging to version 17 again" in text_of(page)
+    assert "Undo: point staging to heart-disease@17 again" in text_of(page)
     assert admin.post(f"{RUN}/17/promote", data={"alias": "staging"}).status_code == 303
     assert "Undo" not in admin.get(MODEL).text
 

@@ -199,7 +199,7 @@ def test_approving_a_client_is_one_press(admin: TestClient, console: Service, fe
     page = admin.get("/clients").text
     for group in client(console, "st-mary").fingerprint.split():
         assert f"<code>{group}</code>" in page
-    answer = admin.post("/clients/st-mary/approve")
+    answer = admin.post("/clients/st-mary/approve", data={"fingerprint": client(console, "st-mary").fingerprint})
     assert (answer.status_code, answer.headers["location"]) == (303, "/clients")
     assert client(console, "st-mary").state == "active"
     assert federation.last_event.data == {"client": "st-mary", "state": "active", "by": "ada"}

@@ -10,6 +10,7 @@ from murmur.coordinator.service.service import Service
 from murmur.protocol.recipe import Recipe
 from murmur.protocol.recipes.base import Section
 from murmur.protocol.recipes.choices import SET_BY_MURMUR
+from murmur.protocol.task_references import SCRIPT
 from murmur.protocol.views import RunView
 from murmur.web.pages import recipe_form
 from murmur.web.pages.offered_script import offer_of_upload
@@ -234,8 +235,22 @@ def test_no_preset_is_refused_by_the_default_policy_and_a_plain_run_gets_a_warni
     assert "require_secure = false" in admin.post("/runs/new", data=sent(secure__on="false")).text
 
 
+def test_the_algorithm_may_be_spelled_as_the_pages_spell_it() -> None:
+    assert recipe_form.values_of({"strategy.name": "FedAvg"}) == {"strategy": {"name": "fedavg"}}
+
+
 def test_a_few_sites_have_a_preset_with_privacy_for_examples(admin: TestClient):
-    assert "dp.mode=local" in admin.get("/runs/new").text
+    page = admin.post("/runs/new", data=sent(description="Mine", preset="Example-level privacy (few sites)")).text
+    assert '<option value="local" selected>' in page
+    assert 'value="pilot"' in page and 'value="Mine"' in page
+
+
+def test_a_scripts_form_has_neither_rounds_nor_presets_that_it_would_refuse(admin: TestClient, federation: Federation):
+    federation.poll(*HOSPITALS, tasks=["heart-disease"], code={"heart-disease": f"{'a' * 64}:{SCRIPT}"})
+    page = admin.post("/runs/new", data=sent(preset="Secure aggregation")).text
+    assert 'name="rounds"' not in page
+    assert "Example-level" not in page and "Quick test" not in page
+    assert 'value="3"' in page.partition('name="cohort.min"')[2][:300]
 
 
 def test_the_form_keeps_an_upload_from_the_estimate_to_the_start(admin, federation):

@@ -369,7 +369,7 @@ def test_an_unknown_backend_is_refused() -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("backend", ["auto", "vectorized"])
 def test_mistakes_are_reported_as_in_sequential_training(backend: Any) -> None:
-    with pytest.raises(OperatorError, match=r"NaN or infinity \('0.weight'\): lower train.lr"):
+    with pytest.raises(OperatorError, match=r"NaN or infinity \('0.weight'\): lower the learning rate"):
         simulate(tasks.lines(), recipe({"lr": 1000.0, "epochs": 100}), backend=backend, cohort=0)
     with pytest.raises(OperatorError, match="no option 'momentun'; did you mean momentum"):
         simulate(federation("mlp"), recipe({"optimizer_options": {"momentun": 0.9}}), backend=backend)
