@@ -3,6 +3,7 @@
 # Runs in a separate environment, from the folder of the modules it imports.
 # pyright: reportMissingImports=false, reportUntypedBaseClass=false
 
+import asyncio
 import json
 import sys
 from typing import Any
@@ -60,6 +61,7 @@ def main(request: dict[str, Any]) -> None:
     train = NNTrainHyperParams(
         local_num_epochs=1, local_learning_rate=request["rate"], local_batch_size=request["batch"]
     )
+    asyncio.set_event_loop(asyncio.new_event_loop())  # pfl expects one
     FederatedAveraging().run(
         params,
         SimulatedBackend(users, users, postprocessors=[WeightByUser()]),

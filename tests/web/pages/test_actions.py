@@ -44,6 +44,7 @@ def test_a_refused_invitation_keeps_its_input_and_its_address_has_a_page(admin: 
 
 
 def test_undo_restores_the_target_of_a_rollback_and_refuses_a_stale_page(admin: TestClient, console: Service) -> None:
+    console.promote("heart-disease", 17, "production", "ada")
     before = production(console)
     console.remove_alias("heart-disease", "production", "ada")
     page = admin.get(MODEL).text

@@ -251,16 +251,16 @@ def test_the_range_of_a_date_is_shown_and_can_be_changed(admin: TestClient):
     assert "2015-01-01 – 2024-12-31" in admin.get("/studies/trial").text
 
 
-def test_of_two_edits_of_a_dictionary_the_second_is_refused(admin: TestClient, console: Service, trial: dict):
+def test_of_two_edits_of_a_dictionary_the_second_is_refused(admin: TestClient, federation: Federation, trial: dict):
     first = Fields(admin.get("/studies/trial/dictionary").text).values
+    federation.now += 1
     assert admin.post("/studies", data=first | {"2.label": "Age at entry"}).status_code == 303
     refused = admin.post("/studies", data=first | {"3.label": "Days"}).text
     assert "has changed since you opened this form" in refused
     assert admin.post("/studies", data=Fields(refused).values).status_code == 422
 
     again = Fields(admin.get("/studies/trial/dictionary").text).values
+    federation.now += 1
     assert admin.post("/studies", data=again | {"3.label": "Days"}).status_code == 303
-    assert [column.get("label") for column in console.study("trial").values["columns"].values()][2:] == [
-        "Age at entry",
-        "Days",
-    ]
+    *_, age, days = federation.service.study("trial").values["columns"].values()
+    assert (age["label"], days["label"]) == ("Age at entry", "Days")

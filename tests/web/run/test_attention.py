@@ -5,7 +5,7 @@ from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
 from murmur.coordinator.store import tables
-from murmur.protocol.reasons import Why
+from murmur.protocol.reasons import Why, reason_fields
 from murmur.protocol.task_references import SCRIPT
 from murmur.protocol.views import Missing
 from murmur.web.run import attention
@@ -135,7 +135,7 @@ def test_the_card_of_a_recipe_lists_every_setting_that_differs_from_its_default(
 @pytest.mark.parametrize(("arguments", "change"), [({"lr": 1e30, "epochs": 3}, "args.lr = 1e+29"), ({"epochs": 3}, "")])
 def test_a_diverged_script_is_retried_with_its_own_rate(console: Service, arguments: dict, change: str) -> None:
     run = console.run("heart-disease", rounds=0).run
-    cause = Missing(client="va", reason=Why.SITE_FAILED(error="operator_error", why=Why.DIVERGED(name="w")))
+    cause = Missing(client="va", **reason_fields(Why.SITE_FAILED(error="operator_error", why=Why.DIVERGED(name="w"))))
     of_script = {"code": f"{'a' * 64}:{SCRIPT}", "provenance": None, "arguments": arguments}
     retry = attention.retry(run.model_copy(update={"state": "failed", "cause": cause} | of_script))
     assert (retry.description if retry else "") == change
