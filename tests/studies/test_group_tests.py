@@ -8,7 +8,7 @@ import pytest
 from scipy import stats
 
 from murmur.protocol.errors import OperatorError
-from murmur.protocol.study_results import ColumnSummary
+from murmur.protocol.study_results import ColumnSummary, Outdated
 from murmur.studies import plan
 from murmur.studies.inference.group_tests import group_test, with_tests
 from murmur.web.paper.questions import latest, question_of
@@ -83,6 +83,7 @@ def test_a_table_has_tests_only_on_request_and_only_for_independent_people(tmp_p
     assert not plain.tests and "Welch" not in methods([plain])
     assert study.run(plan.analysis_of(study.study, question_of(tested))) == tested
     assert latest([plain, tested]) == [tested]
+    assert latest([plain, tested.model_copy(update={"outdated": Outdated(release=2)})]) == [plain]
 
     visits = with_tests(plain.model_copy(update={"people": 60}))
     assert visits.tests == {"age": None} and "are not independent" in " ".join(visits.notes)

@@ -346,6 +346,8 @@ def test_a_run_that_waits_is_answered_as_it_was_shown(somebody, site):
     assert "/deny/" in page and "/approve/" not in page  # a decision is not offered again
     assert somebody.post(f"/runs/r/deny/{terms_of(A)}", headers=OWN).status_code == 303
     assert site.record.consent(A) == "denied"
+    site.record.end_assignment(A.id, "late")
+    assert ">Denied<" in somebody.get("/").text.partition("Questions and runs")[2]
     assert somebody.post(f"/runs/r/maybe/{terms_of(A)}", headers=OWN).status_code == 404
 
 

@@ -8,10 +8,11 @@ import pytest
 from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
+from murmur.coordinator.store import tables
 from murmur.protocol.availability import Availability
 from murmur.protocol.run_length import remaining_s
 from murmur.protocol.studies import StudyView
-from murmur.web.pages.content import ENDED_READ, activity, overview
+from murmur.web.pages.content import ENDED_READ, activity, overview, runs
 
 from ..federation import Federation
 from ..harness import ONLY_USERS
@@ -104,6 +105,23 @@ def test_a_run_that_waits_for_the_approval_of_a_site_names_it(federation: Federa
     console.report_availability("va", Availability(decisions={"asking": "waiting"}))
     federation.store.rounds.explain(federation.attempt("asking").key, "2 clients online, 3 needed")
     assert "The run asking waits for va" in waiting_texts(console)
+    assert runs(console, "").waits["asking"].startswith("va")
+
+
+def test_the_time_left_ignores_a_pause_between_two_rounds(federation: Federation, console: Service):
+    federation.add_run("paused", 4, rounds=9)
+    federation.now += 3600
+    federation.play_round("paused")
+    assert 0 < remaining_s(console.run("paused"), console.now()) < 200
+
+
+def test_a_site_that_has_run_the_same_code_no_longer_differs_by_its_last_poll(federation: Federation, console: Service):
+    federation.add_run("updated")
+    facts = {"code": "new:T", "other_code": {"va": "old:T"}}
+    federation.overwrite(tables.run, tables.run.c.id == "updated", task_code=facts)
+    assert console.run("updated").run.other_code == {"va": "old:T"}
+    federation.store.run_sites.add_code("updated", "va", 1, "new:T")
+    assert console.run("updated").run.other_code == {}
 
 
 @pytest.mark.release
