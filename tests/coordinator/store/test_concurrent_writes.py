@@ -177,6 +177,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
     "registry.promote another": lambda s: s.registry.promote("ready", 0, "production", by="bob"),
     "registry.rollback": lambda s: s.registry.rollback("heart", "production", by="ada"),
     "registry.remove": lambda s: s.registry.remove("heart", "production", by="ada"),
+    "registry.undo": lambda s: s.registry.undo("heart", "production", by="ada", seen=3),
     "rounds.resume": lambda s: s.rounds.resume(),
     "rounds.explain": lambda s: s.rounds.explain(OPEN, "1 client is online"),
     "rounds.choose": lambda s: s.rounds.choose(OPEN, {"a": 0}, State.COLLECTING, 0),

@@ -208,7 +208,7 @@ def test_a_pending_site_is_approved_at_the_same_coordinator(monkeypatch: pytest.
     command = murmur("coordinator", "clients", "--data", DATA).out.partition("then: ")[2]
     paste(command.replace("NAME", "lyon"))
     connected.assert_called_with(DATA)
-    client.approve.assert_called_once_with("lyon")
+    client.approve.assert_called_once_with("lyon", "")
 
 
 def test_the_log_resets_a_second_factor_in_the_same_database(caplog: pytest.LogCaptureFixture):
