@@ -141,7 +141,7 @@ def test_an_agent_killed_during_training_resumes_from_its_checkpoint(tmp_path):
         metrics=a.metrics, seed=a.seed, round=a.round, client="alpha",
     )  # fmt: skip
     order = epoch_order(job, 0, 60).tolist()
-    trials = 4  # the checks of each process call the loss too
+    trials = 2  # the checks of each process call the loss too
     after = rows(seen)[len(before) + trials :]
     before = before[trials:]
     assert before == order[: len(before)] and after == order[-len(after) :]
