@@ -277,7 +277,7 @@ def mean(sum_D: Array, *, weight: int, dtype: Any = np.float64, threads: int = 0
         sum_D: The unmasked sum.
         weight: The sum of the weights, from the auxiliary block.
         dtype: The type of the result. A float32 mean overwrites `sum_D` to save memory.
-        threads: The number of threads, 0 for one per processor.
+        threads: The number of threads, as for `in_order`.
         **bounds: The bounds with which the updates were quantized.
 
     Raises:

@@ -89,7 +89,7 @@ def add_masks(keys: Sequence[tuple[bytes, bool]], values: Array, *, start: int =
         keys: For each mask, its key of 32 bytes, and True to add it or False to subtract it.
         values: A vector of unsigned words.
         start: The element of the masks that belongs to `values[0]`.
-        threads: The number of threads, 0 for one per processor. It does not affect the result.
+        threads: The number of threads, as for `in_order`. It does not affect the result.
     """
 
     def make_worker() -> Callable[[int], None]:

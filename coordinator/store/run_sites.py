@@ -84,10 +84,11 @@ class RunSites:
             if code != [run_code, *earlier_codes][-1]:
                 changes = [*changes, {"site": name, "round": round_n, "code": code}]
             code_ran = is_confirmed or code == run_code
-            change_facts(transaction, run_id, code=run_code, code_ran=code_ran, code_changes=changes)
-            if name in facts.get("other_code", {}) and not is_known_to_differ:  # its poll was out of date
-                others = {site: other for site, other in facts.get("other_code", {}).items() if site != name}
-                change_facts(transaction, run_id, other_code=others)
+            other_code = dict(facts.get("other_code", {}))
+            if not is_known_to_differ:
+                other_code.pop(name, None)  # its poll was out of date
+            changed = RunFacts(code=run_code, code_ran=code_ran, code_changes=changes, other_code=other_code)
+            change_facts(transaction, run_id, **changed)
 
     def add_job(self, run_id: str, name: str, report: RanWith) -> None:
         """Record a site's arguments, and the facts about its data."""

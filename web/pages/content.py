@@ -420,16 +420,17 @@ def activity(console: Console, _: str, before: int = 0) -> Activity:
     ]
     return Activity(
         log=_with_few_steps(log, before),
-        older=older and f"/activity?before={older}",
+        older=older,
         run_names={run.id: run.name for run in mentioned_runs},
         planned={run.id: run.recipe.total_rounds for run in mentioned_runs},
     )
 
 
 def _read_log(console: Console, run: str | None, before: int) -> tuple[list[EventView], str]:
-    """Return a page of events without progress reports, and the `before` of the next page; "" if it is the last."""
+    """Return a page of events without progress reports, and the address of the next page; "" if it is the last."""
     events = console.recent_events(run, EVENTS_READ, before)
-    older = str(events[0].id) if len(events) == EVENTS_READ else ""
+    path = f"/runs/{quote(run, safe='')}/events" if run else "/activity"
+    older = f"{path}?before={events[0].id}" if len(events) == EVENTS_READ else ""
     return [event for event in events if event.kind != "progress"], older
 
 
@@ -483,12 +484,8 @@ def run_rounds(console: Console, id: str, page: int = 1) -> Run:
 
 def run_events(console: Console, id: str, before: int = 0) -> Run:
     events, older = _read_log(console, id, before)
-    return Run(
-        now=console.now(),
-        detail=console.run(id, rounds=0),
-        log=_with_few_steps(events, before),
-        older=older and f"/runs/{quote(id, safe='')}/events?before={older}",
-    )
+    log = _with_few_steps(events, before)
+    return Run(now=console.now(), detail=console.run(id, rounds=0), log=log, older=older)
 
 
 def run_recipe(console: Console, id: str) -> Run:
