@@ -43,6 +43,11 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         disclosure_limits = {"shares_totals": site.settings.share_totals == "yes"}
 
     settings = site.settings
+    # Two trainings with the same noise but other states could be subtracted.
+    training = training_digest(assignment, settings)
+    if lost_round := site.local_state.lost_before(assignment.run, assignment.round):
+        training += f" without the state of round {lost_round}"
+
     preparation = assignment.preparation
     has_weights = preparation is not None and preparation.has_weights  # then the site's own model stays here
     may_share = preparation is not None or assignment.run_kind is RunKind.SHARED
@@ -72,7 +77,7 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
         checkpoint=work.checkpoint if settings.policy.resume else None,
         checkpoint_s=settings.checkpoint_s,
         digest=work.digest,
-        secret=site.identity.secret_for(training_digest(assignment, settings)),
+        secret=site.identity.secret_for(training),
         min_rows=policy.min_people if assignment.hides_rows_in_sum else 0,
         min_test_rows=policy.min_people if assignment.secure and not withholds_unprotected(assignment, policy) else 0,
         run_code=assignment.run_code,

@@ -25,7 +25,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from murmur.engine.task.job import Result
-from murmur.engine.task.local_state import may_sync_later
+from murmur.engine.task.local_state import is_large_and_dispensable
 from murmur.engine.task.task_code import code_digest
 from murmur.protocol.data_names import FoundNames
 from murmur.protocol.encoding import sha256_hex
@@ -140,7 +140,7 @@ class ResumableWork:
             checksums = self._checksums()
             stored = {"digest": self.digest, "checksums": checksums, "result": result.to_json()}
             _write(self._result_file, stored, durable=is_long)
-            if may_sync_later(self.local_state):
+            if is_large_and_dispensable(self.local_state):
                 self.unsynced_checksum = checksums[self.local_state.name]
 
     def settle(self, result: Result) -> None:

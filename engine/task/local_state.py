@@ -2,8 +2,8 @@
 
 The state after a round is stored as own/<run>.<round>.safetensors, and the last two of each run are kept. A repeated
 round therefore starts from the same file as its first attempt. An agent also keeps older states while they fit, so that
-it can repeat the rounds that a restored coordinator has lost. If only one site repeated a round without its state, the
-difference of the two sums would be that site's. It frees these states when the run has ended.
+it can repeat the rounds that a restored coordinator has lost. Those of an optimizer only stay if they are small, and
+until the run has ended.
 
 The empty file own/<run>.<round>.lost says that the state after this round is gone, if the run has one.
 
@@ -39,7 +39,7 @@ STATES_PER_RUN = 2  # the states before and after the newest round
 SPARE_BYTES = 1 << 30  # what an agent keeps of older states, for all runs together
 MOST_SPARE_STATES = 2_000  # each round lists the folder
 RETENTION_S = 90 * 86_400.0  # how long the states of inactive runs are kept
-LARGE_STATE_BYTES = 1 << 24  # a smaller state is on disk before its update is uploaded
+LARGE_STATE_BYTES = 1 << 24  # a smaller state is on disk before its update is uploaded, and stays for a restore
 _STATE = ".safetensors"
 _UNSYNCED = ".unsynced"
 _LOST = ".lost"
@@ -101,7 +101,7 @@ class LocalState:
     def adopt(self, run: str, round: int, path: Path, *, checksum: int | None = None) -> None:
         """Move a complete file here as the state after this round, and delete the states that are no longer kept.
 
-        With the file's `checksum`, it leaves the waits for the disk to `sync`. See `may_sync_later`.
+        With the file's `checksum`, it leaves the waits for the disk to `sync`. See `is_large_and_dispensable`.
         """
         self.sync(run)
         with self._syncing:
@@ -220,9 +220,12 @@ class LocalState:
             self.forget(run, sorted(self._stored_rounds(run))[:-STATES_PER_RUN])
 
     def _trim_spare_states(self, most_bytes: int) -> None:
-        """Delete the spare states, except for the newest that fit."""
+        """Delete the spare states, except for the newest that fit. An optimizer's large ones never stay."""
         total_bytes = 0
         for place, state in enumerate(sorted(self._spare_states(), reverse=True)):
+            if is_large_and_dispensable(state.path):
+                state.path.unlink(missing_ok=True)
+                continue
             total_bytes += state.size
             if total_bytes > most_bytes or place >= MOST_SPARE_STATES:
                 state.path.unlink(missing_ok=True)
@@ -301,9 +304,12 @@ class IndexedLocalState(LocalState):
         return self._index
 
 
-def may_sync_later(state: Path) -> bool:
-    """Return whether a round may count before this state is on disk."""
-    return state.exists() and state.stat().st_size >= LARGE_STATE_BYTES and _is_dispensable(state)
+def is_large_and_dispensable(state: Path) -> bool:
+    """Return whether a round may count before this state is on disk, and the state goes once a newer one is safe."""
+    try:
+        return state.stat().st_size >= LARGE_STATE_BYTES and _is_dispensable(state)
+    except FileNotFoundError:
+        return False
 
 
 def _is_dispensable(state: Path) -> bool:

@@ -126,17 +126,19 @@ def test_a_run_says_so_if_the_state_before_the_lost_rounds_is_gone(sites: Consor
     assert any(f"{A} lost its local state of round 2" in text for text in site_warnings(sites.service.run(run)))
 
 
-@pytest.mark.release
-def test_after_a_restore_a_new_run_from_the_last_version_begins_without_any_state(sites: Consortium):
+def test_a_site_without_its_state_repeats_no_masked_sum_and_a_new_run_works(sites: Consortium):
     run, backup = backed_up_in_round_3(sites, rounds=4)
+    (sites.folder / A / "work" / "own" / f"{run}.2.safetensors").unlink()
     sites.restore(backup)
-    until(lambda: sites.view(run).state == "paused" and sites.all_have_reported(), "the sites' reports")
-    sites.service.stop_run(run, "admin")
 
-    last_version = sites.service.versions(run)[0]
-    new_run = sites.service.start_run(sites.view(run).recipe, last_version.sha256, by="admin")
+    view = sites.finish(run)
+    assert view.version == 2
+    assert view.cause.client == A and "start a new run" in view.cause.reason
+
+    first_version = sites.service.versions(run)[-1]
+    new_run = sites.service.start_run(view.recipe, first_version.sha256, by="admin")
     assert sites.finish(new_run).state == "finished", sites.view(new_run).reason
-    assert [sites.state_of(name, new_run, 4) for name in (A, B, C)] == ["1234"] * 3
+    assert [sites.state_of(name, new_run, 2) for name in (A, B, C)] == ["12"] * 3
 
 
 @pytest.mark.matrix(at_most=1)

@@ -231,7 +231,7 @@ def test_what_a_client_keeps_of_a_run_waits_at_its_site_for_the_next_round(doubl
 
 
 def test_a_round_does_not_wait_for_a_large_state_but_for_that_of_the_round_before(double, party, monkeypatch):
-    monkeypatch.setattr(work_folders, "may_sync_later", Path.exists)
+    monkeypatch.setattr(work_folders, "is_large_and_dispensable", Path.exists)
     party.trainers["beta"].keeps = True
     for round in (1, 2):
         party.talk(double(round=round))

@@ -11,6 +11,7 @@ from murmur.clients.agent.ended_runs import EndedRuns
 from murmur.clients.agent.jobs import make_job
 from murmur.clients.agent.work_folders import WorkStore
 from murmur.clients.offers.run_folders import create_run_folder
+from murmur.engine.task import local_state
 from murmur.protocol.errors import MurmurError, NotFound, Unavailable, from_problem
 from murmur.protocol.messages import Assignment, Kind, OpenRound
 from murmur.protocol.recipe import parse_recipe
@@ -113,6 +114,24 @@ def test_the_states_before_a_jobs_own_only_go_for_lack_of_space(site: AgentState
     assert stored_rounds(site, "a") == [1, 2, 3, 4]
     site.local_state.give_up_spare_states(1 << 40)
     assert stored_rounds(site, "a") == [4]
+
+
+@pytest.mark.parametrize(("tensor", "rounds"), [("kept/moments", [3, 4]), ("local/head", [1, 2, 3, 4])])
+def test_only_an_optimizers_large_states_go_during_their_run(site, monkeypatch, tensor: str, rounds: list[int]) -> None:
+    monkeypatch.setattr(local_state, "LARGE_STATE_BYTES", 1)
+    train(site, "a", tensor=tensor)
+    assert stored_rounds(site, "a") == rounds
+
+
+def test_a_training_without_its_state_has_other_noise(site: AgentState) -> None:
+    assignment = train(site, "a").model_copy(update={"round": 5, "state_round": 4})
+    work = WorkStore(site.settings.workdir, resume=True).create(assignment, "digest")
+    first, again = (make_job(assignment, site, work, site.models.path(assignment)) for _ in range(2))
+
+    site.local_state.forget("a", [4])
+    site.local_state.expect("a", 4)
+    without_state = make_job(assignment, site, work, site.models.path(assignment))
+    assert first.secret == again.secret != without_state.secret
 
 
 def test_the_states_of_a_deleted_run_count_as_lost_from_its_first_round(site: AgentState) -> None:

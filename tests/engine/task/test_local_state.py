@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from murmur.engine.task import local_state
-from murmur.engine.task.local_state import RETENTION_S, IndexedLocalState, LocalState, may_sync_later
+from murmur.engine.task.local_state import RETENTION_S, IndexedLocalState, LocalState, is_large_and_dispensable
 from murmur.protocol.system.files import file_checksum
 from murmur.protocol.tensors import Layout, TensorSpec, write_file
 
@@ -170,7 +170,7 @@ def test_a_state_that_the_disk_fails_to_store_counts_as_lost(tmp_path, monkeypat
 )
 def test_only_a_large_state_that_a_training_can_do_without_syncs_later(tmp_path, name, size, expected):
     write_file(tmp_path / "own", {name: np.zeros(size, np.uint8)}, Layout((TensorSpec(name, "U8", (size,)),)))
-    assert may_sync_later(tmp_path / "own") is expected
+    assert is_large_and_dispensable(tmp_path / "own") is expected
 
 
 def test_the_state_before_an_unsynced_one_is_not_given_up(tmp_path):
