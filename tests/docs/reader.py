@@ -31,13 +31,9 @@ def blocks(page: Path) -> list[Example]:
     return sorted(found, key=lambda block: block.line)
 
 
-def follow(tutorial: str, tolerance: float = 0, *, until: str = "") -> None:
-    """Do what each block says. A text block is the output of the block before it; see `matches` for the tolerance.
-
-    With `until`, stop before the first block that contains this text.
-    """
-    steps = takewhile(lambda block: not until or until not in block.text, blocks(TUTORIALS / f"{tutorial}.md"))
-    follow_blocks(steps, tolerance)
+def follow(tutorial: str, tolerance: float = 0) -> None:
+    """Do what each block says. A text block is the output of the block before it; see `matches` for the tolerance."""
+    follow_blocks(blocks(TUTORIALS / f"{tutorial}.md"), tolerance)
 
 
 def follow_blocks(steps: Iterable[Example], tolerance: float) -> None:

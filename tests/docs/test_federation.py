@@ -20,6 +20,7 @@ SITES = ("st-mary", "north", "south")
 MODELS = ROOT / "docs" / "models.md"
 INTEGRATIONS = ROOT / "docs" / "integrations.md"
 USERS = ROOT / "docs" / "users.md"
+ACCOUNTS = ROOT / "docs" / "reference" / "accounts.md"
 RUN_IN_DOCS = "heart-13bb58bf"
 pytestmark = pytest.mark.slow
 
@@ -92,11 +93,12 @@ def use_api(run_id: str) -> None:
 
 
 def audit(run_id: str) -> None:
-    """Run the commands of the page about users and audits. The user is removed last."""
+    """Run the commands of the pages about users and audits. The user is removed last."""
     Path("models").mkdir()
     succeeds(["model", "pull", f"{run_id}@0", "--out", "models/first.safetensors"])
 
-    page_commands = commands(USERS, {"RUN": run_id, "murmur-client": "st-mary-client"})
+    names = {"RUN": run_id, "murmur-client": "st-mary-client"}
+    page_commands = [*commands(USERS, names), *commands(ACCOUNTS, names)]
     for command in sorted(page_commands, key=lambda command: "--remove" in command):
         if "ID" in command:
             command[command.index("ID")] = token_id("nightly export")

@@ -15,7 +15,7 @@ from murmur.simulation import from_arrays, simulate
 from murmur.simulation.partitioning import dirichlet
 
 from ..simulation.data.fake_dataset import Rows
-from .examples import ROOT, Example, examples, run, run_page
+from .examples import ROOT, Example, example_with, examples, run, run_page
 from .outputs import ANY_NUMBERS, matches
 from .processes import screen
 from .reader import FILE_NAME, blocks
@@ -23,6 +23,7 @@ from .reader import FILE_NAME, blocks
 pytestmark = pytest.mark.release
 
 TOLERANCE = 0.02  # of a metric, for the rounding of other CPUs
+SIMULATION_REFERENCE = ROOT / "docs" / "reference" / "simulation.md"
 
 
 @pytest.fixture
@@ -43,8 +44,7 @@ def follow(guide: str) -> None:
             Path(file[1]).write_text(block.text)
         elif block.language == "python" or (block.language == "sh" and shown):
             printed = output_of(block)
-            tolerance = ANY_NUMBERS if "fashion_mnist.npz" in block.text else TOLERANCE
-            assert matches(shown, printed, tolerance), f"{block} has another output:\n{printed}"
+            assert matches(shown, printed, TOLERANCE), f"{block} has another output:\n{printed}"
 
 
 def output_of(block: Example) -> str:
@@ -56,16 +56,7 @@ def output_of(block: Example) -> str:
 
 
 @pytest.mark.usefixtures("digits")
-def test_the_examples_of_simulation_run() -> None:
-    classes = np.arange(2000) % 10
-    images = np.zeros((2000, 28, 28), np.uint8)
-    images[np.arange(2000), classes] = 255  # each class has its own white row, so the target is soon reached
-    np.savez("fashion_mnist.npz", x_train=images, y_train=classes, x_test=images[:100], y_test=classes[:100])
-    follow("simulation.md")
-
-
-@pytest.mark.usefixtures("digits")
-@pytest.mark.parametrize("guide", ["slow-sites.md", "algorithms.md", "flower.md"])
+@pytest.mark.parametrize("guide", ["simulation.md", "slow-sites.md", "algorithms.md", "flower.md"])
 def test_the_examples_of_a_guide_run(guide: str) -> None:
     follow(guide)
 
@@ -92,5 +83,18 @@ def test_the_algorithms_of_the_guide_and_the_reference_work() -> None:
 @pytest.mark.usefixtures("folder")
 def test_the_examples_of_the_references_run() -> None:
     dataset = Rows({"age": [40, 60] * 30, "dose": [1, 2] * 30, "ill": [0, 1] * 30, "hospital": [*"abc"] * 20})
-    run_page("docs/reference/simulation.md", dataset=dataset, model=lambda: nn.Linear(2, 2))
+    names = {"__name__": "examples", "dataset": dataset, "model": lambda: nn.Linear(2, 2)}
+    run(example_with("from_huggingface", "python", SIMULATION_REFERENCE), names)
     run_page("docs/reference/flower.md")
+
+
+@pytest.mark.usefixtures("folder")
+def test_a_standard_data_set_trains_until_its_target() -> None:
+    classes = np.arange(2000) % 10
+    images = np.zeros((2000, 28, 28), np.uint8)
+    images[np.arange(2000), classes] = 255  # each class has its own white row, so the target is soon reached
+    np.savez("fashion_mnist.npz", x_train=images, y_train=classes, x_test=images[:100], y_test=classes[:100])
+
+    printed = output_of(example_with("load_data(", "python", SIMULATION_REFERENCE))
+    shown = example_with("reached its target", "text", SIMULATION_REFERENCE)
+    assert matches(shown.text, printed, ANY_NUMBERS), printed

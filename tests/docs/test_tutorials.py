@@ -18,7 +18,6 @@ from ..tasks.scans import volumes
 from ..tasks.tiny_text import make_base, write_lines
 from .examples import ROOT
 from .outputs import ANY_NUMBERS, matches
-from .processes import screen
 from .reader import TUTORIALS, blocks, follow, follow_blocks
 
 pytestmark = pytest.mark.slow
@@ -112,18 +111,8 @@ def test_a_script_becomes_a_task_that_agents_and_a_simulation_train() -> None:
 
 @pytest.mark.release
 def test_an_algorithm_is_compared_with_fedavg() -> None:
-    """The last step needs Fashion-MNIST, so it runs one round on made-up images, and only its header counts."""
-    follow("algorithm", TRAINING_TOLERANCE, until="--test-task")
+    follow("algorithm", TRAINING_TOLERANCE)
     assert len(Path("murmur-compare/runs.csv").read_text().splitlines()) == 1 + 9
-
-    draw = np.random.default_rng(0)
-    images, classes = draw.integers(0, 256, (1200, 28, 28), np.uint8), draw.integers(0, 10, 1200, np.uint8)
-    np.savez("fashion_mnist.npz", x_train=images, y_train=classes, x_test=images[:50], y_test=classes[:50])
-    *_, last_step, output = blocks(TUTORIALS / "algorithm.md")
-    (command,) = last_step.commands()
-    printed = screen([*command[1:], "--rounds", "1", "--seeds", "1", "--target", "0"])
-    header = next(line for line in output.text.splitlines() if line.startswith("Algorithm"))
-    assert matches(f"…\n{header.replace('0.6', '0')}\n…", printed, 0)
 
 
 @pytest.mark.release
