@@ -6,6 +6,7 @@ same statistic, or of the same updates, each of these is unchanged or differs by
 
     Sites     by at least `min_clients`, as `subtraction` decides
     Weights   not at all, because a setting may change the weight of just one site: see `site_weights`
+    States    not at all: a repeated training starts from the same local state
     Rows      of a statistic, by at least `min_people`: see `own_parts`. For trainings, see `row_changes`.
 
 Updates are the same if they belong to one round, or come from the same model and seed. A *strict* site, which has
@@ -34,6 +35,7 @@ from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment, LateUpdate
 from murmur.protocol.reasons import Why
+from murmur.protocol.refusals import OTHER_STATE, REASONS
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.shared_values import BY_COLUMN, sums_by_column
@@ -47,8 +49,13 @@ SUMMED_BEFORE = "summed_before"  # the reason of a refusal because of other site
 MAX_NAMED_CLIENTS = 200  # a larger first round is not remembered by its clients' names; dropouts blur such sums anyway
 
 
-def entries_of_sum(assignment: Assignment, clients: Iterable[str], rows: RowSketch | None = None) -> dict[str, Any]:
-    """Return what a site remembers of a sum over these clients, with its own `rows`, as JSON for `SumHistory.add`."""
+def entries_of_sum(
+    assignment: Assignment, clients: Iterable[str], rows: RowSketch | None = None, state_round: int | None = None
+) -> dict[str, Any]:
+    """Return what a site remembers of a sum over these clients, as JSON for `SumHistory.add`.
+
+    `rows` are the site's own, and `state_round` is as for `SumHistory.check_state`.
+    """
     if assignment.only_ends:
         return {"summed": {}, "computed": {}}
 
@@ -58,6 +65,9 @@ def entries_of_sum(assignment: Assignment, clients: Iterable[str], rows: RowSket
         "summed": {_round_key(assignment): cohort_digest},
         "computed": {assignment.computation_sha256(): cohort_digest},
     }
+
+    if state_round is not None:
+        entries["state_rounds"] = {_state_key(assignment): state_round}
 
     # Statistics and first rounds are also remembered by name, to count the clients by which sums differ.
     keys = [_statistic_key(assignment)]
@@ -81,6 +91,7 @@ class SumHistory:
     Attributes:
         summed: The digest of each sum's clients, by `_round_key`.
         computed: The same by `Assignment.computation_sha256`.
+        state_rounds: The round whose local state a training started from, by `_state_key`.
         statistics: The names of the clients in each sum, by `_statistic_key` or `_first_round_key`.
         own_parts: The site's weights and rows.
     """
@@ -96,6 +107,7 @@ class SumHistory:
         self.require(min_clients, totals_agreed, min_people, is_strict=is_strict)
         self.summed: dict[str, str] = {}
         self.computed: dict[str, str] = {}
+        self.state_rounds: dict[str, int] = {}
         self.statistics: dict[str, list[list[str]]] = {}
         self.own_parts = OwnParts()
 
@@ -112,6 +124,7 @@ class SumHistory:
         """Add the entries of one sum or of many. Adding an entry twice has no effect."""
         self.summed |= {key: _cohort_digest(clients) for key, clients in dict(entries.get("summed", {})).items()}
         self.computed |= {key: _cohort_digest(clients) for key, clients in dict(entries.get("computed", {})).items()}
+        self.state_rounds |= entries.get("state_rounds", {})
         for key, cohorts in dict(entries.get("statistics", {})).items():
             known_cohorts = self.statistics.setdefault(key, [])
             known_cohorts += [names for names in cohorts if names not in known_cohorts]
@@ -120,7 +133,7 @@ class SumHistory:
     def as_entries(self) -> dict[str, Any]:
         """Return everything as JSON for `add`."""
         cohorts = {"summed": self.summed, "computed": self.computed, "statistics": self.statistics}
-        return cohorts | self.own_parts.as_entries()
+        return cohorts | {"state_rounds": self.state_rounds} | self.own_parts.as_entries()
 
     def check(self, assignment: Assignment, clients: Iterable[str], answers: Answers | None = None) -> None:
         """Raise PrivacyRefusal if the site helped to unmask a sum of the same update with other clients or weights.
@@ -150,6 +163,19 @@ class SumHistory:
         self.own_parts.check_weights(assignment, rows, is_strict=self._is_strict)
         if not assignment.trains_model and not sums_by_column(assignment.custom):  # new columns have no earlier sum
             self.own_parts.check_rows(assignment, rows, self._min_people)
+
+    def check_state(self, assignment: Assignment, state_round: int) -> None:
+        """Raise PrivacyRefusal if the same training was in a sum, and started from another local state.
+
+        A restored coordinator repeats round 7. One site has lost Adam's moments of round 6, and the others repeat their
+        updates. The difference of the two sums would be that site's.
+
+        Args:
+            assignment: The site's part of the round.
+            state_round: The round whose local state the training has started from; 0 without one.
+        """
+        if self.state_rounds.get(_state_key(assignment), state_round) != state_round:
+            raise PrivacyRefusal(OTHER_STATE, REASONS[OTHER_STATE])
 
     def has_summed(self, assignment: Assignment) -> bool:
         """Return whether the site has helped to unmask any sum with this update."""
@@ -304,6 +330,11 @@ def late_updates_in(names: Iterable[str]) -> dict[str, LateUpdate]:
 def _round_key(assignment: Assignment) -> str:
     """Return the key of an update by its round, even if another attempt has another model or other settings."""
     return f"{assignment.run}/{assignment.round}/{assignment.kind}"
+
+
+def _state_key(assignment: Assignment) -> str:
+    """Return the key of a training in one round of any run. In another round, all sites have other states."""
+    return f"{assignment.computation_sha256()}/{assignment.round}"
 
 
 def _statistic_key(assignment: Assignment) -> str:

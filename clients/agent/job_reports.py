@@ -1,6 +1,7 @@
 """What a site tells the coordinator about a job besides its update: code, names, omissions and lost state."""
 
 import logging
+from pathlib import Path
 from typing import Any
 
 from murmur.engine.task.job import Result
@@ -130,11 +131,22 @@ class JobReports:
             report = report.model_copy(update={"metrics": (), "loader": None, "has_read_data": False})
         self._link.report_task(self._assignment, report)
 
-    def report_lost_state(self, lost_round: int) -> None:
-        """Tell the coordinator that the site continues without its local state of this round."""
+    def report_lost_state(self, new_state: Path) -> None:
+        """Tell the coordinator if the job should have started from a local state that this site has lost.
+
+        Args:
+            new_state: The file in which the job has left its local state, if it has one.
+        """
         run = self._assignment.run
-        log.warning("continuing without a lost local state", extra={"run": run, "round": lost_round})
-        self._link.report_lost_state(LostState(run=run, round=lost_round))
+        states = self._site.local_state
+        lost_round = states.lost_before(run, self._assignment.round)
+        if lost_round is None:
+            return
+
+        run_has_state = new_state.exists() or states.before(run, self._assignment.round) is not None
+        if run_has_state:
+            log.warning("continuing without a lost local state", extra={"run": run, "round": lost_round})
+            self._link.report_lost_state(LostState(run=run, round=lost_round))
 
     @property
     def _withholds_unprotected(self) -> bool:

@@ -4,6 +4,7 @@ from pathlib import Path
 
 from murmur.aggregation.algorithm.installed import installed
 from murmur.engine.task.job import Job
+from murmur.engine.task.local_state import round_of
 from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment
 from murmur.protocol.run_kinds import RunKind
@@ -45,8 +46,8 @@ def make_job(assignment: Assignment, site: AgentState, work: ResumableWork, mode
     settings = site.settings
     # Two trainings with the same noise but other states could be subtracted.
     training = training_digest(assignment, settings)
-    if lost_round := site.local_state.lost_before(assignment.run, assignment.round):
-        training += f" without the state of round {lost_round}"
+    if local_state:
+        training += f" from the state of round {round_of(local_state)}"
 
     preparation = assignment.preparation
     has_weights = preparation is not None and preparation.has_weights  # then the site's own model stays here

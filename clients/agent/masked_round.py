@@ -80,6 +80,7 @@ class MaskedPart:
             joined=_JoinedAttempts(memory),
         )
         self._rows: RowSketch | None = None
+        self._state_round: int | None = None
         self.can_mask = False
         self.survivors: Sequence[str] = ()
 
@@ -116,18 +117,25 @@ class MaskedPart:
                 return AnswerKind.AGREE, self._session.agree(step.body)
             case StepKind.REVEAL:  # the request for the shares that unmask the sum
                 unmasking_shares = self._session.reveal(step.body)
-                self._journal.remember_sum(self._in_journal, self.survivors, self._read_answers(), self._rows)
+                self._journal.remember_sum(
+                    self._in_journal, self.survivors, self._read_answers(), self._rows, self._state_round
+                )
                 return AnswerKind.REVEAL, unmasking_shares
             case _:
                 raise PeerError(f"{step.kind} asks for nothing").without_data()
 
-    def write(self, path: Path, result: Result) -> None:
+    def write(self, path: Path, result: Result, state_round: int | None = None) -> None:
         """Write the trainer's result as the masked upload. The file alone reveals nothing.
+
+        `state_round` is the round whose local state a training has started from, or 0 without one.
 
         Raises:
             BadUpdate: The update is not finite, or has another layout than the model.
         """
         require_enough_rows(self._assignment, result, self._policy)
+        self._state_round = state_round
+        if state_round is not None:
+            self._journal.check_state(self._in_journal, state_round)
         if compares_weights_and_rows(self._assignment):
             self._rows = _rows_of(result)
         if self._rows:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from murmur.engine.task.job import Cancelled, Job, JobProgress, Result
+from murmur.engine.task.local_state import round_of
 from murmur.privacy.dp.accounting import PrivacyEvent
 from murmur.privacy.dp.local_training import training_event
 from murmur.protocol.availability import Wait
@@ -27,7 +28,7 @@ from .failure_report import full_error_text
 from .jobs import make_job
 from .row_selection import with_one_batch_size
 from .trainers import MemoryHeld
-from .work_folders import ResumableWork
+from .work_folders import ResumableWork, belongs_to_round
 
 log = logging.getLogger(__name__)
 
@@ -156,6 +157,8 @@ class Training:
         job = make_job(assignment, self._site, self.work, model)
         if assignment.kind is Kind.EVALUATE and withholds_unprotected(assignment, self._site.settings.policy):
             return Result(update=None, examples=0, steps=0, metrics={}, seconds=0.0)
+        if belongs_to_round(assignment):
+            self.work.facts.state_round = round_of(job.own)
         self.work.local_state.unlink(missing_ok=True)  # it may be a link to an adopted state
         with self._site.local_state.holding(job.own):
             return self._run_when_possible(trainer, job)

@@ -56,6 +56,7 @@ class WorkFacts(BaseModel):
         left_behind: The assignment whose attempt has closed without this site, if the update is late.
         later_round: The only round that may have the late update; None until one asks.
         names: What the job has reported of the site's data, as is `omitted`.
+        state_round: The round whose local state a training has started from, or 0 without one; None for other work.
     """
 
     digest: str
@@ -64,6 +65,7 @@ class WorkFacts(BaseModel):
     later_round: int | None = None
     names: FoundNames | None = None
     omitted: Omitted | None = None
+    state_round: int | None = None
 
 
 class ResumableWork:

@@ -304,6 +304,11 @@ class IndexedLocalState(LocalState):
         return self._index
 
 
+def round_of(state: Path | None) -> int:
+    """Return the round after which a state was stored; 0 for none."""
+    return int(state.stem.rpartition(".")[2]) if state else 0
+
+
 def is_large_and_dispensable(state: Path) -> bool:
     """Return whether a round may count before this state is on disk, and the state goes once a newer one is safe."""
     try:

@@ -129,7 +129,6 @@ def test_a_training_without_its_state_has_other_noise(site: AgentState) -> None:
     first, again = (make_job(assignment, site, work, site.models.path(assignment)) for _ in range(2))
 
     site.local_state.forget("a", [4])
-    site.local_state.expect("a", 4)
     without_state = make_job(assignment, site, work, site.models.path(assignment))
     assert first.secret == again.secret != without_state.secret
 
