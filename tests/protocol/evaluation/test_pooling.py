@@ -106,6 +106,21 @@ def test_models_that_agree_on_everyone_can_differ_in_the_population():
     assert (gain.low, gain.value, gain.high) == pytest.approx((-0.116, 0, 0.116), abs=0.001)
 
 
+def test_the_interval_of_two_high_aucs_covers_their_difference():
+    """DeLong's variance alone covers it in 84 % of these samples."""
+    rng = np.random.default_rng(0)
+    labels = np.arange(88) < 8
+    distances = (2.660, 1.812)  # between the outcomes, for AUCs of 0.97 and 0.90
+    covered = 0
+    for _ in range(200):
+        noises = rng.multivariate_normal([0, 0], [[1, 0.6], [0.6, 1]], len(labels)).T
+        logits = (noise + distance * labels for noise, distance in zip(noises, distances, strict=True))
+        differences = measure(*(Predictions.of("binary", values, labels) for values in logits)).differences
+        (gain,) = (one for one in differences if one.name == "auc")
+        covered += gain.low <= 0.07 <= gain.high
+    assert covered >= 186
+
+
 def test_copies_of_a_persons_examples_do_not_narrow_an_interval():
     once = Predictions.of("binary", LOGITS, LABELS)
     alone, copied = measure(once), measure(Predictions.joined([once] * 5, [f"p{n}" for n in range(N)] * 5))
