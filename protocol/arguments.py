@@ -79,6 +79,8 @@ def _checked_name(text: str) -> str:
 
 
 def _checked_value(value: object) -> object:
+    if isinstance(value, str) and _NUMBER.fullmatch(value.replace(",", ".")) and "," in value:
+        raise ValueError("a number has a decimal point and no commas, as in 0.01")
     if not is_value(value):
         raise ValueError("a number or one word is needed: each site sets paths, switches and lists itself")
     return value

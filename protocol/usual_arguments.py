@@ -40,6 +40,10 @@ def is_batch_size(name: str) -> bool:
     return _matches(_BATCH, name)
 
 
+def is_epochs(name: str) -> bool:
+    return _matches(_EPOCHS, name)
+
+
 def is_learning_rate(name: str) -> bool:
     return _matches("((base|init|initial|start|max|peak)_)?(lr|learning_rate)", name)
 
@@ -49,7 +53,7 @@ def why_unusual(name: str, value: Value, min_people: int) -> str:
     is_whole = not isinstance(value, str) and value == int(value)
     if is_batch_size(name) and not (is_whole and int(value) >= min_people):
         return f"at least {min_people}"
-    return "a whole number" if _matches(_EPOCHS, name) and not is_whole else ""
+    return "a whole number" if is_epochs(name) and not is_whole else ""
 
 
 def _matches(pattern: str, name: str) -> bool:

@@ -43,7 +43,7 @@ from torch import Tensor
 from murmur import Sent, Server, Tensors
 from murmur.protocol.errors import OperatorError
 from murmur.protocol.families import RISK_DIFFERENCE, SANDWICHES
-from murmur.protocol.studies import ENOUGH_PEOPLE, MIN_SITES
+from murmur.protocol.studies import ENOUGH_PEOPLE, MIN_CLUSTERS, MIN_SITES
 from murmur.protocol.study_results import Fit
 from murmur.studies import precise_sums, report
 from murmur.studies.design import Array, Design, parse_design
@@ -95,7 +95,6 @@ from murmur.studies.unordered_levels import without_unordered_merges
 
 # P = terms
 
-MIN_CLUSTERS = 10  # sites, if errors are clustered by them
 COMPLETE = "complete"  # the row set: selected rows that have all values
 OWN = "own"  # the row set of the sites' own fits: the same, except at a named site that lacks a column
 CROSS = "cross"  # the decision "cross.<index>": sites count this variable or interaction by outcome

@@ -10,6 +10,7 @@ from pydantic import (
     ConfigDict,
     Field,
     SerializerFunctionWrapHandler,
+    field_validator,
     model_serializer,
     model_validator,
 )
@@ -219,3 +220,10 @@ class Source(BaseModel):
     empty_form: Literal["", "missing", "no"] = Field(default="", description="A REDCap checkbox of an empty form")
     guess: str = Field(default="", description="What `map` guessed; the column is yellow until a person confirms it")
     confirmed: bool = Field(default=False, description="A person has checked this, so names raise no warning")
+
+    @field_validator("times")
+    @classmethod
+    def _keeps_values(cls, times: float) -> float:
+        if not times:
+            raise ValueError("a factor of 0 would make every value 0")
+        return times

@@ -60,12 +60,14 @@ class Imported:
         left_out: Why a study can't use each of the other columns.
         person: The column with the record's id, if any.
         notes: What was guessed, for a person to check.
+        is_from_rows: Whether the file had rows of data, and no dictionary.
     """
 
     columns: dict[str, Column] = field(default_factory=dict[str, Column])
     left_out: dict[str, str] = field(default_factory=dict[str, str])
     person: str = ""
     notes: list[str] = field(default_factory=list[str])
+    is_from_rows: bool = False
 
     def add(self, name: str, values: dict[str, Any]) -> None:
         """Add a column with the keys `values`. If they are invalid, record the reason in `left_out` instead."""
@@ -105,6 +107,7 @@ def import_dictionary(path: Path) -> Imported:
         return _import_redcap(path, table)
 
     imported = propose_columns(table)
+    imported.is_from_rows = True
     imported.notes.insert(0, f"types, units, ranges and categories are guessed from {path.name}: check each of them")
     return imported
 

@@ -160,21 +160,32 @@ def follow_dictionary(path: Path, accepted: Study, study: Study) -> None:
     """Change map.toml so that its table means the same under a new dictionary, without the columns that are gone.
 
     A column without a unit of its own is in the old one. If that was mmol/L and changes, it gets `unit = "mmol/L"`.
+    If a label has moved to another code, a person must check the column again.
     """
     mapping = load_mapping(path)
     sources = {name: source for name, source in mapping.columns.items() if name in study.columns}
     for name, old_column in accepted.columns.items():
-        old_unit = old_column.unit
-        if name not in study.columns or old_unit in ("", study.columns[name].unit):
+        if name not in study.columns:
             continue
         source = mapping.source(name)
-        changes: dict[str, Any] = {"unit": source.unit or old_unit}
-        if source.times != 1:
-            changes |= {"confirmed": False, "guess": f"the factor {source.times:g} was for {old_unit}"}
-        sources[name] = source.model_copy(update=changes)
+        if changes := _changes_to_follow(source, old_column, study.columns[name]):
+            sources[name] = source.model_copy(update=changes)
 
     if sources != mapping.columns:
         change_mapping(path, {"columns": sources})
+
+
+def _changes_to_follow(source: Source, old: Column, new: Column) -> dict[str, Any]:
+    changes: dict[str, Any] = {}
+    if old.unit not in ("", new.unit):
+        changes["unit"] = source.unit or old.unit
+        if source.times != 1:
+            changes |= {"confirmed": False, "guess": f"the factor {source.times:g} was for {old.unit}"}
+
+    code_by_label = {label: code for code, label in new.labels.items()}
+    if moved := [label for code, label in old.labels.items() if code_by_label.get(label, code) != code]:
+        changes |= {"confirmed": False, "guess": f"the study now has other codes for {', '.join(moved)}"}
+    return changes
 
 
 def change_column(path: Path, name: str, changes: Dict[str, Any]) -> None:

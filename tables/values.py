@@ -336,8 +336,9 @@ def _read_numbers(
             if number is not None and number not in missing_numbers
         }
 
-    # Report the first impossible cell under the mark that fits the most cells.
-    best_mark = max(marks, key=lambda mark: sum(map(is_possible, numbers_by_mark[mark].values())))
+    # Report the first impossible cell under the mark that reads all cells, or else that fits the most.
+    readable_marks = [mark for mark in marks if None not in numbers_by_mark[mark].values()]
+    best_mark = max(readable_marks or marks, key=lambda mark: sum(map(is_possible, numbers_by_mark[mark].values())))
     cell = next(cell for cell, number in numbers_by_mark[best_mark].items() if not is_possible(number))
     number = numbers_by_mark[best_mark][cell]
     if number is None and any(numbers_by_mark[mark][cell] is not None for mark in marks):

@@ -7,6 +7,7 @@ from typing import Any
 
 from starlette.datastructures import FormData
 
+from murmur.protocol.arguments import value_of
 from murmur.protocol.encoding import sha256_hex
 from murmur.protocol.errors import BadRequest, Conflict, OperatorError
 from murmur.tables.columns import Column, Source
@@ -14,6 +15,7 @@ from murmur.tables.grid import clean, find
 from murmur.tables.study import Mapping, Study, change_mapping, load_mapping, load_study
 from murmur.tables.suggest import propose
 from murmur.tables.values import Codes, convert
+from murmur.web.text.form_errors import with_mapping_labels
 from murmur.web.text.language import _
 
 MOST_CODES = 64  # distinct values of a table's column that the form checks
@@ -99,7 +101,7 @@ def mapping_form(path: Path) -> MappingForm:
                 codes=source.values | obvious,
                 obvious=obvious,
                 suggested=name in suggestion.columns,
-                doubt=suggestion.question(name),
+                doubt=with_mapping_labels(suggestion.question(name)),
             )
         )
     return MappingForm(digest=_digest(saved, study), sheet=mapping.sheet, rows=mapping.rows, names=names, fields=fields)
@@ -133,9 +135,11 @@ def save_mapping(path: Path, form: FormData) -> None:
 
 
 def _is_other_match(saved: Mapping, name: str, submitted: dict[str, Any]) -> bool:
-    """Return whether a column comes from another column of the table, or one of its codes has another meaning."""
+    """Return whether a column comes from another column of the table, or its values are read in another way."""
+    source = saved.source(name)
     is_same_column = find([submitted["from"]], saved.name_in_table(name))
-    return not is_same_column or submitted["values"] != saved.source(name).values
+    has_same_unit = submitted.get("unit", "") == source.unit and value_of(submitted.get("times", "1")) == source.times
+    return not (is_same_column and has_same_unit) or submitted["values"] != source.values
 
 
 def _submitted_source(form: FormData, index: int) -> dict[str, Any]:

@@ -249,7 +249,13 @@ class _Site:
         settings = self._site.settings
         folder = run_folder(settings, run) if run in runs_with_folders(settings) else None
         board = self._boards.run(run)
-        return self._html(request, "site_run.html", b=board, site=self._site, folder=folder, live=live_url, at=0)
+        values = {
+            "b": board,
+            "site": self._site,
+            "folder": folder,
+            "has_no_result": "no-result" in request.query_params,
+        }
+        return self._html(request, "site_run.html", 200, live=live_url, at=0, **values)
 
     def error(self, request: Request) -> Response:
         run, assignment = request.path_params["run"], request.path_params["assignment"]
@@ -390,11 +396,16 @@ class _Site:
         with ExitStack() as stack:
             stack.callback(folder.cleanup)
             path = Path(folder.name) / "result.safetensors"
-            site.link.pull(run, path)  # downloads it from the coordinator
+            try:
+                site.link.pull(run, path)  # downloads it from the coordinator
+            except NotFound:
+                return RedirectResponse(f"/runs/{quote(run, safe='')}?no-result", 303)
+
             if assignment.task in site.settings.studies and "file" not in request.query_params:
                 from murmur.web.pages.study_results import download, read_result_file, render_result
 
-                answer = render_result(read_result_file(path))
+                outdated = site.link.run_results(run).outdated
+                answer = render_result(read_result_file(path).model_copy(update={"outdated": outdated}))
                 if part := request.query_params.get("part"):
                     return download(answer.files, part, run)
                 return self._html(request, "site_result.html", run=run, answer=answer)
@@ -434,6 +445,8 @@ class _Site:
         name = request.path_params["study"]
         studies = self._site.studies
         path = self._site.settings.studies.get(name)
+        if not path and name in load_settings(self._site.settings.directory).studies:
+            raise NotFound(_("This study was added after the agent's start. Restart the agent."))
         if not path:
             raise NotFound(_("This site does not take part in this study."))
 

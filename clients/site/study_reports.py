@@ -7,6 +7,7 @@ from murmur.protocol.errors import MurmurError
 from murmur.protocol.system import toml
 from murmur.protocol.system.files import whole_file
 from murmur.tables.study import Study, follow_dictionary, load_mapping, load_study, read_study, study_text
+from murmur.web.text.form_errors import with_mapping_labels
 from murmur.web.text.language import TranslatedLabels
 
 from ..agent.coordinator_api import Link
@@ -132,7 +133,7 @@ def report(name: str, path: Path, studies: SiteStudies) -> StudyReport:
                 unit=source.unit or definition.unit,
                 codes=codes,
                 status=LEVELS[level],
-                message=message,
+                message=with_mapping_labels(message),
             )
         )
     return StudyReport(name=name, mapping=str(path), table=Path(mapping.table).name, columns=columns)

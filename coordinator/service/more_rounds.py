@@ -1,18 +1,15 @@
 """The settings of a run that gets more rounds. A script gets more epochs through its argument for them."""
 
-import re
 from collections.abc import Sequence
 from copy import deepcopy
 
 from murmur.protocol.recipe import Recipe, apply_changes
 from murmur.protocol.recipes.own_settings import extended_length
 from murmur.protocol.recipes.provenance import Provenance, Source
+from murmur.protocol.recipes.resolve_auto import few_rounds_warning
 from murmur.protocol.recipes.site_arguments import open_at_site
 from murmur.protocol.recipes.sites import sites_with_task
 from murmur.protocol.views import ClientView, RunView
-
-_PREFIXES = r"(\w+\.)*((num|number|nb|no|n|of|max|total|train|training)_?)*"
-_NAMES = {"epoch": re.compile(_PREFIXES + "epochs?"), "step": re.compile(_PREFIXES + "(step|iter|iteration)s?")}
 
 
 def with_more_rounds(run: RunView, recipe: Recipe, clients: Sequence[ClientView]) -> tuple[Recipe, Provenance | None]:
@@ -39,24 +36,16 @@ def with_more_rounds(run: RunView, recipe: Recipe, clients: Sequence[ClientView]
         request["rounds"] = recipe.rounds
         request.get("train", {}).pop("total_epochs", None)
 
-    changes: dict[str, object] = {"epochs_argument": name}
+    warnings = tuple(warning for warning in provenance.warnings if warning != few_rounds_warning(run.rounds))
+    changes: dict[str, object] = {"epochs_argument": name, "warnings": warnings}
     if provenance.request:  # without one, a clone would take the sources for the user's request
         changes |= {"request": request, "sources": provenance.sources | {"rounds": Source.USER}}
     return recipe, provenance.model_copy(update=changes)
 
 
 def _argument_for_epochs(run: RunView, provenance: Provenance, clients: Sequence[ClientView]) -> str:
-    """Return the argument that has a usual name and the length of the script's loop, if all sites have opened it."""
-    loop = provenance.profile.loop
-    if loop is None:
-        return ""
-    names = [
-        name for name, value in run.arguments.items() if value == loop.length and _NAMES[loop.unit].fullmatch(name)
-    ]
-    if provenance.epochs_argument in run.arguments:  # an earlier extension has raised it
-        names = [provenance.epochs_argument]
-
+    """Return the argument for the length of the script's loop, if all sites have opened it."""
+    name = provenance.argument_for_length(run.arguments)
     recipe = run.recipe
-    sites = sites_with_task(recipe, clients)
-    opened = [open_at_site(site.info, recipe.task, recipe.task_sha256) for site in sites]
-    return names[0] if len(names) == 1 and all(names[0] in arguments for arguments in opened) else ""
+    opened = [open_at_site(site.info, recipe.task, recipe.task_sha256) for site in sites_with_task(recipe, clients)]
+    return name if all(name in arguments for arguments in opened) else ""

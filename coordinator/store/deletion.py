@@ -5,7 +5,7 @@ Versions are only marked as deleted here. The leader then removes their files, i
 
 from typing import assert_never
 
-from sqlalchemy import ColumnElement, delete, func, insert, select, tuple_, update
+from sqlalchemy import ColumnElement, Connection, and_, delete, func, insert, select, tuple_, update
 
 from murmur.protocol.errors import Conflict, NotFound
 from murmur.protocol.reasons import Why
@@ -53,8 +53,7 @@ class Deletion:
     def set_rule(self, rule: Retention, *, by: str) -> None:
         """Add a rule, or replace that of its model. Raises NotFound for a model without runs, which may be a typo."""
         with self._db.write() as transaction:
-            if rule.model and transaction.scalar(select(run.c.id).where(run.c.name == rule.model).limit(1)) is None:
-                raise NotFound(Why.NO_MODEL(model=rule.model))
+            _require_model(transaction, rule)
             transaction.execute(delete(retention).where(retention.c.model == (rule.model or "")))
             transaction.execute(insert(retention).values(model=rule.model or "", every=rule.every, days=rule.days))
             append_audit_entry(
@@ -74,8 +73,9 @@ class Deletion:
             append_audit_entry(transaction, "retention rule removed", model or ALL, by=by)
 
     def due(self, rule: Retention) -> tuple[int, int]:
-        """Return the number and bytes of the files that a rule would delete now."""
+        """Return the number and bytes of the files that a rule would delete now. Raises NotFound like `set_rule`."""
         with self._db.read() as connection:
+            _require_model(connection, rule)
             count, size = connection.execute(_COUNT_AND_BYTES.where(*_due_under(rule, self._db.clock()))).one()
         return count, int(size)
 
@@ -137,19 +137,15 @@ class Deletion:
             NotFound: There is no such version.
             Conflict: Its running run still needs it, or an alias points or pointed to it.
         """
-        this_version = (version.c.run == run_id, version.c.n == n)
         with self._db.write() as transaction:
-            query = select(run.c.state, version.c.deleted_at, _IS_OLD.label("old")).join_from(version, run)
-            row = transaction.execute(query.where(*this_version)).first()
-            if row is None:
-                raise NotFound(Why.NO_VERSION(n=n, run=run_id))
-            if row.state == "running" and not row.old:
-                raise Conflict(Why.VERSION_NEEDED())
-            if row.deleted_at is not None:
-                return
-            deleted_count, _ = _mark_deleted(transaction, f"{run_id}@{n}", *this_version, by=by)
-            if not deleted_count:  # an alias points or pointed to it
-                raise Conflict(Why.VERSION_ALIASED())
+            if why := _why_version_stays(transaction, run_id, n):
+                raise Conflict(why)
+            _mark_deleted(transaction, f"{run_id}@{n}", version.c.run == run_id, version.c.n == n, by=by)
+
+    def why_version_stays(self, run_id: str, n: int) -> str:
+        """Return why `delete_version` would refuse; "" if it wouldn't. Raises NotFound."""
+        with self._db.read() as connection:
+            return _why_version_stays(connection, run_id, n)
 
     def delete(self, run_id: str, *, by: str, force: bool = False) -> None:
         """Remove an ended run from all lists, and mark its versions as deleted.
@@ -226,6 +222,22 @@ _DELETABLE = (  # the version has its file, and no alias points or ever pointed 
     tuple_(version.c.run, version.c.n).not_in(select(alias.c.run, alias.c.version)),
 )
 _COUNT_AND_BYTES = select(func.count(), func.coalesce(func.sum(version.c.bytes), 0)).where(*_DELETABLE)
+
+
+def _why_version_stays(connection: Connection | Transaction, run_id: str, n: int) -> str:
+    columns = (run.c.state, version.c.deleted_at, _IS_OLD.label("is_old"), and_(*_DELETABLE).label("is_deletable"))
+    query = select(*columns).join_from(version, run).where(version.c.run == run_id, version.c.n == n)
+    row = connection.execute(query).first()
+    if row is None:
+        raise NotFound(Why.NO_VERSION(n=n, run=run_id))
+    if row.state == "running" and not row.is_old:
+        return Why.VERSION_NEEDED()
+    return Why.VERSION_ALIASED() if row.deleted_at is None and not row.is_deletable else ""
+
+
+def _require_model(connection: Connection | Transaction, rule: Retention) -> None:
+    if rule.model and connection.scalar(select(run.c.id).where(run.c.name == rule.model).limit(1)) is None:
+        raise NotFound(Why.NO_MODEL(model=rule.model))
 
 
 def _alias_pointing_to(transaction: Transaction, run_id: str) -> str | None:

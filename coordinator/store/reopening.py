@@ -123,6 +123,7 @@ def end_after_failure(transaction: Transaction, run_id: str, reason: str) -> Non
 
     recipe = transaction.execute(select(run.c.recipe).where(run.c.id == run_id)).scalar_one()
     newest = transaction.execute(select(func.max(version.c.n)).where(version.c.run == run_id)).scalar_one()
+    _mark_events(transaction, run_id, newest + 1, is_final=newest == recipe["rounds"])
     arguments = recipe.get("args")
     if newest == finishes[0]["version"]:  # nothing was trained with the new arguments
         arguments = finishes[0].get("args")
@@ -194,11 +195,16 @@ def _train_instead(transaction: Transaction, run_id: str, n: int) -> dict[str, s
     )
     transaction.execute(attempts.values(threshold=0))
 
-    is_phase_event = (event.c.run == run_id, event.c.kind == "phase", event.c.data["round"].as_integer() == n)
-    for event_id, facts in transaction.execute(select(event.c.id, event.c.data).where(*is_phase_event)).all():
-        transaction.execute(update(event).where(event.c.id == event_id).values(data=facts | {"final": True}))
+    _mark_events(transaction, run_id, n, is_final=True)
 
     this_manifest = (manifest.c.run == run_id, manifest.c.round == n)
     sha256 = transaction.scalar(select(func.max(manifest.c.sha256)).where(*this_manifest))
     transaction.execute(delete(manifest).where(*this_manifest))
     return {"manifest": sha256} if sha256 else {}
+
+
+def _mark_events(transaction: Transaction, run_id: str, n: int, *, is_final: bool) -> None:
+    """Note in round n's events so far whether it was the final evaluation. The run's rounds no longer show that."""
+    query = select(event.c.id, event.c.data).where(event.c.run == run_id, event.c.data["round"].as_integer() == n)
+    for event_id, facts in transaction.execute(query).all():
+        transaction.execute(update(event).where(event.c.id == event_id).values(data={"final": is_final} | facts))

@@ -22,6 +22,11 @@ if TYPE_CHECKING:
     from murmur.protocol.views import ClientView, RunView
     from murmur.protocol.views.roles import Account
 
+_HAS_ROWS = (
+    "this file has rows of data, which have now been sent to the coordinator. It keeps no copy, but everyone in the "
+    "study will see these categories and ranges. If the rows are of real people, upload a dictionary instead"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class BrowserStudies:
@@ -108,7 +113,7 @@ def _propose_from_file(file_name: str, content: bytes) -> Proposal:
 
     proposal = _make_proposal(make_study("new", imported.columns, person=imported.person))
     proposal.values["name"] = ""  # "new" was a placeholder: the user chooses the name
-    proposal.notes = imported.notes
+    proposal.notes = [_HAS_ROWS, *imported.notes] if imported.is_from_rows else imported.notes
     proposal.left_out = imported.left_out
     return proposal
 

@@ -23,6 +23,7 @@ from murmur.tables.infer import names_follow_up
 from murmur.tables.study import Study
 from murmur.web.paper.crude import CrudeEstimates
 from murmur.web.paper.report import report_files
+from murmur.web.paper.rounded_counts import reveals_missing_values
 from murmur.web.paper.unanswered import Unanswered
 
 MOST_MISSING = 0.2  # a column that lacks more of its values would cost the regression on all columns too many rows
@@ -56,15 +57,7 @@ class Answers:
 
     def reveals_missing_values(self, fit: Fit) -> bool:
         """Return whether subtracting a regression's rows and events from others can give a suppressed count."""
-        tables = [result for result in self.results if isinstance(result, Summary)]
-        lacks_few_rows = any(0 < table.rows - fit.rows < fit.min_people for table in tables)
-        lacks_few_values = any(count is None for name, count in fit.missing.items() if name != fit.outcome)
-
-        incomplete = [name for name, count in fit.missing.items() if count != 0]
-        spellings = {*incomplete, *(f"factor({quoted(name)})" for name in incomplete)}
-        groups = [group for table in tables for group in (table, *table.groups)]
-        is_suppressed = any(not group.columns[name].known for group in groups for name in spellings & {*group.columns})
-        return lacks_few_rows or lacks_few_values or is_suppressed
+        return reveals_missing_values(fit, [result for result in self.results if isinstance(result, Summary)])
 
 
 class FirstReport:

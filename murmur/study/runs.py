@@ -10,7 +10,7 @@ from murmur.protocol.errors import NotAllowed, OperatorError
 from murmur.protocol.questions import Question
 from murmur.protocol.recipe import Recipe, parse_recipe
 from murmur.protocol.run_kinds import ANALYSIS, RunKind
-from murmur.protocol.studies import MIN_SITES, Release, SiteStatus, StudyView, site_statuses
+from murmur.protocol.studies import MIN_CLUSTERS, MIN_SITES, Release, SiteStatus, StudyView, site_statuses
 from murmur.protocol.system.commands import command_line
 
 if TYPE_CHECKING:
@@ -130,6 +130,8 @@ class StudyRuns:
 
         release = self._release_for_run({*plan.columns, self.dictionary().person})
         options = dict(plan.options)
+        if options.get("errors") == "sites" and len(release.sites) < MIN_CLUSTERS:
+            raise OperatorError(f"errors that are clustered by site need {MIN_CLUSTERS} sites: use --site-effects")
         if release.n > 1:  # 1 is the default
             options["release"] = release.n
 

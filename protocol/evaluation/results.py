@@ -10,6 +10,7 @@ from ..fit_checks import PrecisionRecall, RiskGroup
 from ..metrics import lower_is_better
 from ..reason_types import ReasonText
 from ..studies import MIN_SITES
+from ..study_results import Outdated
 from .question import Request
 
 # Sites send a kind as its index, so a new one goes last.
@@ -151,10 +152,15 @@ class Evaluation(Findings, Request):
 
 
 class RunResults(_Values):
-    """What a site learns of a run that it took part in: the means by version, or an evaluation's pooled figures."""
+    """What a site learns of a run that it took part in: the means by version, or an evaluation's pooled figures.
+
+    Attributes:
+        outdated: For a study's analysis, what has changed since, if anything has.
+    """
 
     metrics: dict[int, dict[str, float]] = {}
     pooled: Scores | None = None
+    outdated: Outdated | None = None
 
 
 def people_known_in(parts: Collection[PeopleKnown | None]) -> PeopleKnown | None:

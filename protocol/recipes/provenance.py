@@ -1,5 +1,7 @@
 """Where each setting of a run came from. A run stores this beside its recipe."""
 
+import re
+from collections.abc import Mapping
 from enum import StrEnum
 from typing import Any
 
@@ -7,6 +9,9 @@ from pydantic import BaseModel
 
 from .inputs import InputKind
 from .profile import TaskProfile
+
+_PREFIXES = r"(\w+\.)*((num|number|nb|no|n|of|max|total|train|training)_?)*"
+_NAMES = {"epoch": re.compile(_PREFIXES + "epochs?"), "step": re.compile(_PREFIXES + "(step|iter|iteration)s?")}
 
 
 class Source(StrEnum):
@@ -44,3 +49,14 @@ class Provenance(BaseModel, frozen=True):
         """Whether the rounds follow from a script's epochs, which no site has reported yet."""
         is_unknown_script = self.profile.kind is InputKind.SCRIPT and not self.profile.is_loaded
         return is_unknown_script and "rounds" not in self.sources
+
+    def argument_for_length(self, arguments: Mapping[str, object]) -> str:
+        """Return the one of a script's arguments that has a usual name and the length of its loop, or else ""."""
+        loop = self.profile.loop
+        if loop is None:
+            return ""
+        if self.epochs_argument in arguments:  # an extension has raised it
+            return self.epochs_argument
+        pattern = _NAMES[loop.unit]
+        names = [name for name, value in arguments.items() if value == loop.length and pattern.fullmatch(name)]
+        return names[0] if len(names) == 1 else ""

@@ -95,10 +95,7 @@ def limits_of_auto(recipe: Recipe, profile: TaskProfile, sites: int, *, is_named
     loop = profile.loop
     is_short = 0 < recipe.rounds <= WANTED_ROUNDS / 2
     if is_named and is_short and _has_rounds_of_user(recipe, profile, sites):
-        yield (
-            f"auto has only {recipe.rounds} rounds, so the model may learn less than on pooled data: leave the rounds "
-            "and the epochs per round unset. For a task or a clone, set train.total_epochs instead"
-        )
+        yield few_rounds_warning(recipe.rounds)
     if loop and loop.examples_per_step and recipe.rounds == 1:
         yield (
             f"the trainer's {loop.length} steps have too few rows for two rounds of {LEAST_ROWS:,}: give it "
@@ -113,3 +110,10 @@ def limits_of_auto(recipe: Recipe, profile: TaskProfile, sites: int, *, is_named
             f"auto can't repeat the data of the loop in {loop.place}. If that trains in batches, the model may learn "
             "less than on pooled data: take them from one DataLoader, and give that to murmur.epochs"
         )
+
+
+def few_rounds_warning(rounds: int) -> str:
+    return (
+        f"auto has only {rounds} rounds, so the model may learn less than on pooled data: leave the rounds and the "
+        "epochs per round unset. For a task or a clone, set train.total_epochs instead"
+    )

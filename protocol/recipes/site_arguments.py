@@ -9,6 +9,7 @@ from ..offers import OPEN
 from ..optimizers import suggest_names
 from ..reasons import Reason, Why
 from ..system.commands import command_line
+from ..usual_arguments import is_epochs
 from ..views import ClientView
 from .recipe import Recipe
 
@@ -64,6 +65,8 @@ def require_possible(recipe: Recipe, sites: Sequence[ClientView], of_offer: Mapp
         key = ARGUMENTS + name
         if name in arguments and (wanted := arguments[name].why_not(value)):
             raise OperatorError(f"{key} must be {wanted}, not {value}", key=key)
+        if is_epochs(name) and not isinstance(value, str) and value <= 0:
+            raise OperatorError(f"{key} must be at least 1, not {value}", key=key)
         if name not in arguments and (codes or of_offer):
             raise OperatorError(
                 f"no site has opened the argument {name!r}{suggest_names(name, sorted(arguments))}. If the script has "

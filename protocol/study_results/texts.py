@@ -10,6 +10,8 @@ NOTES = {
     "strata": "Strata within each site: {columns}.",
     "references": "Reference levels: {categories}.",
     "rows": "{rows} rows from {sites} sites.",
+    "rounded": "The numbers of rows and events are rounded down, in steps of {step}. Subtracted from those of the "
+    "characteristics, they would give a suppressed number of missing values.",
     "site_names": "Participating sites: {sites}.",
     "people": "The rows belong to {people} people, but the standard errors treat them as independent.",
     "repeated": "The rows belong to {people} people.",

@@ -95,7 +95,7 @@ def _tables() -> Iterator[str]:
     yield from (text for code in Warn for text in (code.value.problem, code.value.remedy))
     yield from (code.value for code in Why if code not in reasons.UNTRANSLATED)
     yield from (*timeline.DOING.values(), *compare.AXES.values(), *corrections.PYDANTIC_MESSAGES.values())
-    yield from corrections.STUDY_LABELS.values()
+    yield from (*corrections.STUDY_LABELS.values(), *corrections.KEY_LABELS.values())
     yield from (kind.title for kind in vars(errors).values() if isinstance(kind, type) and hasattr(kind, "title"))
     yield from (*OBSTACLES.values(), *QUESTIONS.values(), *NOTES.values(), *RISK_TITLES.values(), RISK_DIFFERENCE)
     for family in FAMILY_DESCRIPTIONS.values():

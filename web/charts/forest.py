@@ -172,6 +172,8 @@ def sample_text(result: Result) -> str:
     if isinstance(result, Model) and result.events is not None:
         counts.append(many(result.events, "event"))
     counts.append(many(result.sites, "site"))
+    if isinstance(result, Fit) and result.rounded_to:
+        counts.append(_("counts rounded"))
     if result.padded:
         counts.append(_("padded"))
     if result.outdated:

@@ -144,7 +144,7 @@ class Runs:
 
     Attributes:
         curves: The best listed runs of the first task.
-        waits: By id, what the first running runs wait for.
+        waits: By id, what the running runs wait for.
     """
 
     now: datetime
@@ -451,7 +451,7 @@ def runs(console: Console, address: str) -> Runs:
     measured_runs = [run for run in page.runs if run.metric and run.recipe.run_kind.rules.produces_model]
     of_first_task = [run for run in measured_runs if run.recipe.task == measured_runs[0].recipe.task]
     best_curves = curves(console, of_first_task, best=True) if of_first_task else None
-    running = [run for run in page.runs if run.state == "running"][:RUNNING_SHOWN]
+    running = [run for run in page.runs if run.state == "running"]
     waits = {run.id: what_it_waits_for(console.run(run.id, rounds=0)) for run in running}
     return Runs(now=console.now(), page=page, choice=choice, curves=best_curves, waits=waits)
 
@@ -568,7 +568,7 @@ class Page:
 
 LOG_EVENTS = EVENT_KINDS - {"progress"}
 VERSION_EVENTS = frozenset(("model", "phase", "run"))
-RUN_HEAD = {"run_head": frozenset(("run", "phase")), "run_length": frozenset(("run",))}  # on every tab of a run
+RUN_HEAD = {"run_head": VERSION_EVENTS, "run_length": frozenset(("run",))}  # on every tab of a run
 RUN_FRAGMENTS = RUN_HEAD | {
     "run_notices": ROUND_EVENTS,
     "run_curve": VERSION_EVENTS,

@@ -90,6 +90,7 @@ class Registry:
         card_body = self._console.card(id, n).partition("\n---\n\n")[2]
         card_text = card_body.partition(FIGURES)[0]
 
+        may_delete = is_allowed(self._console, request.state.account, Right.DELETE, id=id)
         values: dict[str, Any] = {
             "evaluations": evaluations[:HISTORY_SHOWN],
             "evaluated": evaluation_html,
@@ -100,7 +101,8 @@ class Registry:
             "card": card_text,
             "other_results": self._other_results(lineage.run),
             "has_folder": has_folder(self._console, lineage.version),
-            "may_delete": is_allowed(self._console, request.state.account, Right.DELETE, id=id),
+            "may_delete": may_delete and not self._console.why_version_stays(id, n),
+            "has_origin": bool(lineage.origin and self._console.runs_by_ids([lineage.origin.run])),
             "names": sorted({*USUAL_ALIASES, *(alias.alias for alias in aliases)}),
             # The model's aliases that point to another version.
             "others": [alias for alias in aliases if (alias.version.run, alias.version.n) != (id, n)],
@@ -168,28 +170,36 @@ class Registry:
         except ValidationError as error:
             raise BadRequest(in_one_line(error.errors())) from None
 
-        if "confirmed" not in given:
-            return self._render_retention(request, rule, self._console.retention_due(rule))
-        self._console.set_retention(rule, request.state.account.name)
+        try:
+            if "confirmed" not in given:
+                return self._render_retention(request, rule, self._console.retention_due(rule))
+            self._console.set_retention(rule, request.state.account.name)
+        except NotFound as error:
+            return self._render_retention(request, rule, problem=error.detail)
         return RedirectResponse("/models/retention", 303)
 
     def remove_retention(self, request: Request, model: NameField = "") -> Response:
         self._console.remove_retention(model or None, request.state.account.name)
         return RedirectResponse("/models/retention", 303)
 
-    def _render_retention(self, request: Request, draft: Retention, due: tuple[int, int] | None = None) -> Response:
+    def _render_retention(
+        self, request: Request, draft: Retention, due: tuple[int, int] | None = None, problem: str = ""
+    ) -> Response:
         """Render the retention rules, with `draft` in the form.
 
-        `due` has the number and the bytes of the files that the draft would delete now.
+        `due` has the number and the bytes of the files that the draft would delete now. `problem` says why its model is
+        wrong.
         """
         rules = self._console.retention()
         models, _count = self._console.models()
-        return self._html(request, "retention.html", rules=rules, models=models, draft=draft, due=due)
+        values = {"rules": rules, "models": models, "draft": draft, "due": due, "problem": problem}
+        return self._html(request, "retention.html", 422 if problem else 200, **values)
 
     def model(self, request: Request, name: str) -> Response:
         """A model's aliases with their history, and the runs that create its versions."""
         # A model consists of the runs with this name. A move is a change of one of its aliases.
         moves = self._console.alias_history(name)
+        existing_runs = {run.id for run in self._console.runs_by_ids([*{move.version.run for move in moves}])}
         runs = self._console.run_page(RunQuery(name=name))
         by_site = versions_table(self._console.model_evaluations(name))
         # The best version of all the model's runs, by the metric of the newest run, which is the first.
@@ -200,7 +210,8 @@ class Registry:
             "name": name,
             "aliases": self._console.aliases(name),
             "moves": moves,
-            "undo": _moves_to_restore(moves),
+            "existing_runs": existing_runs,
+            "undo": [move for move in _moves_to_restore(moves) if move.version.run in existing_runs],
             "most": MOVES_SHOWN,
             "runs": runs,
             "run_labels": labels_within_models(runs.runs),
@@ -270,7 +281,8 @@ class Registry:
             if other.id != run.id and other.version and other.recipe.run_kind.rules.produces_model
         ]
         label_of = run_labels([run, *others])
-        return {f"{other.id}@{other.result_version}": label_of[other.id] for other in others}
+        results = (self._console.versions(other.id, n=other.result_version, most=1)[0] for other in others)
+        return {f"{result.run}@{result.n}": label_of[result.run] for result in results if not result.deleted}
 
 
 def _moves_to_restore(moves: Sequence[AliasView]) -> list[AliasView]:

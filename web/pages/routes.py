@@ -4,6 +4,7 @@ import csv
 import io
 from collections.abc import Callable, Coroutine
 from functools import partial
+from http import HTTPStatus
 from typing import Annotated, Any, Literal
 from urllib.parse import quote
 
@@ -23,6 +24,7 @@ from murmur.protocol.recipes.base import Name
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.studies import site_statuses
 from murmur.protocol.system.client_folder import zipped_folder
+from murmur.protocol.system.commands import command_line
 from murmur.protocol.views.accounts import Profile
 from murmur.protocol.views.roles import Account, Right
 from murmur.protocol.views.run_lists import RunQuery
@@ -256,6 +258,9 @@ class Pages:
         return RedirectResponse("/login" + query, 303)
 
     def _render_problem(self, request: Request, error: MurmurError) -> Response:
+        if error.facts.get("deleted"):  # the logs and budgets still link to such a run
+            return self._html(request, "deleted_run.html", HTTPStatus.GONE, run=request.path_params.get("id", ""))
+
         is_refused_form = request.method == "POST" and isinstance(error, Conflict | BadRequest | OperatorError)
         title = _("Nothing was changed") if is_refused_form else _(error.title)
         response = self._html(request, "problem.html", error.status, error=error, title=title)
@@ -465,10 +470,11 @@ class Pages:
         return self._read_live_page(request, "models", "models.html")
 
     def versions(self, request: Request, run: str = "", page: PageNumber = 1) -> Response:
-        runs = self.console.run_page(RunQuery()).runs
+        newest_runs = self.console.run_page(RunQuery()).runs
+        runs = [listed for listed in newest_runs if listed.recipe.run_kind.rules.produces_model]
         if run:  # list the selected run first, even if it is not among the newest
             other_runs = [other for other in runs if other.id != run]
-            runs = (*self.console.runs_by_ids([run]), *other_runs)
+            runs = [*self.console.runs_by_ids([run]), *other_runs]
 
         values: dict[str, Any] = {"runs": runs, "run_id": run, "page": page}
         if page > 1:  # only the first page is live
@@ -508,7 +514,7 @@ class Pages:
 
     def delete(self, request: Request, id: str, force: bool = False) -> Response:
         self.console.delete_run(id, request.state.account.name, force=force)
-        return RedirectResponse("/runs", 303)
+        return RedirectResponse("/runs?deleted", 303)
 
     def approve(self, request: Request, id: str, fingerprint: Annotated[str, Form(min_length=1)]) -> Response:
         try:
@@ -560,12 +566,16 @@ class Pages:
         admin_name = request.state.account.name
         is_study = any(study.name == task for study in self.console.studies())  # `task` may name either
 
+        state = next((client.state for client in self.console.clients() if client.id == name), None)
+
         invited = None
         problem = ""
         instructions: dict[str, str] = {}  # for the invited site
         try:
             enroll_options: tuple[str, ...] = ()
-            if task:
+            if state == "revoked":  # it keeps its folder, with its tasks and its record
+                enroll_options = ("--new-key",)
+            elif task:
                 enroll_options = ("--study" if is_study else "--task", CLIENT_NAME.validate_python(task))
 
             invited = self.console.invite(CLIENT_NAME.validate_python(name), admin_name)
@@ -583,6 +593,12 @@ class Pages:
             )
         except Conflict as error:
             problem = translate_reason(error.detail)
+            if state and is_study:
+                problem = _(
+                    "{site} needs no invitation. To join the study, its staff run `{command}`, and restart the agent.",
+                    site=name,
+                    command=command_line("murmur", "client", "map", study=task, table="FILE"),
+                )
 
         entered = {"name": name, "task": task, "display_name": display_name, "contact": contact} if problem else {}
         return self._clients_page(request, invited=invited, problem=problem, entered=entered, **instructions)

@@ -60,6 +60,7 @@ class Listing:
             tasks=self._console.run_tasks(),
             states=labels.RUN,
             groups=column_groups,
+            has_deleted="deleted" in request.query_params,
         )
 
     def comparison(
@@ -85,7 +86,9 @@ class Listing:
             choices = {"tag": tag, "target": target, "best": best}
             return self._html(request, "compare_seeds.html", tagged=tagged, shown=shown, **choices)
 
-        run_ids = list(dict.fromkeys(id or ()))[:MAX_RUNS]
+        wanted_ids = list(dict.fromkeys(id or ()))[:MAX_RUNS]
+        existing_ids = {run.id for run in self._console.runs_by_ids(wanted_ids)}
+        run_ids = [run_id for run_id in wanted_ids if run_id in existing_ids]
         details = [self._read_with_all_metrics(run_id) for run_id in run_ids]
         versions = [self._console.versions(run_id) for run_id in run_ids]
         rounds = [self._console.all_rounds(run_id) for run_id in run_ids]
@@ -121,6 +124,7 @@ class Listing:
             charts=charts,
             costs=costs,
             left_out=left_out,
+            missing_count=len(wanted_ids) - len(run_ids),
             differing=compare.differing_settings(runs),
             offered=offered,
             offered_labels=labels_within_models(offered),

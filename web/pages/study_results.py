@@ -124,6 +124,11 @@ def results(console: Console, study: str, runs: Sequence[RunView]) -> Iterator[t
             yield run, with_history(result, run, current_study, clients)
 
 
+def result_of(console: Console, run: RunView) -> Result | None:
+    """Return one analysis's result as `results` does, or None if it has none."""
+    return next((result for _run, result in results(console, run.recipe.task, [run])), None)
+
+
 def read_result_file(path: Path) -> Result:
     """Read the result in a version's file. Raises OperatorError if it has none."""
     return read_result(map_file(path, read_layout(path)))
@@ -131,10 +136,7 @@ def read_result_file(path: Path) -> Result:
 
 def answer(console: Console, run: RunView) -> Answer | None:
     """Return a run's result for its page, or None unless the run is a finished analysis."""
-    if not is_study_run(run):
-        return None
-    finished = results(console, run.recipe.task, [run])
-    return next((render_result(result) for _run, result in finished), None)
+    return render_result(result_of(console, run)) if is_study_run(run) and run.state == "finished" else None
 
 
 def render_result(result: Result | None) -> Answer:

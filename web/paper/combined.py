@@ -11,7 +11,14 @@ from .sections import section
 from .wording import enumeration
 
 # The notes that change how an estimate is read.
-METHOD_NOTES = ("weights", "people", "repeated", "few_rows", *(key for key in NOTES if key.endswith("_errors")))
+METHOD_NOTES = (
+    "rounded",
+    "weights",
+    "people",
+    "repeated",
+    "few_rows",
+    *(key for key in NOTES if key.endswith("_errors")),
+)
 PADDED_MARK = "*"
 PADDED_NOTE = f"{PADDED_MARK} Padded: the sites left out a few randomly chosen people (see Methods)."
 OUTDATED_MARK = "†"
@@ -49,7 +56,7 @@ def counts_heading(fit: Fit) -> str:
 def counts_text(fit: Fit) -> str:
     """Return a regression's events and rows, as in "90/349", with marks if it is padded or outdated."""
     counts = f"{fit.rows:,}" if fit.events is None else f"{fit.events:,}/{fit.rows:,}"
-    return with_marks(counts, fit)
+    return with_marks(f"≈\xa0{counts}" if fit.rounded_to else counts, fit)
 
 
 def with_marks(number: str, fit: Fit) -> str:

@@ -24,6 +24,7 @@ from .crude import CrudeEstimates, crude_section
 from .files import LazyFiles, zip_files
 from .parts import INDENT, Figure, Section, Table
 from .questions import question_of, questions_text
+from .rounded_counts import as_reported
 from .sections import section
 from .shortening import shortened
 from .subgroups import subgroup_sections
@@ -138,6 +139,8 @@ def report_files(
 
 def report_sections(results: Sequence[Entry]) -> list[Section]:
     """Return a report's sections in English: one for each result, then those that combine its regressions."""
+    tables = [result for result in results if isinstance(result, Summary)]
+    results = [as_reported(result, tables) if isinstance(result, Fit) else result for result in results]
     fits = reported_fits(results)
     with use_language(ENGLISH):
         sections = [*_sections_with_distinct_titles(results), *adjusted_sections(fits), *subgroup_sections(fits)]
@@ -267,17 +270,17 @@ def _sections_with_distinct_titles(results: Sequence[Entry]) -> Iterator[Section
 
         differences: list[str] = []
         for field, value in question.items():
-            if value not in ("", []) and any(other[field] != value for other in namesakes):
-                differences.append(f"{field}: {_field_text(value)}")
+            if value and any(other[field] != value for other in namesakes):
+                differences.append(_field_text(field, value))
         yield replace(content, title=f"{content.title} ({'; '.join(differences)})") if differences else content
 
 
-def _field_text(value: str | bool | list[str] | list[float]) -> str:
-    if isinstance(value, list):
-        return ", ".join(map(str, value))
+def _field_text(field: str, value: str | bool | list[str] | list[float]) -> str:
+    """Return a question's field in words, as in "by site" or "columns: age, sex"."""
+    name = field.replace("_", " ")
     if isinstance(value, bool):
-        return "yes" if value else "no"
-    return value
+        return name
+    return f"{name}: {', '.join(map(str, value)) if isinstance(value, list) else value}"
 
 
 def _number_captions(sections: Iterable[Section]) -> Iterator[Section]:

@@ -40,6 +40,9 @@ class _Modifier:
     def leaves_few_people(self, overall: ReportedFit) -> bool:
         """Return whether the overall counts minus those of the subgroups describe too few people."""
         fits = [subgroup.fit for subgroup in self.subgroups.values() if subgroup]
+        if any(fit.rounded_to for fit in (overall.fit, *fits)):
+            return False
+
         other_rows = overall.fit.rows - sum(fit.rows for fit in fits)
         # This is a lower bound, because a person can be in several subgroups.
         other_people = (overall.fit.people or overall.fit.rows) - sum(fit.people or fit.rows for fit in fits)

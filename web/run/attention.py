@@ -173,7 +173,7 @@ _DIVERGED = (Why.DIVERGED, Why.LOCAL_PART_DIVERGED, Why.ALGORITHM_DIVERGED, Why.
 # Each remedy follows the codes that call for it: those of a reason, of a site's error or of its refusal.
 _REMEDIES = (
     ({"out_of_memory"}, _halve_micro_batch),
-    ({*_DIVERGED}, _lower_learning_rate),
+    ({*_DIVERGED, Why.RANGE_OUTGROWN}, _lower_learning_rate),
     ({"policy_plain"}, _enable_masking),
     ({Why.NO_CONTACT, Why.NO_PROGRESS}, _double_patience),
 )
@@ -226,3 +226,15 @@ def describe_failure(run: RunView) -> str:
 
     why = refusals.client_reason_text(run.cause.why)
     return _("First failure at {client}: {why}.", client=run.cause.client, why=why.rstrip("."))
+
+
+def further_failures(run: RunView, round: RoundView) -> list[str]:
+    """Return lines about the sites that a failed run has lost in its last round, without repeating the first cause."""
+    lost = [(assignment.client, assignment.why) for assignment in round.assignments if assignment.lost]
+    if run.cause is None:
+        return refusals.absence_lines(lost)
+
+    lines = refusals.absence_lines((client, why) for client, why in lost if why != run.cause.why)
+    if alike := [client for client, why in lost if why == run.cause.why and client != run.cause.client]:
+        lines.insert(0, _("The same happened at {clients}.", clients=refusals.names(alike)))
+    return lines

@@ -53,6 +53,10 @@ class RunSettings:
     def of(cls, run: RunView) -> RunSettings:
         settings = cls(run.recipe, run.provenance, has_model=run.has_model)
         settings._arguments = {**settings._arguments, **_used_arguments(run)}
+        if run.provenance and (loop := run.provenance.profile.loop) and loop.length:
+            trained = run.recipe.run_timetable.epochs_in(run.recipe.rounds) * run.recipe.train.epochs
+            if 0 < trained < loop.length:
+                settings._note_untrained_end(trained, loop.length, run.provenance.argument_for_length(run.arguments))
         if run.provenance is None and run.is_script:
             settings._profile = TaskProfile(kind=InputKind.SCRIPT)
             settings._sources = dict.fromkeys(InputKind.SCRIPT.ignored_settings, Source.CODE)
@@ -119,6 +123,16 @@ class RunSettings:
         known = [", ".join(values) + (f" ({source})" if source else "") for source, values in values_by_source.items()]
         left_to_code = [f"{', '.join(names)}: {text}" for text, names in names_by_text.items()]
         return "; ".join((*known, *left_to_code))
+
+    def _note_untrained_end(self, trained: int, length: int, argument: str) -> None:
+        """Say that the run's rounds end before its script's loop, also at the `argument` for that, if it has one."""
+        share = _("{n} of {of}", n=trained, of=length)
+        warning = _(
+            "The rounds end the script's loop early, after {share}. To train it all, set no rounds.", share=share
+        )
+        self._warnings = (*self._warnings, warning)
+        if argument:
+            self._arguments = {**self._arguments, argument: share}
 
     def _main_keys(self) -> list[str]:
         if self._recipe.run_kind is not RunKind.TRAINING or not self._recipe.rounds:

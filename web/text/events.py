@@ -25,7 +25,10 @@ EVENTS = {
     ("run", "resumed"): ("live", "Run resumed by {by}"),
     ("run", "finished"): ("ok", "Run finished"),
     ("run", "stopped"): ("warn", "Run stopped by {by}"),
-    ("run", "ended"): ("mute", "Run ended, and was resumed later"),
+    ("run", "was finished"): ("mute", "Run finished, and got more rounds later"),
+    ("run", "was stopped"): ("mute", "Run stopped by {by}, and resumed later"),
+    ("run", "was failed"): ("mute", "Run failed, and was resumed later: {reason}"),
+    ("run", "not extended"): ("bad", "Run ended: {reason}"),
     ("run", "deleted"): ("warn", "Run deleted by {by}"),
     ("run", "failed"): ("bad", "Run failed: {reason}"),
     ("phase", "selecting"): ("live", "{where}: choosing sites"),
@@ -126,8 +129,8 @@ def describe_event(view: EventView, planned: Mapping[str, int] | None = None) ->
     """
     data = view.data
     training_rounds = (planned or {}).get(view.run or "")
-    # If a run gets more rounds, the phase events of its earlier final evaluation are marked "final".
-    is_final = "final" in data or (training_rounds is not None and data.get("round", 0) > training_rounds)
+    # If a run's rounds change after its end, the events of its last round are marked.
+    is_final = data.get("final", training_rounds is not None and data.get("round", 0) > training_rounds)
 
     variant = _event_variant(view, is_final_evaluation=is_final)
     tone, template = EVENTS.get((view.kind, variant), ("mute", ""))
@@ -211,6 +214,10 @@ def _event_variant(view: EventView, *, is_final_evaluation: bool) -> str:
 
     if kind == "run" and state == "running" and "name" not in data:
         return "resumed"  # only the start has the run's name
+    if kind == "run" and "as" in data:  # an end that no longer holds
+        return f"was {data['as']}"
+    if kind == "run" and view.why.code is Why.MORE_ROUNDS_FAILED:
+        return "not extended"
     if kind == "run" and state == "paused":
         if data.get("by") == COORDINATOR:
             return "held"

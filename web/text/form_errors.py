@@ -36,6 +36,27 @@ STUDY_LABELS = {
     "murmur study status": "Sites",
 }
 
+# The keys of map.toml and study.toml that messages name, and the labels of their fields.
+KEY_LABELS = {
+    "from": "In your table",
+    "unit": "Unit in your table",
+    "times": "Multiply by",
+    "decimal": "Decimal mark",
+    "date": "Date format",
+    "missing": "Codes for missing values",
+}
+
+
+def with_mapping_labels(message: str) -> str:
+    """Return a message about a mapping with the form's labels: `unit = 'g' in map.toml` becomes “Unit in…: g”."""
+
+    def to_label(match: re.Match[str]) -> str:
+        value = match["value"].strip("…[]").strip("'\"")
+        return f"“{': '.join(filter(None, (_(KEY_LABELS[match['key']]), value)))}”"
+
+    value = r"""…|\[[^]]*]|"[^"]*"|'[^']*'"""
+    return re.sub(rf"\b(?P<key>{'|'.join(KEY_LABELS)}) = (?P<value>{value})(?: in map\.toml)?", to_label, message)
+
 
 def with_study_labels(refusal: str) -> str:
     """Return a study's refusal with the page's labels instead of flags and commands.
@@ -55,6 +76,7 @@ def with_study_labels(refusal: str) -> str:
         parts = filter(None, (_(label), match["family"], match["filter"]))
         return f"“{': '.join(parts)}”"
 
+    refusal = refusal.replace(" in study.toml", " in the dictionary")
     return re.sub(rf"(?<!\S)(?P<name>{flag_or_command})\b(?:{argument})?", to_label, refusal)
 
 

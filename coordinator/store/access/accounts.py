@@ -76,10 +76,11 @@ class Accounts:
         ]
 
     def add(self, name: str, role: Role, password_phc: str | None, *, by: str) -> None:
-        """Add an account. Raises Conflict if an account or a client has the name."""
+        """Add an account. Raises Conflict if an account or a client has the name, in any letter case."""
         with self._db.write() as transaction:
-            if transaction.scalar(select(account.c.name).where(account.c.name == name)) is not None:
-                raise Conflict(Why.USER_EXISTS(user=name))
+            for existing in transaction.execute(select(account.c.name)).scalars().all():
+                if existing.casefold() == name.casefold():
+                    raise Conflict(Why.USER_EXISTS(user=existing))
             if _is_client_name(transaction, name.casefold()):
                 raise Conflict(Why.NAME_OF_CLIENT(client=name))
             _insert_account(transaction, name, role, by, password=password_phc)

@@ -55,7 +55,7 @@ class Audit:
 
         Args:
             by: If not empty, only this account's or client's entries match.
-            what: If not empty, only entries with this text in their action or subject match.
+            what: If not empty, only entries with this text in their action, their subject or an alias's version match.
             skip: The number of matches before the page.
             limit: The size of the page.
         """
@@ -77,13 +77,12 @@ class Audit:
 
 
 def _apply_filters(query: Select[Any], by: str, search: str) -> Select[Any]:
-    """Limit a query to one actor's entries and to those with a text in action or subject. Empty filters match all."""
+    """Limit a query to one actor's entries and to those with a text in action, subject or version, if given."""
     if by:
         query = query.where(audit.c.by == by)
     if search:
-        in_action = audit.c.action.icontains(search, autoescape=True)
-        in_subject = audit.c.subject.icontains(search, autoescape=True)
-        query = query.where(or_(in_action, in_subject))
+        texts = (audit.c.action, audit.c.subject, audit.c.details["version"].as_string())
+        query = query.where(or_(*(text.icontains(search, autoescape=True) for text in texts)))
     return query
 
 

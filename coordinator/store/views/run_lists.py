@@ -201,9 +201,10 @@ def _parse_sort(sort: str) -> tuple[ColumnElement[Any], bool, Any]:
 def _filter_conditions(query: RunQuery) -> list[ColumnElement[bool]]:
     """Return the conditions for a query's filters."""
     conditions = list(_STATES[query.state])
-    if text := query.search.strip():
-        searched_columns = run.c["name", "id", "description", "tags"]
-        conditions.append(or_(*(column.icontains(text, autoescape=True) for column in searched_columns)))
+    arguments = (run.c.recipe["args"].as_string(), run.c.task_code["arguments"].as_string())  # chosen, and used
+    searched_texts = (*run.c["name", "id", "description", "tags"], *arguments)
+    for word in query.search.split():
+        conditions.append(or_(*(text.icontains(word, autoescape=True) for text in searched_texts)))
     if query.name:
         conditions.append(run.c.name == query.name)
     if query.dp:

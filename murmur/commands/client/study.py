@@ -73,6 +73,7 @@ def map_table(directory: Path, name: str, table: str, *, ask: bool) -> None:
     settings = load_settings(directory)
     if name and name not in settings.studies:
         add_study(directory, name, table)
+        out.print("If the agent is running, restart it to take part in this study.")
         settings = load_settings(directory)
     name, path = _choose_study(settings, name)
 

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 BARS = "▁▂▃▄▅▆▇█"  # eight heights, for histograms and sparklines
 
 REVEALS_MISSING_VALUES = (
-    "Table 1 minus this model's rows and events can give a suppressed count of missing values. Round those two numbers "
-    "before you publish both."
+    "Table 1 minus this model's rows and events can give a suppressed count of missing values. The report rounds "
+    "those two numbers."
 )
 
 

@@ -9,9 +9,11 @@ from starlette.datastructures import FormData
 from murmur.clients.site.mapping_form import mapping_form, save_mapping
 from murmur.clients.site.page_content import now
 from murmur.clients.site.study_reports import StudyReport, accept
+from murmur.protocol.errors import BadRequest
 from murmur.tables.check import ColumnCheck, check_site
 from murmur.tables.study import load_mapping, load_study
 from murmur.web.pages.rendering import environment
+from murmur.web.text.form_errors import with_mapping_labels
 
 STUDY = """
 name = "heart"
@@ -97,3 +99,36 @@ def test_a_new_unit_in_the_dictionary_converts_the_sites_values(path: Path) -> N
     new.write_text(STUDY.replace('"mmol/L", range = [1, 20]', '"g/L", range = [0.3, 20]'))
     accept(path, load_study(new))
     assert checks_of(path)["cholesterol"].values == pytest.approx([1.93, 2.32, 2.71], abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("changes", "keeps_tick"), [({}, True), ({"3.unit": "mg/dL"}, False), ({"3.times": "2"}, False)]
+)
+def test_another_unit_or_factor_loses_the_tick(path: Path, changes: dict[str, str], keeps_tick: bool) -> None:
+    path.write_text(path.read_text().replace("cholesterol = {}", "cholesterol = { confirmed = true }"))
+    submit(path, changes)
+    assert load_mapping(path).columns["cholesterol"].confirmed is keeps_tick
+
+
+def test_a_factor_of_zero_is_refused(path: Path) -> None:
+    with pytest.raises(BadRequest, match="would make every value 0"):
+        submit(path, {"3.times": "0"})
+
+
+def test_a_wrong_unit_is_not_blamed_on_decimal_commas(path: Path) -> None:
+    path.with_name("t.csv").write_text('sex,angina,ill,cholesterol\n1,no,no,"5,2"\n2,no,yes,6\n')
+    check = submit(path, {"3.unit": "mg/dL"})["cholesterol"]
+    assert check.level == "red" and "mixed" not in check.message
+
+
+def test_a_dictionary_that_swaps_two_labels_makes_the_column_yellow(path: Path) -> None:
+    new = path.with_name("new.toml")
+    new.write_text(STUDY.replace("Male", "X").replace("Female", "Male").replace('"X"', '"Female"'))
+    accept(path, load_study(new))
+    assert checks_of(path)["sex"].level == "yellow"
+    assert "other codes for Male, Female" in checks_of(path)["sex"].message
+
+
+def test_messages_name_the_forms_fields_and_not_the_files_keys() -> None:
+    assert with_mapping_labels("set unit = 'mg/dL' in map.toml") == "set “Unit in your table: mg/dL”"
+    assert with_mapping_labels("none is similar: set from = …") == "none is similar: set “In your table”"

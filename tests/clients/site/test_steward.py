@@ -200,11 +200,11 @@ def test_the_page_shows_whether_the_coordinator_accepts_the_site(site, browser, 
     assert f"alpha {label}" in words(browser.get("/"))
     answers["/v1/token"] = token
     site.link.run_request("masked")
-    assert "alpha Takes part" in words(browser.get("/"))
+    assert "alpha Available" in words(browser.get("/"))
 
 
 def test_a_finished_model_is_downloaded_and_leaves_no_file(site, browser, answers):
-    assert browser.get("/runs/masked/result").status_code == 404
+    assert "This run has no result" in browser.get("/runs/masked/result", follow_redirects=True).text
     answers["/v1/models/masked"] = b"weights"
     assert browser.get("/runs/masked/result").content == b"weights"
     assert not list(site.settings.workdir.rglob("result.*"))
@@ -215,7 +215,9 @@ def test_a_site_sees_the_result_that_it_contributed_to(site, browser, answers, t
     (tmp_path / "client.toml").write_text(FILE + '[tasks.digits]\nstudy = "map.toml"\n')
     site.settings = load_settings(tmp_path)
     site.settings.workdir.mkdir(parents=True, exist_ok=True)
+    answers["/v1/runs/masked/results"] = {"outdated": {"release": 2}}
     page = browser.get("/runs/masked/result").text
+    assert "This result is outdated" in page
     assert "1.24 (1.10 to 1.38), p = 0.004" in page and 'href="?part=values.csv"' in page and not flaws(page, "en")
     assert "chol,mmol/L,0.2,0.05" in browser.get("/runs/masked/result?part=values.csv").text
 

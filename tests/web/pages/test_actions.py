@@ -1,9 +1,12 @@
 """An action applies to what its page has shown, and a refused value is answered at its field."""
 
+import pytest
 from starlette.testclient import TestClient
 
 from murmur.coordinator.service.service import Service
+from murmur.protocol.errors import Conflict
 from murmur.protocol.reasons import Why
+from murmur.protocol.views.run_lists import RunQuery
 from murmur.web.pages.content import EVENTS_READ
 
 from ..federation import HOSPITALS, Federation
@@ -120,3 +123,79 @@ def test_a_version_can_be_compared_with_another_finished_run(admin: TestClient, 
     pilot = console.run("heart-pilot", rounds=0).run
     choices = [option["value"] for option in Tags(admin.get("/runs/heart-disease/versions/17").text).all("option")]
     assert f"heart-pilot@{pilot.result_version}" in choices
+
+
+def test_a_sites_own_page_approves_the_key_that_it_shows(admin: TestClient, federation: Federation) -> None:
+    shown = value_of(admin.get("/clients/st-mary").text, "fingerprint")
+    admin.post("/clients/st-mary/approve", data={"fingerprint": shown})
+    assert federation.store.clients.state("st-mary") == "active"
+
+
+def test_a_revoked_site_is_invited_to_replace_its_key(admin: TestClient) -> None:
+    assert "--name old-clinic --new-key" in admin.post("/invitations", data={"name": "old-clinic"}).text
+    assert "--name lyon\n" in admin.post("/invitations", data={"name": "lyon"}).text
+
+
+def test_a_deleted_run_is_confirmed_and_its_old_addresses_say_so(admin: TestClient) -> None:
+    answer = admin.post("/runs/heart-pilot/delete", follow_redirects=True)
+    assert "The run was deleted" in answer.text
+    assert "This run was deleted" in admin.get("/runs/heart-pilot/events").text
+    assert admin.get("/runs/never-existed").status_code == 404
+
+    comparison = admin.get("/runs/compare?id=heart-pilot&id=heart-disease")
+    assert comparison.status_code == 200 and "1 run is left out" in comparison.text
+
+
+@pytest.mark.parametrize(("n", "is_offered"), [(5, True), (12, False), (15, False)])
+def test_delete_is_not_offered_for_a_file_that_an_alias_had_or_that_its_run_needs(admin, n: int, is_offered: bool):
+    assert ("Delete file…" in admin.get(f"/runs/heart-disease/versions/{n}").text) is is_offered
+
+
+def test_a_rule_for_an_unknown_model_is_refused_at_its_field(admin: TestClient) -> None:
+    page = admin.post("/models/retention", data={"model": "haert", "days": "3", "every": "10"}).text
+    assert value_of(page, "model") == "haert" and 'aria-invalid="true"' in page and "Set this rule" not in page
+
+
+def test_two_users_cannot_differ_only_in_letter_case(federation: Federation) -> None:
+    with pytest.raises(Conflict, match="'vera' already exists"):
+        federation.people.add("Vera", "viewer", by="ada")
+
+
+def test_a_search_for_a_run_finds_its_promotions(console: Service) -> None:
+    console.promote("heart-pilot", 3, "candidate", "ada")
+    entries, _ = console.audit(what="heart-pilot@3")
+    assert [entry.action for entry in entries] == ["alias promoted"]
+
+
+def test_runs_are_found_by_their_arguments(federation: Federation) -> None:
+    federation.add_run("slow", args={"lr": 0.001})
+    federation.add_run("fast", args={"lr": 0.5})
+    for search in ("lr 0.001", "0.001"):
+        assert [run.id for run in federation.service.run_page(RunQuery(search=search)).runs] == ["slow"]
+
+
+def test_the_events_say_who_had_stopped_a_resumed_run(admin: TestClient, console: Service) -> None:
+    console.stop_run("heart-disease", "rhea")
+    console.resume_run("heart-disease", "ada")
+    assert "Run stopped by rhea, and resumed later" in admin.get("/runs/heart-disease/events").text
+
+
+def test_the_events_of_failed_further_rounds_name_their_round(admin: TestClient, federation: Federation) -> None:
+    federation.service.resume_run("heart-pilot", "ada", 15)
+    federation.choose("heart-pilot", *HOSPITALS)
+    federation.drop("heart-pilot", "va")
+    federation.fail_attempt("heart-pilot", Why.NO_EXAMPLES(), retry=False)
+
+    events = text_of(admin.get("/runs/heart-pilot/events").text)
+    assert "va dropped out of round 13" in events and "Round 13, attempt 2 failed" in events
+    assert "Final evaluation committed" in events and "Run ended: its further rounds have failed" in events
+
+
+@pytest.mark.parametrize(("text", "message"), [("0,01", "a decimal point and no commas"), ("a b", "one word")])
+def test_a_wrong_argument_is_explained(admin: TestClient, text: str, message: str) -> None:
+    assert message in admin.post("/runs/new", data={"name": "x", "task": "heart-disease", "args.lr": text}).text
+
+
+def test_no_epochs_are_refused_at_their_field(admin: TestClient) -> None:
+    page = admin.post("/runs/new", data={"name": "x", "task": "heart-disease", "args.epochs": "0"}).text
+    assert 'data-wrong="args.epochs">args.epochs must be at least 1' in page

@@ -136,3 +136,19 @@ def test_a_result_names_the_agents_that_report_no_mapping(study: Study):
     first = study.result("first")
     assert (first.unrecorded, first.to_check, first.outdated) == (["va"], {"chol": ["va"]}, None)
     assert not study.result("second").unrecorded
+
+
+def test_a_site_learns_that_a_result_is_outdated(study: Study, viewer: TestClient):
+    study.ask("first")
+    service = study.federation.service
+    assert service.run_results("va", "first").outdated is None
+    assert viewer.get("/studies/heart/report/report.zip").status_code == 200
+
+    study.report("va", chol="corrected")
+    assert service.run_results("cleveland", "first").outdated == Outdated(remapped={"chol": ["va"]})
+    assert '<a href="/studies" aria-current="page">' in viewer.get("/runs/first").text
+
+
+def test_an_enrolled_site_is_told_how_to_join_a_study(study: Study, admin: TestClient):
+    page = admin.post("/invitations", data={"name": "switzerland", "task": "heart"}).text
+    assert "murmur client map --study heart --table FILE" in text_of(page)

@@ -236,7 +236,7 @@ def test_an_invitation_that_conflicts_says_why(admin: TestClient) -> None:
 def test_a_run_is_stopped_once(admin: TestClient, console: Service) -> None:
     assert admin.post("/runs/heart-disease/stop").headers["location"] == "/runs/heart-disease"
     assert console.run("heart-disease").run.state == "stopped"
-    assert "Stop this run" not in admin.get("/runs/heart-disease").text
+    assert 'data-state="stopped"' in admin.get("/runs/heart-disease").text
     again = admin.post("/runs/heart-disease/stop")
     assert again.status_code == 409 and "run is stopped" in text_of(again.text)
 

@@ -1,0 +1,41 @@
+"""No file of a report gives a count that its Table 1 suppresses."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from murmur.protocol.study_results import Result
+from murmur.web.pages.study_results import read_result_file
+from murmur.web.paper.report import report_files
+
+from .results import FIT, STATISTICS, result_file
+
+
+def report_text(folder: Path, *all_values: dict[str, Any]) -> str:
+    results: list[Result] = []
+    for values in all_values:
+        result_file(values, folder / "result")
+        results.append(read_result_file(folder / "result"))
+    files = report_files("heart", results)
+    return " ".join(files[name].decode() for name in files if not name.endswith((".docx", ".svg")))
+
+
+@pytest.mark.parametrize(("missing", "has_table", "rows"), [(None, True, 710), (79, True, 718), (None, False, 718)])
+def test_a_regressions_rows_are_rounded_beside_a_table_that_suppresses_its_missing_values(
+    tmp_path: Path, missing: int | None, has_table: bool, rows: int
+) -> None:
+    known = {"known": 718} if missing else {"known": 0}
+    table = STATISTICS | {"columns": {"chol": STATISTICS["columns"]["chol"] | known}}
+    fit = FIT | {"missing": {"chol": missing}}
+    text = report_text(tmp_path, *[table] * has_table, fit)
+
+    assert f"{rows} rows from 3 sites" in text
+    assert ("718" in text, "rounded down, in steps of 10" in text) == (rows == 718, rows == 710)
+
+
+@pytest.mark.parametrize("table_rows", [771, 776, 779])
+def test_one_to_five_missing_values_look_the_same(tmp_path: Path, table_rows: int) -> None:
+    table = STATISTICS | {"rows": table_rows}
+    fits = (FIT | {"rows": table_rows - count, "missing": {"chol": None}} for count in range(1, 6))
+    assert len({report_text(tmp_path, table, fit) for fit in fits}) == 1
