@@ -27,7 +27,7 @@ OTHER = "other"
 # Kind, name for users, and content.
 KINDS = {
     UPDATE: ("Update", "changes to the model, or the counts and sums for a question or an evaluation"),
-    MODEL: ("First model", "the model that a run starts from, created from the task's code and the run's seed"),
+    MODEL: ("First model", "the model that a run starts from, as the task's code has created it"),
     PREPARATION: (
         "Before round 1",
         "what this site needs first, or its share of a comparison of first models or of the total of examples",

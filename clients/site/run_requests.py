@@ -145,7 +145,7 @@ def _describe_duration(assignment: Assignment, rounds: int, record: Record) -> s
     if round_s is None:
         return _("{rounds}. This site has no earlier run to estimate the time from.", rounds=rounds_text)
     span = labels.span(rounds * round_s)
-    return _("{rounds}: about {span}, judging by an earlier run", rounds=rounds_text, span=span)
+    return _("{rounds}: about {span}, judging by earlier rounds", rounds=rounds_text, span=span)
 
 
 def _typical_round_s(assignment: Assignment, record: Record) -> float | None:

@@ -58,7 +58,7 @@ def test_every_link_leads_to_a_page_after_finished_failed_denied_and_deleted_run
         assert states == {finished: "finished", failed: "failed", denied: "failed"}
         assert {f"/runs/{run}/{tab}" for run in states for tab in ("sites", "events", "recipe")} <= dashboard.keys()
         assert f"{deleted}@2, deleted" in text_of(dashboard["/models/named/risk"])
-        assert "Retry with args.lr = 1e+37" in text_of(dashboard[f"/runs/{failed}"])
+        assert "Retry with args.lr = 0.01" in text_of(dashboard[f"/runs/{failed}"])
         assert "epochs 1 of 2" in text_of(dashboard[f"/runs/{finished}/versions/1"])
 
         for name in NAMES:

@@ -21,6 +21,7 @@ def read_rates(site_files: Path) -> list[float]:
     return [*map(float, (site_files / "rates.txt").read_text().split())]
 
 
+@pytest.mark.release
 def test_a_stopped_run_of_0_5_0_continues_with_the_command_in_its_reason(tmp_path: Path):
     final = finish("0.5.0", tmp_path, is_cloned=True)
 
@@ -28,6 +29,7 @@ def test_a_stopped_run_of_0_5_0_continues_with_the_command_in_its_reason(tmp_pat
     assert distance_to_stored_model("0.5.0", final) < 2  # the clone trains all epochs again
 
 
+@pytest.mark.release
 def test_a_stopped_trainer_of_0_6_0_continues_with_the_command_in_its_reason(tmp_path: Path):
     final = finish("0.6.0", tmp_path, is_cloned=True)
 

@@ -217,7 +217,8 @@ def reveals_few_people(folder: Path, seed: int) -> bool:
     return bool(isolated_in_report(readings))
 
 
-@pytest.mark.parametrize("first_seed", [0, pytest.param(12, marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("first_seed", [0, 12])
 def test_no_combination_within_a_whole_report_isolates_a_rare_level(tmp_path: Path, first_seed: int):
     assert [seed for seed in range(first_seed, first_seed + 12) if reveals_few_people(tmp_path, seed)] == []
 

@@ -94,7 +94,7 @@ def _describe(settings: Mapping[str, str], counts_by_key: Mapping[str, Counter[s
     parts = [f"{_name_of(key)} {_shortened(settings[key], LONGEST_VALUE)}" for key in shown_keys]
     if len(keys) > MOST_SETTINGS:
         parts.append("…")
-    return ", ".join(parts)
+    return ", ".join(dict.fromkeys(parts))  # the rate may be both an argument and the optimizer's setting
 
 
 def _name_of(key: str) -> str:

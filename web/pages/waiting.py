@@ -41,6 +41,8 @@ def waiting(running: Sequence[RunDetail], clients: Sequence[ClientView], studies
 
 def what_it_waits_for(detail: RunDetail) -> str:
     """Return the first reason why a running run doesn't continue, or ""."""
+    if summary.only_awaits_turn(detail):
+        return _("Waiting for its turn: {why}.", why=summary.waits_for(detail.current))
     return next((reason for held in _held_runs([detail]) for reason in held.reasons), "")
 
 

@@ -24,6 +24,7 @@ REASONS_NAMING_STATE = (
     Why.INTERRUPTED,
     Why.COMPARISON_INTERRUPTED,
 )
+HIGHEST_RETRY_RATE = 0.01  # a tenth of an absurd rate would fail again
 QUIET_SHARE = 1 / 3  # a client counts as silent after this share of the time that would get it dropped
 
 
@@ -155,10 +156,14 @@ def _halve_micro_batch(run: RunView) -> Mapping[str, str]:
 def _lower_learning_rate(run: RunView) -> Mapping[str, str]:
     """Divide the rate by ten. A script's is among its arguments, if a run may set it."""
     if not run.is_script:
-        return {"train.lr": f"{run.recipe.train.lr / 10:g}"}
+        return {"train.lr": _lower(run.recipe.train.lr)}
     arguments = {**run.arguments, **run.recipe.args}
     rates = {name: value for name, value in arguments.items() if is_learning_rate(name)}
-    return {ARGUMENTS + name: f"{rate / 10:g}" for name, rate in rates.items() if isinstance(rate, int | float)}
+    return {ARGUMENTS + name: _lower(rate) for name, rate in rates.items() if isinstance(rate, int | float)}
+
+
+def _lower(rate: float) -> str:
+    return f"{min(rate / 10, HIGHEST_RETRY_RATE):g}"
 
 
 def _double_patience(run: RunView) -> Mapping[str, str]:

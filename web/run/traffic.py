@@ -20,4 +20,7 @@ def traffic_notes(recipe: Recipe, model: Layout) -> tuple[str, ...]:
     divided = f", {recipe.rounds_per_epoch} in each epoch" if recipe.divided_epochs else ""
     sizes = f"a site uploads {size(uploaded)}, and downloads {size(downloaded)}"
     line = f"Traffic for {recipe.rounds} rounds{divided}: {sizes}"
-    return (f"{line}, unless it unfreezes weights." if first_mask(model) else f"{line}.",)
+    line += ", unless it unfreezes weights." if first_mask(model) else "."
+    if recipe.secure.on and recipe.secure.auto_bits:
+        line += " Masks can nearly halve that for a large model."
+    return (line,)

@@ -68,8 +68,8 @@ def compare_at_site(
     if first_training and model_assignment:
         values = first_training.model_dump(include={"task", "task_options", "args", "seed", "train"})
         trained_rounds = model_assignment.round - 1  # a round starts from the model of the previous one
-        run_recipe = parse_recipe(values | {"name": first_training.task, "rounds": model_assignment.rounds})
-        recipe = recipe or run_recipe.with_whole_epochs(trained_rounds)
+        epochs = model_assignment.run_timetable.epochs_in(trained_rounds)
+        recipe = recipe or parse_recipe(values | {"name": first_training.task, "rounds": epochs})
 
     if recipe is None:
         raise OperatorError(f"this site's record does not show how {name} was trained: give its recipe with --recipe")

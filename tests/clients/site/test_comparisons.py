@@ -20,7 +20,9 @@ from murmur.protocol.errors import NotFound
 from murmur.protocol.evaluation.comparison import SiteComparison
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.messages import Kind
+from murmur.protocol.recipes.timetable import Timetable
 from murmur.protocol.recipes.training import Train
+from murmur.protocol.system.files import file_sha256
 from murmur.web.paper.comparison import site_section
 
 from ...command import murmur
@@ -87,6 +89,18 @@ def test_a_site_compares_three_models_and_its_page_keeps_the_verdict(site):
     browser.get(signed_link("", "k" * 64))
     page = browser.get("/results").text
     assert "Joining paid off" in page and f"{gain['value']:.3f} ({gain['low']:.3f}" in page
+
+
+def test_training_alone_has_the_epochs_of_a_run_that_has_divided_them(site):
+    folder = site.settings.directory
+    write_tensors({"weight": 2 * torch.ones(1, 3)}, folder / "divided")
+    of_run = {"run": "divided", "timetable": Timetable(rounds_per_epoch=3)}
+    last = {"id": "d.7", "round": 7, "kind": Kind.EVALUATE, "model": file_sha256(folder / "divided")}
+    site.record.add_assignment(A.model_copy(update=of_run | {"id": "d.1"}))
+    site.record.add_assignment(A.model_copy(update=of_run | last))
+
+    done = murmur("client", "compare", folder / "divided", "--dir", folder, "--json")
+    assert json.loads(done.out)["rounds"] == 2
 
 
 def test_a_model_that_the_record_does_not_know_needs_a_recipe(site):

@@ -199,3 +199,9 @@ def test_a_wrong_argument_is_explained(admin: TestClient, text: str, message: st
 def test_no_epochs_are_refused_at_their_field(admin: TestClient) -> None:
     page = admin.post("/runs/new", data={"name": "x", "task": "heart-disease", "args.epochs": "0"}).text
     assert 'data-wrong="args.epochs">args.epochs must be at least 1' in page
+
+
+def test_no_site_is_shown_as_working_on_a_run_that_has_ended(admin: TestClient, console: Service) -> None:
+    assert "Working" in text_of(admin.get("/clients/hungarian").text)
+    console.stop_run("heart-disease", "ada")
+    assert "Working" not in text_of(admin.get("/clients/hungarian").text)
