@@ -252,7 +252,7 @@ def test_crude_counts_do_not_reveal_the_missing_values_that_table_one_suppresses
     counts = {row[0]: row[1] for row in report_table("2-crude.csv") if len(row) > 1}
     _, age_record, stage_record = report_table("2-values.csv")
     assert counts["age"].endswith("/300") and age_record[0] == "300"
-    assert ("Round those two numbers" in try_study(*TABLES, "--formula", "ill ~ .").out) == is_suppressed
+    assert ("The report rounds" in try_study(*TABLES, "--formula", "ill ~ .").out) == is_suppressed
     if is_suppressed:
         assert (counts["stage"], counts["I"], counts["II"], stage_record[:2]) == ("suppressed", "", "", ["", ""])
     else:

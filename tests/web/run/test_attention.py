@@ -132,7 +132,10 @@ def test_the_card_of_a_recipe_lists_every_setting_that_differs_from_its_default(
     assert "1 min without contact" in card
 
 
-@pytest.mark.parametrize(("arguments", "change"), [({"lr": 1e30, "epochs": 3}, "args.lr = 1e+29"), ({"epochs": 3}, "")])
+@pytest.mark.parametrize(
+    ("arguments", "change"),
+    [({"lr": 1e30, "epochs": 3}, "args.lr = 0.01"), ({"lr": 0.02}, "args.lr = 0.002"), ({"epochs": 3}, "")],
+)
 def test_a_diverged_script_is_retried_with_its_own_rate(console: Service, arguments: dict, change: str) -> None:
     run = console.run("heart-disease", rounds=0).run
     cause = Missing(client="va", **reason_fields(Why.SITE_FAILED(error="operator_error", why=Why.DIVERGED(name="w"))))
