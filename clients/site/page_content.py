@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from murmur.protocol.errors import MurmurError, NotApproved, NotAuthenticated, NotFound, OperatorError
+from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.flower_messages import FlowerMessages
 from murmur.protocol.messages import Assignment
 from murmur.protocol.open_metrics import PLACES, with_names
@@ -231,6 +232,7 @@ class Boards:
             raise NotFound(_("No run {run} has contacted this site.", run=run))
 
         newest = entries[-1].about
+        has_delivered = any(entry.state == "delivered" for entry in entries)
         return {
             "now": now(),
             "about": newest,  # the newest assignment
@@ -238,7 +240,7 @@ class Boards:
             "asked": entries[::-1][:ROWS],  # the assignments with their outcomes, newest first
             "since": entries[0].at,
             "facts": facts(newest),
-            "delivered": any(entry.state == "delivered" for entry in entries),
+            "has_result": has_delivered and not evaluation_question(newest.custom),
             "model": self._describe_model(newest),
             "sent": self.site.record.outgoing.sent(run, limit=ROWS),
             "totals": self.site.record.outgoing.totals(run),

@@ -56,13 +56,13 @@ class Comparison(BaseModel):
         federated = models[FEDERATED]
         if not federated.labelled_people:
             raise OperatorError("no test example has a label, so the models can't be compared")
-        metrics = {name: by_name(measure(predictions).metrics) for name, predictions in models.items()}
+        metrics = {name: _main_first(measure(model).metrics, federated) for name, model in models.items()}
 
         differences: dict[str, dict[str, Estimate]] = {}
         for first, second in PAIRS:
             if first in models and second in models:
                 scores = measure(models[first], models[second], limit=MIN_PEOPLE_COMPARED)
-                differences[f"{first} - {second}"] = by_name(scores.differences)
+                differences[f"{first} - {second}"] = _main_first(scores.differences, federated)
 
         test_data = {"people": federated.labelled_people, "people_known": federated.people_known}
         return cls.model_validate(test_data | {"metrics": metrics, "differences": differences} | more)
@@ -194,6 +194,14 @@ class Baselines(BaseModel):
 def by_name(estimates: Iterable[Estimate]) -> dict[str, Estimate]:
     """Return the estimates that are about a whole model and not one class, by the name of their metric."""
     return {estimate.name: estimate for estimate in estimates if estimate.of is None}
+
+
+def _main_first(estimates: Iterable[Estimate], model: Predictions) -> dict[str, Estimate]:
+    """Return the estimates by name. With many classes, accuracy leads, because even a weak model's AUC is near 1."""
+    named = by_name(estimates)
+    if model.kind == "classes" and model.width > 2 and "accuracy" in named:
+        return {"accuracy": named["accuracy"]} | named
+    return named
 
 
 def _join_clients(clients: Sequence[Predictions]) -> Predictions:

@@ -33,8 +33,11 @@ def ratio_interval(name: str, ratio: float, standard_error: float, people: int) 
     return sigmoid(log_odds + np.array([-margin, margin]))
 
 
-def difference_interval(name: str, difference: float, variance: float, people: int) -> Array:
-    """Return the two ends of the interval for the paired difference of two models in a metric."""
+def difference_interval(name: str, difference: float, variance: float, people: int, classes: int) -> Array:
+    """Return the two ends of the interval for the paired difference of two models in a metric.
+
+    An AUC is the mean over a number of `classes`. A misplaced person changes two: their own, and the mistaken one.
+    """
     margin = NORMAL_REACH * variance**0.5
     if name in SHARE_METRICS and margin < ROUNDING:
         return _unanimous_interval(difference, people)
@@ -44,7 +47,8 @@ def difference_interval(name: str, difference: float, variance: float, people: i
     if name in COUNTED_METRICS:
         difference, margin = _with_two_more_people(difference, variance, people)
     elif name == "auc":
-        margin = NORMAL_REACH * math.sqrt(variance + 2 * (UNSEEN_PLACEMENT / people) ** 2)
+        changed_share = min(1, 2 / classes)
+        margin = NORMAL_REACH * math.sqrt(variance + 2 * (changed_share * UNSEEN_PLACEMENT / people) ** 2)
     ends = difference + np.array([-margin, margin])
     return ends.clip(-1, 1) if name in SHARE_METRICS else ends
 

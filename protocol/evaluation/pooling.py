@@ -95,6 +95,7 @@ class _Measurement(NamedTuple):
     estimate: Estimate
     gradient: Array  # (K,) of the metric by the sums
     people: int  # the fewest behind any of its ratios
+    classes: int  # of which it is the mean, if it is an AUC
 
 
 def measure(model: Predictions, against: Predictions | None = None, *, limit: int = 0) -> Scores:
@@ -288,7 +289,8 @@ def _estimate_metrics(
             # `unit` matters only for a regression, whose errors were summed in multiples of it.
             _, unit = frame.scales[index, 0]
             estimate, slope = _metric_from_ratio(key, _with_interval(name, blank.kind, ratio, variance, people), unit)
-            measurements[key] = _Measurement(estimate.model_copy(update={"covers": covers}), gradient * slope, people)
+            estimate = estimate.model_copy(update={"covers": covers})
+            measurements[key] = _Measurement(estimate, gradient * slope, people, len(classes))
         models.append(measurements)
     return models
 
@@ -365,7 +367,7 @@ def _differences(first: dict[Key, _Measurement], other: dict[Key, _Measurement],
         difference = estimate.value - other[key].estimate.value
         variance = summed.variance(measurement.gradient - other[key].gradient)
         people = min(measurement.people, other[key].people)  # a precision has each model's own positives
-        low, high = difference_interval(estimate.name, difference, variance, people).tolist()
+        low, high = difference_interval(estimate.name, difference, variance, people, measurement.classes).tolist()
         differences.append(estimate.model_copy(update={"value": difference, "low": low, "high": high}))
     return differences
 

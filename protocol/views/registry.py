@@ -142,7 +142,7 @@ class LineageView(View):
     @property
     def file_name(self) -> str:
         """That of a download from the dashboard."""
-        return f"{self.run.name}-v{self.version.n}.safetensors"
+        return f"{self.version.run}-v{self.version.n}.safetensors"
 
     @property
     def site_code(self) -> str:

@@ -11,7 +11,7 @@ from murmur.protocol.evaluation.comparison import (
     SiteComparison,
 )
 
-from ..text.language import _
+from ..text.language import _, many
 from .evaluation import METRICS, VERDICTS, estimate_text, independence_notes, metric_label_of
 from .parts import Section, Table
 
@@ -55,7 +55,7 @@ def site_section(comparison: SiteComparison) -> Section:
                     "they are equal."
                 )
             )
-        if main_gain.name == "accuracy":
+        if main_gain.name == "accuracy" and "auc" not in comparison.gain:
             warnings.append(
                 _(
                     "The AUC is not compared: that needs {n} people with each outcome. Accuracy says little if one "
@@ -66,11 +66,9 @@ def site_section(comparison: SiteComparison) -> Section:
 
     notes.append(
         _(
-            "Training alone had the run's model, training settings and number of rounds ({rounds}), but not its "
-            "algorithm; fine-tuning had {more}. A model designed for this site may do better.",
-            rounds=comparison.rounds,
-            # The number of rounds of fine-tuning.
-            more=comparison.fine_tune,
+            "Training alone had the run's model, training settings and length, but not its algorithm. Fine-tuning "
+            "took {rounds}. A model designed for this site may do better.",
+            rounds=many(comparison.fine_tune, "round"),
         )
     )
     notes += independence_notes(comparison.people_known)

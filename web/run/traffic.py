@@ -22,5 +22,5 @@ def traffic_notes(recipe: Recipe, model: Layout) -> tuple[str, ...]:
     line = f"Traffic for {recipe.rounds} rounds{divided}: {sizes}"
     line += ", unless it unfreezes weights." if first_mask(model) else "."
     if recipe.secure.on and recipe.secure.auto_bits:
-        line += " Masks can nearly halve that for a large model."
+        line += " Scaled rounds can nearly halve that for a large model."
     return (line,)

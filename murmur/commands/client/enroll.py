@@ -109,7 +109,7 @@ def task_entries(tasks: list[str], options: dict[str, Any]) -> dict[str, TaskEnt
 
 def _ask_for_task(name: str, options: dict[str, Any]) -> TaskEntry:
     """Ask at the terminal for a task's code, and for options in addition to the given ones."""
-    reference = ask(f"Code of the task {name}, as file.py:Class (empty if it will be offered to you)")
+    reference = ask(f"Code of the task {name}, as train.py or file.py:Class (empty if it will be offered to you)")
     if not reference:
         raise OperatorError(
             f"name the code of the task {name}: write {name}=file.py:Class. If its code will be offered to you, "

@@ -17,7 +17,7 @@ from murmur.clients.site.page_routes import site_app
 from murmur.engine.model.files import initial_model, write_tensors
 from murmur.engine.task.task import load_task
 from murmur.protocol.errors import NotFound
-from murmur.protocol.evaluation.comparison import SiteComparison
+from murmur.protocol.evaluation.comparison import Comparison, SiteComparison
 from murmur.protocol.evaluation.predictions import Predictions
 from murmur.protocol.messages import Kind
 from murmur.protocol.recipes.timetable import Timetable
@@ -89,6 +89,16 @@ def test_a_site_compares_three_models_and_its_page_keeps_the_verdict(site):
     browser.get(signed_link("", "k" * 64))
     page = browser.get("/results").text
     assert "Joining paid off" in page and f"{gain['value']:.3f} ({gain['low']:.3f}" in page
+
+
+def test_accuracy_decides_between_models_of_many_classes():
+    labels = np.arange(600) % 10
+    noise = np.random.default_rng(0).normal(size=(600, 10))
+    distances = {"federated": 4.2, "alone": 3.7}
+    models = {name: Predictions.of("classes", noise + d * np.eye(10)[labels], labels) for name, d in distances.items()}
+
+    first_two = [*Comparison.of(models).gain.values()][:2]
+    assert [(gain.name, gain.verdict) for gain in first_two] == [("accuracy", "better"), ("auc", "unclear")]
 
 
 def test_training_alone_has_the_epochs_of_a_run_that_has_divided_them(site):

@@ -121,6 +121,15 @@ def test_the_interval_of_two_high_aucs_covers_their_difference():
     assert covered >= 186
 
 
+def test_a_clear_gain_in_the_auc_of_ten_classes_is_shown():
+    rng = np.random.default_rng(0)
+    labels = np.arange(600) % 10
+    noise = rng.normal(size=(600, 10))
+    models = (Predictions.of("classes", noise + distance * np.eye(10)[labels], labels) for distance in (3.8, 3.0))
+    (gain,) = (one for one in measure(*models).differences if (one.name, one.of) == ("auc", None))
+    assert gain.value < 0.007 and gain.verdict == "better"
+
+
 def test_copies_of_a_persons_examples_do_not_narrow_an_interval():
     once = Predictions.of("binary", LOGITS, LABELS)
     alone, copied = measure(once), measure(Predictions.joined([once] * 5, [f"p{n}" for n in range(N)] * 5))
