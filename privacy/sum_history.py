@@ -35,7 +35,7 @@ from murmur.protocol.errors import PrivacyRefusal
 from murmur.protocol.evaluation.question import evaluation_question
 from murmur.protocol.messages import Assignment, LateUpdate
 from murmur.protocol.reasons import Why
-from murmur.protocol.refusals import OTHER_STATE, REASONS
+from murmur.protocol.refusals import REASONS, refusal
 from murmur.protocol.row_sketch import RowSketch
 from murmur.protocol.run_kinds import RunKind
 from murmur.protocol.shared_values import BY_COLUMN, sums_by_column
@@ -175,7 +175,7 @@ class SumHistory:
             state_round: The round whose local state the training has started from; 0 without one.
         """
         if self.state_rounds.get(_state_key(assignment), state_round) != state_round:
-            raise PrivacyRefusal(OTHER_STATE, REASONS[OTHER_STATE])
+            raise refusal("other_state", REASONS["other_state"])
 
     def has_summed(self, assignment: Assignment) -> bool:
         """Return whether the site has helped to unmask any sum with this update."""

@@ -7,8 +7,6 @@ from collections.abc import Sequence
 
 from .errors import PrivacyRefusal
 
-OTHER_STATE = "other_state"
-
 REASONS: dict[str, str] = {
     # the terms of the round
     "bad_terms": "no update can meet the settings of this round",
@@ -36,7 +34,7 @@ REASONS: dict[str, str] = {
     "policy_waiting": "its policy demands that runs wait for it",
     "joined_before": "it has already taken part in this attempt",
     "summed_before": "its update was already summed with other sites",
-    OTHER_STATE: "it no longer has the state with which it first trained this round: start a new run",
+    "other_state": "it no longer has the state with which it first trained this round: start a new run",
     "other_weights": "an earlier sum has weighted the sites differently",
     "changed_rows": "its data differs from that of an earlier sum by only a few rows",
     "untrusted": "it does not trust the key of a site",

@@ -8,17 +8,12 @@ import pytest
 from murmur.privacy.own_parts import CHANGED_ROWS, OTHER_WEIGHTS
 from murmur.privacy.sum_history import SUMMED_BEFORE
 from murmur.protocol.reasons import Why
-from murmur.protocol.refusals import OTHER_STATE, REASONS
+from murmur.protocol.refusals import REASONS
 from murmur.web.text.refusals import client_reason_text
 
 ROOT = Path(__file__).parents[2]
 # The reasons that the code gives by name.
-CONSTANTS = {
-    "SUMMED_BEFORE": SUMMED_BEFORE,
-    "OTHER_WEIGHTS": OTHER_WEIGHTS,
-    "CHANGED_ROWS": CHANGED_ROWS,
-    "OTHER_STATE": OTHER_STATE,
-}
+CONSTANTS = {"SUMMED_BEFORE": SUMMED_BEFORE, "OTHER_WEIGHTS": OTHER_WEIGHTS, "CHANGED_ROWS": CHANGED_ROWS}
 
 
 @pytest.mark.slow
